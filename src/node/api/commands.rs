@@ -119,6 +119,8 @@ pub(crate) fn fence(group: &Group, log: LogId, generation: u64) -> (LogId, Comma
     (log, Command::FenceGeneration(fence))
 }
 
+/// Applies a command through the replica on this node, which must be the leader. Converts the reply
+/// to `CommandApplied`, the form that remote leaders also return.
 async fn apply_local(
     context: &Context,
     handle: &Handle,
@@ -126,6 +128,8 @@ async fn apply_local(
 ) -> Result<CommandApplied, Error> {
     let none = CommandApplied::default();
     let mut reply = handle.command(command.clone()).await;
+    // The coordinator of transactions needs a new producer id only for a new transactional id, or
+    // after its last epoch. So this node gets an id only after the partition has asked for one.
     if let Err(RequestError::Rejected(Rejection::NoProducerId)) = reply
         && let Command::Coordinate(coordinate) = &mut command
     {
@@ -145,6 +149,7 @@ async fn apply_local(
         Reply::GroupDeleted { generation } => CommandApplied { generation, ..none },
         Reply::Coordinated(result) => CommandApplied { coordinated: Some(*result), ..none },
         Reply::TransactionChanged => none,
+        // The commands with these replies are not sent through this module.
         Reply::ProducerInitialized { .. }
         | Reply::RoleSet { .. }
         | Reply::Compacting
@@ -154,6 +159,8 @@ async fn apply_local(
     })
 }
 
+/// Sends commands in one request to the node that leads their partitions. The outer error means
+/// that the request has failed. Otherwise each command has its own result, in the same order.
 async fn apply_remote(
     context: &Context,
     node: NodeId,

@@ -353,12 +353,16 @@ impl Context {
 
     /// Like [`Self::compute`], for a computation that may evaluate a filter. Filters have their own
     /// threads, so that a slow filter does not delay producers.
-    pub(crate) fn compute_filtered<T: Send + 'static>(
+    pub(crate) fn compute_filtered<T, F>(
         &self,
         bytes: usize,
         filter: Option<Arc<Filter>>,
-        computation: impl FnOnce(&mut Scratch, Option<&Filter>) -> Result<T, Error> + Send + 'static,
-    ) -> Computation<T> {
+        computation: F,
+    ) -> Computation<T>
+    where
+        T: Send + 'static,
+        F: FnOnce(&mut Scratch, Option<&Filter>) -> Result<T, Error> + Send + 'static,
+    {
         let (threads, bytes) = match &filter {
             Some(filter) => (&self.0.filter_runs, bytes.saturating_mul(filter.passes())),
             None => (&self.0.batch_checks, bytes),

@@ -248,7 +248,11 @@ pub enum Error {
     #[error(transparent)]
     Access(#[from] AccessError),
     /// Some partitions have stored their records of a batch.
-    #[error("{} of {} records are stored; the others failed: {error}", stored_count(.stored), .stored.positions.len())]
+    #[error(
+        "{} of {} records are stored; the others failed: {error}",
+        stored_count(.stored),
+        .stored.positions.len()
+    )]
     PartlyStored {
         /// The first error.
         error: Box<Error>,

@@ -92,6 +92,8 @@ fn text(value: &(impl ToString + ?Sized)) -> String {
     value.to_string()
 }
 
+/// Returns the reason of an error, and the key-value pairs that let a client handle the error
+/// without parsing its text. The reason determines the status code and the delay before a retry.
 fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
     match error {
         Error::InvalidField { field, expected } => {
@@ -181,6 +183,8 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         }
         Error::Access(error) => of_access(error),
         Error::PartlyStored { error, .. } => reason_and_metadata(error),
+        // `Error::detail` passes on the detail of another node unchanged, so this arm serves only
+        // such an error inside `PartlyStored`.
         Error::Upstream(error) => (error.reason().unwrap_or(Reason::Internal), vec![]),
     }
 }
@@ -209,6 +213,7 @@ fn of_access(error: &AccessError) -> (Reason, Metadata) {
     }
 }
 
+/// Maps the reason why a record batch is invalid or too large.
 fn of_batch(error: &batch::Error) -> (Reason, Metadata) {
     use batch::Error as Batch;
     match error {
@@ -230,6 +235,7 @@ fn of_batch(error: &batch::Error) -> (Reason, Metadata) {
     }
 }
 
+/// Maps the failure of a request to the replica of a partition.
 fn of_request(error: &RequestError) -> (Reason, Metadata) {
     match error {
         RequestError::NotLeader { leader } => {
@@ -246,6 +252,7 @@ fn of_request(error: &RequestError) -> (Reason, Metadata) {
     }
 }
 
+/// Maps the reason why the state of a partition has rejected a batch or a command.
 fn of_rejection(rejection: &Rejection) -> (Reason, Metadata) {
     match rejection {
         Rejection::UnknownProducer => (Reason::UnknownProducerId, vec![]),
@@ -326,6 +333,8 @@ fn range(requested: u64, log_start: u64, high_watermark: u64) -> Metadata {
     vec![(REQUESTED, text(&requested)), start, ("high_watermark", text(&high_watermark))]
 }
 
+/// Maps an error of the storage layer. Corruption is `DataLoss`, an unusable disk or data directory
+/// is `StorageFailed`, and a wrong use of the storage by the node itself is `Internal`.
 fn of_storage(error: &storage::Error) -> (Reason, Metadata) {
     use storage::Error as Storage;
     match error {
@@ -350,6 +359,7 @@ fn of_storage(error: &storage::Error) -> (Reason, Metadata) {
     }
 }
 
+/// Maps the reason why the cluster's metadata has rejected a command.
 fn of_metadata(rejection: &MetadataRejection) -> (Reason, Metadata) {
     match rejection {
         MetadataRejection::TopicExists(topic) => {

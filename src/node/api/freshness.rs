@@ -2,14 +2,14 @@
 //!
 //! Each node has a copy of the metadata, and that copy can be behind. For example, a client creates
 //! a group through node 1, and node 2 deletes the records of that group a moment later, because
-//! node 2 does not know the group yet. So code that decides on the metadata says what it needs:
+//! node 2 does not know the group yet. So code that decides on the metadata says what it needs.
+//! The result of each call has all changes from before a certain time:
 //!
-//! | call | the result has all changes from before | cost |
-//! |---|---|---|
-//! | [`Context::local_state`] | no particular time | none |
-//! | [`Freshness::SinceStart`] | the start of this node, if the metadata has a leader | one request after the start |
-//! | [`Freshness::Recent`] | [`METADATA_LEASE`] ago | one request in that time |
-//! | [`Freshness::Linearizable`] | the call | one request, which concurrent callers share |
+//! * [`Context::local_state`]: no particular time. It costs nothing.
+//! * [`Freshness::SinceStart`]: the start of this node, if the metadata has a leader. It costs one
+//!   request after the start.
+//! * [`Freshness::Recent`]: [`METADATA_LEASE`] ago. It costs one request in that time.
+//! * [`Freshness::Linearizable`]: the call. It costs one request, which concurrent callers share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
@@ -144,6 +144,9 @@ impl Context {
         has_succeeded
     }
 
+    /// Returns the metadata for `Freshness::SinceStart`. Each call tries to catch up with the
+    /// leader of the metadata, until one call has succeeded. Later calls return the local copy at
+    /// once.
     async fn state_since_start(&self) -> Result<Arc<State>, Error> {
         let has_caught_up = &self.confirmations().has_caught_up;
         if !has_caught_up.load(Ordering::Relaxed) {
@@ -158,6 +161,8 @@ impl Context {
         self.local_state()
     }
 
+    /// Returns metadata with all changes that were committed at least `age_max` before the call.
+    /// Asks the leader of the metadata only if no request that began since then has succeeded.
     async fn state_younger_than(&self, age_max: Duration) -> Result<Arc<State>, Error> {
         let confirmations = self.confirmations();
         let arrived = Instant::now();
@@ -170,6 +175,7 @@ impl Context {
         };
         // Another caller may have begun and finished a request while this caller waited.
         if !confirmations.is_confirmed(arrived, age_max) {
+            // The answer covers only the changes from before the request, so its start counts.
             let began = Instant::now();
             if self.proposer().catch_up(deadline).await != Ok(true) {
                 return Err(Error::NoLeader);

@@ -108,10 +108,13 @@ impl Context {
         self.find_any(topic, topic_id)
     }
 
+    /// Like `find`, but also finds internal topics. An empty `topic_id` accepts any topic with the
+    /// name. Another id fails, so that a client notices a topic that was deleted and created again.
     fn find_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
         let requested = convert::topic_id(topic_id)?;
         let state = self.node().state();
         let Some(named) = state.topic_named(topic) else {
+            // An invalid name gets its own error, because no newer metadata can have such a topic.
             convert::check_name(topic)?;
             return Err(Error::UnknownTopic(topic.to_owned()));
         };
@@ -135,6 +138,8 @@ impl Context {
         self.partition_of(&self.find(topic, topic_id)?, partition)
     }
 
+    /// Returns a partition of a topic that was found, with the facts that requests need from the
+    /// metadata. Fails if the topic has no partition with this number.
     fn partition_of(&self, found: &TopicRef, partition: u32) -> Result<PartitionRef, Error> {
         let found_topic = found.topic();
         let partitions = found_topic.partitions.len();

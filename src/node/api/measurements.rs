@@ -61,6 +61,8 @@ impl Measurements {
         self.groups.get(&group)
     }
 
+    /// Adds the measurements of one node to the totals. Sums the counts of records and the sizes of
+    /// replicas, and keeps the maximum of ages, of times and of the size of one replica.
     fn add(&mut self, node: GetMeasurementsResponse) {
         for ReplicaSize { log_id, bytes } in node.replicas {
             let size = self.sizes.entry(LogId::of(log_id)).or_default();

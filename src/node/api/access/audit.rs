@@ -134,12 +134,20 @@ impl AuditLog {
             let repeated = window.repetitions.iter().filter(|(_, count)| **count > 0);
             repeated.for_each(|(event, count)| event.log(*count));
             for (client, count) in &window.omitted {
-                tracing::warn!(target: "audit", client, count, "too many different refusals and failures to log");
+                tracing::warn!(
+                    target: "audit",
+                    client,
+                    count,
+                    "too many different refusals and failures to log"
+                );
             }
         }
     }
 
+    /// Logs a refusal or a failure, unless the current window has an equal event or is at its
+    /// limit. Then the event is only counted, and `flush` logs the count.
     fn note(&self, mut event: Event) {
+        // Clients choose these texts, and the window keeps the event in memory until its end.
         for text in [
             &mut event.actor.login,
             &mut event.actor.subject,
@@ -186,6 +194,8 @@ impl Window {
 }
 
 impl Event {
+    /// Writes the line of the event, without its empty fields. `count` is the number of equal
+    /// events that the line stands for.
     fn log(&self, count: u64) {
         fn present(text: &str) -> Option<&str> {
             Some(text).filter(|text| !text.is_empty())
@@ -293,6 +303,9 @@ fn fields_of(message: &DynamicMessage) -> Json {
     Json::Object(fields)
 }
 
+/// Converts the value of a field to JSON for the log. Shortens a text to `text_bytes_max`, and the
+/// texts in lists and maps to `VALUE_BYTES_MAX`. Items that `ItemLimit` does not admit are only
+/// counted.
 fn json_of(field: &FieldDescriptor, value: &Value, text_bytes_max: usize) -> Json {
     match (value, field.kind()) {
         (Value::Bool(value), _) => json!(value),

@@ -21,12 +21,15 @@ const IDENTITIES_MAX: usize = 100;
 const IDENTITY_BYTES_MAX: usize = 300;
 const HASH_BYTES: usize = 32;
 
+/// Serves a CreateUser request: validates the user, and stores it in the metadata. A retry of a
+/// request with a token or an identity succeeds, although the user exists by then.
 pub(crate) async fn create(
     context: &Context,
     request: api::CreateUserRequest,
     call: RequestContext,
 ) -> Result<api::CreateUserResponse, Error> {
     check_name(&request.name)?;
+    // The name is reserved for the built-in administrator.
     if request.name == ADMIN {
         return Err(AccessError::UserExists(request.name).into());
     }
@@ -35,6 +38,7 @@ pub(crate) async fn create(
         grants: grants(request.grants)?,
         tokens: tokens(request.tokens)?,
         identities: identities(request.identities)?,
+        // A new user has no earlier quota, so the fields that are not set mean no limit.
         quota: changed_quota(None, request.quota)?,
     };
     check_counts(&user)?;
@@ -65,6 +69,9 @@ pub(crate) async fn list(
     Ok(response)
 }
 
+/// Serves an AlterUser request: adds and revokes permissions, tokens and identities, and changes
+/// the quota, all in one change of the metadata. It is an error to revoke a token or an identity
+/// that the user lacks, but not to revoke such a permission.
 pub(crate) async fn alter(
     context: &Context,
     request: api::AlterUserRequest,
@@ -84,6 +91,7 @@ pub(crate) async fn alter(
     let granted = grants(grant)?;
     let revoked = grants(revoke)?;
     let added = tokens(add_tokens)?;
+    // `change` runs this closure again if another request changes the user in the meantime.
     let alter = |known: Option<User>| {
         let mut user = known.ok_or_else(|| AccessError::UnknownUser(name.clone()))?;
         for id in &revoke_tokens {
@@ -122,6 +130,7 @@ pub(crate) async fn alter(
     Ok(api::AlterUserResponse { user: altered.as_ref().map(shown) })
 }
 
+/// Serves a DeleteUser request: removes the user from the metadata. Fails if the user is unknown.
 pub(crate) async fn delete(
     context: &Context,
     request: api::DeleteUserRequest,
@@ -129,6 +138,7 @@ pub(crate) async fn delete(
 ) -> Result<api::DeleteUserResponse, Error> {
     let name = request.name;
     let delete = |known: Option<User>| match known {
+        // For `change`, the result `None` means that the user is deleted.
         Some(_) => Ok(None),
         None => Err(AccessError::UnknownUser(name.clone()).into()),
     };
@@ -298,6 +308,7 @@ fn tokens(requested: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
     Ok(tokens)
 }
 
+/// Fails if a user has more permissions, tokens or identities than the limits allow.
 fn check_counts(user: &User) -> Result<(), Error> {
     if user.grants.len() > GRANTS_MAX {
         return Err(Error::LimitReached { limit: "permissions of a user", max: GRANTS_MAX as u64 });

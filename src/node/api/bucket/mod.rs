@@ -240,6 +240,9 @@ impl BucketAccess {
         })
     }
 
+    /// Returns the load of block `n` of an object, and starts the load unless it is cached. The
+    /// load runs in the background, also if the caller drops the result, and first waits for
+    /// memory.
     fn block(
         &self,
         store: &Store,
@@ -251,11 +254,15 @@ impl BucketAccess {
         self.blocks.get((name, n), || {
             let store = store.clone();
             let range = summary.range_of(&name, n);
+            // One permit is one byte. Without `min`, a block that is larger than the whole budget
+            // would wait forever.
             let permits = (range.end - range.start).min(self.memory_bytes.into()) as u32;
             let reserved = self.memory.clone().acquire_many_owned(permits);
             async move {
                 let _permit = reserved.await.expect("the semaphore is never closed");
                 let path = object_path(directory, &name);
+                // The entries share these bytes, so the permit is held until the last entry is
+                // dropped.
                 let bytes = Bytes::from_owner(CountedBytes {
                     bytes: store.get_range(&path, range).await?,
                     _permit,

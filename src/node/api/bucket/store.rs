@@ -226,6 +226,8 @@ impl Store {
         self.get_part(path, None).await
     }
 
+    /// Returns exactly the bytes in `range` of an object. An object that ends before the end of the
+    /// range is reported as damaged.
     pub(crate) async fn get_range(
         &self,
         path: &str,
@@ -233,7 +235,8 @@ impl Store {
     ) -> Result<Bytes, BucketError> {
         let truncated = || damaged(path, "it is truncated");
         let bytes = match self.get_part(path, Some(range.clone())).await {
-            // Stores refuse a range that begins after the end.
+            // Stores refuse a range that begins after the end of the object. That error looks like
+            // an outage, and only the size of the object tells the two apart.
             Err(BucketError::Unavailable(_))
                 if self.size(path).await.is_ok_and(|size| size < range.end) =>
             {

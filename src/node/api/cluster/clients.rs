@@ -62,6 +62,8 @@ impl ConnectedClients {
         ClientEntry { all: self.clone(), number, description }
     }
 
+    /// Returns the connections that have sent a request, the oldest one first. `node` is the id of
+    /// this node, for the response.
     fn describe(&self, node: NodeId) -> Vec<api::ConnectedClient> {
         let mut clients = Vec::new();
         for description in self.lock().values() {
@@ -111,6 +113,8 @@ impl Drop for ClientEntry {
     }
 }
 
+/// Serves a ListClients request: returns the connections of one node, or of all nodes if `node_id`
+/// is 0. A node that does not answer is named in `silent_node_ids`, and does not fail the call.
 pub(crate) async fn list(
     context: &Context,
     request: api::ListClientsRequest,
@@ -131,6 +135,7 @@ pub(crate) async fn list(
             None => response.silent_node_ids.push(id),
         }
     }
+    // The list has no pages, so the client must ask for less.
     if response.encoded_len() > RESPONSE_BYTES_MAX {
         let count = response.clients.len();
         return Err(Error::field("node_id", format!("one node: {count} clients are connected")));

@@ -15,6 +15,9 @@ use crate::peer::RequestContext;
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;
 
+/// Serves a GetMetrics request, or forwards it to the node that it names. Returns the text of the
+/// metrics whose names begin with one of `names`, or of all metrics if `names` is empty. If
+/// `history_of_group` is set, returns the recorded samples instead.
 pub(crate) async fn get(
     context: &Context,
     request: api::GetMetricsRequest,
@@ -33,6 +36,7 @@ pub(crate) async fn get(
         return context.forward(node, request, call).await;
     }
     if let Some(name) = history_of_group {
+        // The samples have the lag of the named group. An empty name means all groups.
         let group = if name.is_empty() { None } else { Some(find(context, name).await?.1.id) };
         let history = context.history().samples(Instant::now(), group);
         return Ok(api::GetMetricsResponse { text: String::new(), history });

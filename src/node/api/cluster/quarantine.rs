@@ -23,11 +23,16 @@ pub(super) async fn describe(context: &Context) -> Vec<api::QuarantinedLog> {
     timeout(DISK_TIMEOUT, described).await.map_or(Vec::new(), Result::unwrap_or_default)
 }
 
+/// Describes each entry of the quarantine directory, which has the logs and files that the node has
+/// set aside instead of deleting them. Waits for the disk. `missing_records` has the offsets that
+/// only the quarantined log has. It is `None` if that is unknown, for example because this node has
+/// no replica of the partition, or because `COMPARISON_MAX` is over.
 fn describe_all(node: &Node) -> storage::Result<Vec<api::QuarantinedLog>> {
     let until = Instant::now() + COMPARISON_MAX;
     let state = node.state();
     let mut described = Vec::new();
     for name in node.dir().quarantined_logs()? {
+        // The name is the id of the log, with a suffix like `.1` if that name was taken.
         let id = name.split('.').next().and_then(LogId::parse);
         let target = id.and_then(topic_of).and_then(|(id, n)| Some((state.topic(id)?, n)));
         let live = id.and_then(|id| node.replica(id));

@@ -16,6 +16,8 @@ use crate::peer::RequestContext;
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;
 
+/// Serves a Rebalance request: starts or stops the rebalance, or only describes it. A start is
+/// refused while a node does not answer. Each action returns the state after it.
 pub(crate) async fn rebalance(
     context: &Context,
     request: api::RebalanceRequest,
@@ -33,6 +35,8 @@ pub(crate) async fn rebalance(
                     "node {silent} does not answer; `quipu doctor` finds the reason"
                 )));
             }
+            // `rate_bytes` limits the bytes per second that each node sends to new replicas. 0
+            // means no limit.
             set_rebalance(context, Some(request.rate_bytes)).await?;
         }
         RebalanceAction::Stop => set_rebalance(context, None).await?,
@@ -40,11 +44,15 @@ pub(crate) async fn rebalance(
     describe_rebalance(context).await
 }
 
+/// Starts the rebalance with a rate, or ends it if `rate_bytes` is `None`.
 async fn set_rebalance(context: &Context, rate_bytes: Option<u64>) -> Result<(), Error> {
+    // Without an `index`, the command applies to whichever rebalance is running.
     let set = CommandKind::SetRebalance(SetRebalance { rate_bytes, index: None });
     context.propose(set).await.map(drop)
 }
 
+/// Returns the state of the rebalance, and the first moves that would balance the cluster now.
+/// Changes nothing.
 pub(crate) async fn describe_rebalance(context: &Context) -> Result<api::RebalanceResponse, Error> {
     let state = context.state(Freshness::SinceStart).await?;
     let slots = context.node().all_replica_slots();

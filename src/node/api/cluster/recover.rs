@@ -86,6 +86,8 @@ fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
     !report.has_diverged
 }
 
+/// Returns for each node the index of the last metadata entry that the node has applied. The index
+/// is 0 if the copy must not count: the node does not answer, or its metadata has diverged.
 fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
     let node = context.node();
     let state = node.state();

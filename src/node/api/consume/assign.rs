@@ -127,14 +127,19 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
     }
 }
 
+/// Returns the partitions that a request names, or all partitions of the topic if it names none.
+/// Validates their start and end positions, but does not look up the offsets yet.
 async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted>, Error> {
     let topic = request.topic.as_str();
     let id = request.topic_id.as_str();
     let mut partitions = request.partitions.clone();
     if partitions.is_empty() {
+        // This check only lets the error name the field `start`. The loop below parses the value
+        // again, and would name `partitions.start`.
         parse_offset_spec("start", request.start.clone())?;
         if request.end.is_some() {
-            // Otherwise, a replay could succeed without the records of partitions that were just
+            // A read with an end does not get the partitions that are added later. With outdated
+            // metadata, the read would succeed without the records of partitions that were just
             // added.
             context.state(Freshness::Recent).await?;
         }
@@ -151,6 +156,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
     let mut all: Vec<Wanted> = Vec::with_capacity(partitions.len());
     for named in partitions {
         let start = parse_offset_spec("partitions.start", named.start)?;
+        // The end of a partition takes precedence over the end of the request.
         let end = parse_end("partitions.end", named.end)?.or(common_end);
         let target = context.target(topic, id, named.partition).await?;
         if all.iter().any(|other| other.target.partition == target.partition) {

@@ -113,6 +113,7 @@ async fn has_taken_over(context: &Context, group: &Group, id: &str) -> bool {
     true
 }
 
+/// Validates the fields of a join request that need no metadata.
 fn check(join: &ConsumeJoin) -> Result<(), Error> {
     let texts =
         [("instance_id", &join.instance_id), ("client_id", &join.client_id), ("rack", &join.rack)];
@@ -122,7 +123,8 @@ fn check(join: &ConsumeJoin) -> Result<(), Error> {
         }
     }
     if join.stored_batches && join.credit_bytes == 0 {
-        // Commits cannot pace such a member, because one stored batch can be hours of work.
+        // Without credit, the stream limits the records of a member by its commits. That needs
+        // single records, because one stored batch can be hours of work.
         return Err(Error::field("credit_bytes", "given, because `stored_batches` is"));
     }
     if join.positions.len() > POSITIONS_MAX {

@@ -108,12 +108,15 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Creates the member for a client that has just joined. Queues the `Joined` response as the
+    /// first output, and begins to claim the partitions that the group has assigned to the member.
     pub(super) fn new(
         context: &Context,
         joined: Joined,
         processing_timeout: Duration,
     ) -> Result<Self, Error> {
         let Joined { join, group, member, number, session, group_updates } = joined;
+        // The time for which the member may be disconnected before the group removes it.
         let grace = group.member(member).map(|member| disconnect_grace(&group, member));
         let response = api::ConsumeJoined {
             group_id: group.id.uuid().to_string(),
@@ -122,6 +125,7 @@ impl Member {
             heartbeat_interval_ms: heartbeat_interval(&group).as_millis() as u32,
             disconnect_timeout_ms: grace.unwrap_or_default().as_millis() as u32,
         };
+        // A client that gives no credit is paced: it gets further records as it commits.
         let is_paced = join.credit_bytes == 0;
         // A member without credit may ignore revocations, and process all records that it has got.
         // If it lost the partition before that, two members would process the same partition.
@@ -213,6 +217,8 @@ impl Member {
         }
     }
 
+    /// Takes a commit of the client, and queues it behind the earlier ones. A `request_id` of 0
+    /// means that the client wants no answer. An error ends the stream.
     pub(super) fn on_commit(&mut self, commit: api::ConsumeCommit) -> Result<(), Error> {
         if commit.offsets.len() > NAMED_PARTITIONS_MAX {
             let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
@@ -223,10 +229,14 @@ impl Member {
         // Cancels the pending look-up of `poll_offsets`. The next one begins with a new pause.
         self.polling = None;
         for offset in &commit.offsets {
+            // Without an answer, the commit of an unknown id would be ignored like that of a lost
+            // assignment, and the client would never notice its mistake.
             if commit.request_id == 0 && !self.assignments.has_existed(offset.assignment_id) {
                 let expected = "the `assignment_id` of a `data` message of this stream";
                 return Err(Error::field("commit.offsets.assignment_id", expected));
             }
+            // The client has processed these records, so it may get further ones before the commit
+            // is stored.
             if let Some(pace) = &mut self.pace {
                 pace.on_commit(offset.assignment_id, offset.next_offset, self.active_at);
             }
@@ -356,6 +366,9 @@ impl Member {
         }
     }
 
+    /// Carries out the steps that `assignments` has decided: claims new partitions, stops the reads
+    /// of revoked and lost partitions and tells the client, and releases partitions in the
+    /// metadata. All revocations share one response.
     fn apply_actions(&mut self, actions: Vec<Action>) {
         let mut revoked = Vec::new();
         let mut released = Vec::new();
@@ -379,6 +392,7 @@ impl Member {
         if !revoked.is_empty() {
             let revoke = self.revocation(revoked);
             self.outputs.push(Output::Send(Response::Revoke(revoke)));
+            // A revoked partition without uncommitted records need not wait for the client.
             released.extend(self.assignments.release_processed());
         }
         if !released.is_empty() {
@@ -403,6 +417,9 @@ impl Member {
         api::ConsumeRevoke { assignment_ids, deadline_ms }
     }
 
+    /// Begins to claim a partition in the background: appends a fence to its log, which rejects the
+    /// commits of former members, and loads the offset at which to read. `step` passes the result
+    /// to `on_claimed`.
     fn start_fencing(&mut self, assignment_id: u64) {
         let assignment =
             self.assignments.get(assignment_id).expect("an assignment exists until it is claimed");
@@ -519,6 +536,9 @@ impl Member {
         })
     }
 
+    /// Processes the outcomes of the running commit, each with its assignment id. Answers the
+    /// client unless `request_id` is 0, releases the revoked partitions that are now fully
+    /// committed, and starts the next queued request.
     fn on_committed(
         &mut self,
         request_id: u64,
@@ -585,6 +605,8 @@ impl Member {
         })
     }
 
+    /// Processes the result of `poll_offsets`: pairs of an assignment id and its committed offset.
+    /// An offset that has increased counts like a commit on this stream.
     fn on_polled(&mut self, offsets: Vec<(u64, u64)>) {
         self.polling = None;
         for (assignment_id, next_offset) in offsets {

@@ -72,6 +72,8 @@ pub(crate) async fn consume(
     Ok(ReceiverStream::new(queue).chain(error).boxed())
 }
 
+/// Waits for the first message of a stream, and then serves the stream until its end: for a member
+/// of a group after `join`, or for the partitions that the client names after `assign`.
 async fn run(mut stream: Stream, origin: CallSource) -> Result<(), Error> {
     let expected =
         || Error::field("message", "`join` or `assign`, within 5 s after the stream began");

@@ -160,6 +160,9 @@ pub(super) struct MultiFetcher {
 }
 
 impl MultiFetcher {
+    /// Creates a fetcher without partitions. `credit` is the number of bytes that may be sent
+    /// before the client gives more. `client` is the connection that reads the records, and
+    /// `throttle` applies the quota of its user.
     pub(super) fn new(
         context: Context,
         origin: CallSource,
@@ -299,6 +302,9 @@ impl MultiFetcher {
         }
     }
 
+    /// Starts reads for the partitions at the front of `ready`, as far as `READS_MAX` and the
+    /// credit allow. Each read reserves its size, so that concurrent reads do not use the same
+    /// credit.
     fn start_reads(&mut self) {
         while self.reading.len() < READS_MAX && self.credit > self.reserved {
             let Some(key) = self.ready.pop_front() else { return };
@@ -311,6 +317,8 @@ impl MultiFetcher {
             }
             part.at = ReadState::Read;
             self.reserved += i64::from(bytes);
+            // A read does not wait for new records, because it would hold its credit meanwhile.
+            // `wait_for_more` does the waiting.
             let request = request(part, bytes, Duration::ZERO);
             let context = self.context.clone();
             let client = self.client.clone();
@@ -319,6 +327,7 @@ impl MultiFetcher {
             let read = async move {
                 let topic = request.topic.clone();
                 let found = fetch::fetch(&context, request, call, &client).await?;
+                // The filter is looked up after the read, so that it is not older than the records.
                 if let Some(group) = group
                     && !found.batches.is_empty()
                 {
@@ -357,13 +366,17 @@ impl MultiFetcher {
         }
     }
 
+    /// Advances the position of a partition after a successful read, and schedules its next turn.
+    /// Returns `None` if the read has made no progress, or if the partition was removed meanwhile.
     fn deliver(&mut self, key: u64, (found, filter): Found) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
         part.failing_since = None;
         let position = &mut part.position;
+        // Reads can come from different replicas, and a replica that lags has a lower value.
         position.high_watermark = position.high_watermark.max(found.high_watermark);
         position.log_start_offset = found.log_start_offset;
-        // Without batches, the client continues after records that are not shown.
+        // The offsets show the progress, not the batches: a read without batches can have passed
+        // records that readers do not get, such as those of aborted transactions.
         if found.next_offset <= position.next_offset {
             self.wait_for_more(key);
             return None;
@@ -437,9 +450,12 @@ impl MultiFetcher {
         });
     }
 
+    /// Keeps a partition out of `ready` until the future `until` resolves with the new value of
+    /// `reads_leader`. The wait ends early if the partition is removed or rewound.
     fn wait(&mut self, key: u64, until: impl Future<Output = bool> + Send + 'static) {
         let Some(part) = self.parts.get_mut(&key) else { return };
         part.at = ReadState::Wait;
+        // Nothing is ever sent on this channel. `removed` resolves when `part.waits` is dropped.
         let (waits, removed) = oneshot::channel();
         part.waits = Some(waits);
         let did_read_leader = part.reads_leader;
@@ -519,6 +535,8 @@ async fn wait_for_replica(
     false
 }
 
+/// Returns the request for the next stored batches of a partition. `wait` is the time for which the
+/// fetch may wait if there are no new records.
 fn request(part: &PartitionReader, max_bytes: u32, wait: Duration) -> FetchRequest {
     FetchRequest {
         topic: part.topic.clone(),

@@ -192,6 +192,8 @@ fn verify<'a>(stored: &'a StoredBatch, scratch: &'a mut Scratch) -> Result<Verif
     Ok(verify_stored(stored.payload(), crc, stored.record_count, scratch)?)
 }
 
+/// Copies the wanted records of a stored batch at `offsets` into uncompressed batches. Each inner
+/// vector has the batches of one message: at most `PLAIN_BYTES`, or a single larger batch.
 fn convert(
     stored: &StoredBatch,
     offsets: Range<u64>,
@@ -202,6 +204,7 @@ fn convert(
     let mut splitter = Splitter::new(PLAIN_BYTES);
     let mut next = 0;
     for record in records.filter(is_wanted) {
+        // The records of a plain batch have consecutive offsets, so a gap begins a new batch.
         if record.offset_delta != next {
             splitter.close();
         }
@@ -354,9 +357,11 @@ mod tests {
             for batch in batches {
                 let stored = stored_batch(Entry::of_compacted(1, batch));
                 assert!(is_to_convert(&stored, &ALL, RECORDS));
-                for plain in convert(&stored, start..u64::MAX, &mut scratch, |_| true).unwrap().iter().flatten() {
+                let converted = convert(&stored, start..u64::MAX, &mut scratch, |_| true).unwrap();
+                for plain in converted.iter().flatten() {
                     let (crc, limits) = (Some(plain.crc), Limits::default());
-                    let verified = quipu_protocol::batch::verify(&plain.batch, crc, &limits, &mut scratch);
+                    let verified =
+                        quipu_protocol::batch::verify(&plain.batch, crc, &limits, &mut scratch);
                     let records = verified.unwrap().records();
                     assert_eq!(records.len(), plain.record_count as usize);
                     let owned = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);

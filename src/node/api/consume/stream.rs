@@ -87,6 +87,7 @@ struct Running {
 }
 
 impl Stream {
+    /// Creates the connection's side of a stream, before the first request is read.
     pub(super) fn new(
         context: &Context,
         requests: Messages<api::ConsumeRequest>,
@@ -167,6 +168,8 @@ impl Stream {
 }
 
 impl Running {
+    /// Creates a stream without a group and without partitions. The caller then sets the fields for
+    /// a member, or those for a client that names its partitions.
     fn new(stream: Stream, feed: MultiFetcher, form: Form) -> Self {
         let processing_timeout = stream.context.limits().processing_timeout;
         Self {
@@ -201,8 +204,11 @@ impl Running {
         self.throttled_until.is_some()
     }
 
+    /// Processes events until the stream ends. Returns `Ok` if the client has disconnected, if the
+    /// member has left, or if a stream without a group has sent all partitions up to their ends.
     async fn run(mut self) -> Result<(), Error> {
         while self.step().await? {
+            // None of the ends below may drop a response that waits for the client.
             if !self.outbox.is_empty() {
                 continue;
             }
@@ -213,6 +219,7 @@ impl Running {
                     break;
                 }
                 Some(member) if !member.has_uncommitted() => {
+                    // The stream had to end, and has only waited for these last commits.
                     if let Some((end, _)) = self.ending {
                         return Err(end.into());
                     }
@@ -278,13 +285,18 @@ impl Running {
             }
             () = &mut self.session_end => {
                 let address = &self.stream.address;
-                tracing::info!(%address, "removing a member that has not answered for the session timeout");
+                tracing::info!(
+                    %address,
+                    "removing a member that has not answered for the session timeout"
+                );
                 self.stream.context.counters().count_expired(1);
                 self.leave().await;
                 return Err(Error::SessionExpired);
             }
             () = sleep_until(heartbeat_at), if is_idle => self.send_heartbeat(),
-            Some(()) = OptionFuture::from(self.throttled_until.map(sleep_until)) => self.throttled_until = None,
+            Some(()) = OptionFuture::from(self.throttled_until.map(sleep_until)) => {
+                self.throttled_until = None;
+            }
             prepared = prepare(&mut self.unsent, &self.stream.context), if may_prepare => prepared?,
             (number, event) = self.feed.next(), if may_fetch => self.on_fetched(number, event)?,
         }
@@ -321,6 +333,8 @@ impl Running {
         permit.send(Ok(api::ConsumeResponse { message }));
     }
 
+    /// Handles a message of the client after the first one. Ignores an empty message. An error ends
+    /// the stream.
     fn on_request(&mut self, request: Option<Request>) -> Result<(), Error> {
         let Some(request) = request else { return Ok(()) };
         match (request, &mut self.member) {
@@ -347,6 +361,8 @@ impl Running {
             (Request::RevokeAck(ack), Some(member)) => member.on_revoke_ack(ack.assignment_ids),
             (Request::Leave(_), Some(member)) => {
                 member.on_leave();
+                // A member that leaves gets no more records, but still gets the answers to its
+                // commits.
                 self.unsent = None;
                 self.outbox.retain(|response| !matches!(response, Response::Data(_)));
             }
@@ -387,6 +403,8 @@ impl Running {
         }
     }
 
+    /// Handles an event of the fetcher. Batches wait in `unsent`, a gap is reported to the client,
+    /// and a partition that cannot be read ends the stream with its error.
     fn on_fetched(&mut self, assignment_id: u64, event: FetchEvent) -> Result<(), Error> {
         match event {
             FetchEvent::Data { topic, partition, batches, from_offset, filter, position } => {
@@ -398,6 +416,7 @@ impl Running {
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
+                // `step` fetches only while `unsent` is `None`, so this replaces no batches.
                 self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
                 self.read_at = Instant::now();
             }
@@ -432,6 +451,8 @@ impl Running {
         Ok(())
     }
 
+    /// Queues a heartbeat that tells the client the next offset and the bounds of the log for each
+    /// partition.
     fn send_heartbeat(&mut self) {
         let unsent =
             self.unsent.as_ref().map(|unsent| (unsent.assignment_id(), unsent.next_offset()));

@@ -221,6 +221,8 @@ fn fill(
     Ok(())
 }
 
+/// Decompresses and filters stored batches, and keeps only the records at `offsets`. First waits
+/// for memory in the read buffer. Each part holds its share of that memory, and the rest is freed.
 async fn convert(
     context: Context,
     stored: Vec<api::StoredBatch>,
@@ -229,6 +231,7 @@ async fn convert(
 ) -> Result<VecDeque<Part>, Error> {
     let bytes = stored.iter().map(|batch| plain_bytes(batch.payload())).sum();
     let mut reserved = context.read_buffer().reserve(bytes).await;
+    // `to_convert_together` passes several batches only if they are small enough for one message.
     let share_message = stored.len() > 1;
     let mut messages: Vec<Vec<api::StoredBatch>> = Vec::new();
     for batch in stored {

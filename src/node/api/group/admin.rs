@@ -33,6 +33,9 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum of [`Group::failures_max`].
 const ATTEMPTS_MAX: u32 = 1_000;
 
+/// Serves a CreateGroup request: validates the group, resolves its start to an offset in each
+/// existing partition, and stores the group in the metadata. With `validate_only`, returns the
+/// group without storing it.
 pub(crate) async fn create(
     context: &Context,
     request: api::CreateGroupRequest,
@@ -41,6 +44,7 @@ pub(crate) async fn create(
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
     let mut group = group_of(&request, start.clone())?;
     if let Some(webhook) = request.webhook {
+        // A new group has no earlier webhook, hence `None`.
         group.webhook = Some(webhook::checked(context, webhook, None).await?);
     }
     group.check_subscriptions()?;
@@ -60,8 +64,10 @@ pub(crate) async fn create(
         let create = CommandKind::CreateGroup(CreateGroup { group: group.clone() });
         let exists = |state: &State| state.groups().get(group.id).is_some();
         context.propose_until(call.deadline, create, exists).await?;
+        // The closure selects all topics of the group.
         hold_records(context, &group, |_| true, call).await?;
     }
+    // The empty token selects the first page of the partitions.
     let (group, _) = shown(&context.node().state(), &group, "")?;
     Ok(api::CreateGroupResponse { group: Some(group) })
 }
@@ -301,6 +307,9 @@ fn shown_id(id: Option<Id>) -> String {
     id.unwrap_or_default().uuid().to_string()
 }
 
+/// Serves a ListGroups request: returns a page of the groups whose names begin with the prefix, by
+/// name. `view` hides the groups and topics that the user may not see. The lags are those of the
+/// last regular measurement, and are missing for a group that was not measured yet.
 pub(crate) async fn list(
     context: &Context,
     view: &View,
@@ -310,6 +319,7 @@ pub(crate) async fn list(
     let state = context.local_state()?;
     let measured = measurements::collect(context).await?;
     let size = page_size(request.page_size);
+    // The token of a page is the name of its first group. It is empty for the first page.
     let from = request.page_token.as_str().max(request.prefix.as_str());
     let groups = state.groups().named_from(from);
     let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
@@ -329,6 +339,8 @@ pub(crate) async fn list(
     Ok(response)
 }
 
+/// Serves an AlterGroup request: changes the settings of a queue that the request has set, and
+/// leaves the others. Fails for a group that is not a queue.
 pub(crate) async fn alter(
     context: &Context,
     request: api::AlterGroupRequest,
@@ -373,6 +385,8 @@ pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Gr
     Ok(api::Group { partitions: Vec::new(), ..group })
 }
 
+/// Serves a DeleteGroup request. Without `force`, refuses a group with members, and a queue with
+/// unfinished records such as leased ones or dead letters. Unread records do not count.
 pub(crate) async fn delete(
     context: &Context,
     request: api::DeleteGroupRequest,
@@ -389,10 +403,11 @@ pub(crate) async fn delete(
         if records > 0 {
             return Err(Error::QueueNotEmpty { group: request.group, records });
         }
-        // DURABILITY: the queue can get records before a retry of the command. With a deadline
-        // that has passed, `propose_until` makes only one attempt.
+        // DURABILITY: the queue can get records before a retry of the command, and the check above
+        // would miss them. With a deadline that has passed, `propose_until` makes only one attempt.
         deadline = Instant::now();
     }
+    // The metadata checks for members itself. `None` deletes the group in any generation.
     let delete = DeleteGroup { id: group.id, force: request.force, generation: None };
     let is_deleted = |state: &State| state.groups().get(group.id).is_none();
     context.propose_until(deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
@@ -468,6 +483,8 @@ fn shown_mode(group: &Group) -> api::GroupMode {
     }
 }
 
+/// Describes the assignment of a partition. `member_id` is empty if no member has the partition,
+/// and `target_member_id` is empty unless the partition is moving to another member.
 fn shown_partition(
     topic: String,
     partition: u32,

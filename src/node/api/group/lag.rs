@@ -46,6 +46,8 @@ pub(crate) async fn measure(
     inspect_with(Confirmation::Leader, context, group, logs, call).await
 }
 
+/// Asks the leader of each partition for the group's offsets, and repeats failed requests until the
+/// deadline. Each log comes with the group's start offset. The results have the order of `logs`.
 async fn inspect_with(
     confirmation: Confirmation,
     context: &Context,
@@ -66,6 +68,8 @@ pub(crate) fn unfinished(queue: &GroupOffset) -> u64 {
     leased + retrying + dead_letters + blocked + delayed
 }
 
+/// Reads the offset of a group and the counts of a queue from the replica on this node, which must
+/// be the leader. `start` is the offset of a group that has none in this partition yet.
 async fn inspect_local(
     context: &Context,
     handle: &Handle,
@@ -73,11 +77,13 @@ async fn inspect_local(
     start: u64,
     confirmation: Confirmation,
 ) -> Result<GroupOffset, Error> {
+    // `read_index` lets a majority confirm that this replica still leads.
     let high_watermark = match confirmation {
         Confirmation::Majority => handle.read_index().await?,
         Confirmation::Leader if handle.is_leader() => handle.status().high_watermark,
         Confirmation::Leader => return Err(context.not_leader(handle.log())),
     };
+    // An open transaction holds an offset of the group until the transaction ends.
     // DURABILITY: the held offset is read before the committed one. In the other order, a
     // transaction that commits in between would appear in neither, and the next member would
     // process its records again.
@@ -91,6 +97,8 @@ async fn inspect_local(
     let reset_id = progress.as_ref().map_or(0, |progress| progress.reset_id);
     let position = progress.and_then(|progress| progress.position);
     let offset = position.as_ref().map_or(start, |position| position.offset);
+    // The offsets after the cursor in which the filter of a queue has found no match. The queue
+    // will never deliver them, so they must not count as lag.
     let without_match = context.scanned().after(handle.log(), group, queue.cursor);
     let oldest = queue.after(without_match).first_pending.max(log_start_offset);
     let oldest_ms =
@@ -137,6 +145,8 @@ pub(crate) async fn oldest_ms(
     }
 }
 
+/// Asks another node for the group's offsets in the partitions that it leads, in one request. The
+/// outer error means that the request has failed. Otherwise each partition has its own result.
 async fn inspect_remote(
     context: &Context,
     node: NodeId,

@@ -220,6 +220,8 @@ fn checked(
     })
 }
 
+/// Returns the partition that an offset commit names. Fails if the group does not read the topic,
+/// or if the commit has the id of another topic, such as a deleted one with the same name.
 fn target_of(
     state: &State,
     group: &Group,
@@ -332,6 +334,8 @@ fn page_of(
     Ok((partitions, next.unwrap_or_default()))
 }
 
+/// Converts the answer of a partition's leader for clients, and computes the lag. If the leader has
+/// not answered, the result has only the partition, its member and the error.
 fn shown(
     group: &Group,
     partition: GroupPartition,
@@ -352,7 +356,9 @@ fn shown(
             return api::GroupOffset { error: Some(error.detail()), ..shown };
         }
     };
+    // `without_match` counts the next offsets that the filter of a queue is known to skip.
     let next_offset = progress.offset + progress.without_match;
+    // Records that retention has deleted count as `skipped_records`, not as lag.
     let next_readable = next_offset.max(progress.log_start_offset);
     let unread = progress.high_watermark.saturating_sub(next_readable);
     let is_queue = group.mode().is_queue();
@@ -365,6 +371,8 @@ fn shown(
         generation: progress.generation,
         log_start_offset: progress.log_start_offset,
         high_watermark: progress.high_watermark,
+        // A queue has passed its blocked, leased and retrying records, but has not finished them.
+        // Dead letters and delayed records are no lag.
         lag: unread + progress.blocked + progress.leased + progress.retrying,
         lag_ms: u64::try_from(age_ms).unwrap_or(0),
         skipped_records: next_readable - next_offset,
@@ -373,7 +381,8 @@ fn shown(
         dead_letters: is_queue.then_some(progress.dead_letters),
         delayed: is_queue.then_some(progress.delayed),
         full: is_queue.then_some(progress.is_full),
-        // The partition removes its breaker only with the next lease.
+        // With `breaker_failures` 0, the queue has no circuit breaker. The partition learns that
+        // only with the next lease, and can report an open breaker until then.
         breaker_open: is_queue.then_some(progress.is_breaker_open && group.breaker_failures > 0),
         ..shown
     }

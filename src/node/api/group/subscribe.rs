@@ -57,6 +57,9 @@ fn has_lost_race(attempt: Result<(), Error>, call: RequestContext) -> Result<boo
     }
 }
 
+/// Makes one attempt to add a topic to a queue, or to change the filter and the attributes of an
+/// existing subscription. Also cancels an Unsubscribe that has not finished. Fails with
+/// `Rejection::Stale` if another change of the group came first.
 async fn try_subscribe(
     context: &Context,
     caller: Option<&Caller>,
@@ -67,17 +70,20 @@ async fn try_subscribe(
     let (state, group) = find(context, &request.group).await?;
     let known = existing(context, &group, topic)?;
     let is_new = known.is_none();
+    // `is_added` marks a topic that the queue was created without. It affects only the priority.
     let mut subscription =
         known.unwrap_or(Subscription { is_added: true, ..Subscription::to(topic) });
     if state.topic_named(topic).is_some_and(Topic::is_retired) {
         return Err(Error::UnknownTopic(topic.clone()));
     }
+    // After Unsubscribe, `ends` has the offsets up to which the queue still reads the topic.
     let is_ending = subscription.ends.is_some();
     // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
     // the cluster sign any body for the webhook, or send records that the filter holds back.
     if group.webhook.is_some()
         && let Some(caller) = caller
     {
+        // The permission `Admin` is not for a particular object, so the name is empty.
         caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
     }
     // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
@@ -91,6 +97,7 @@ async fn try_subscribe(
     }
     // DURABILITY: users of SNS expect that a published message is in their queue already, so a new
     // filter must not drop it. The old filter stays in force for the records that are stored now.
+    // Only the subscriptions of SNS have attributes in `config`.
     let is_of_sns =
         group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
     if is_of_sns && (subscription.filter != request.filter || is_ending) {
@@ -117,8 +124,10 @@ async fn try_subscribe(
         convert::check_name(topic)?;
         let found = state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
         let partitions: Vec<_> = partitions::partitions_of(found).collect();
+        // The offsets are set first, because workers read the topic as soon as the metadata has it.
         set_start(context, &group, &partitions, &start?, call).await?;
     }
+    // `false` stores the subscription instead of removing the topic.
     propose(context, &group, subscription, false).await
 }
 
@@ -149,6 +158,9 @@ async fn set_start(
     Ok(())
 }
 
+/// Makes one attempt to remove a topic from a queue. Normally only records the present log ends:
+/// the queue finishes the records before them, and `remove_if_finished` removes the topic later.
+/// Removes the topic at once with `force`, or if the queue would lose no partition.
 async fn try_unsubscribe(
     context: &Context,
     request: &api::UnsubscribeRequest,
@@ -163,6 +175,8 @@ async fn try_unsubscribe(
         let resets = resets(context, &group, &partitions, &StartOffset::Latest(true), call)
             .await
             .unwrap_or_default();
+        // `true` removes the topic. The resets drop open records, so they run only after that has
+        // succeeded.
         propose(context, &group, subscription, true).await?;
         execute(context, resets, call).await;
         return Ok(());
@@ -170,6 +184,7 @@ async fn try_unsubscribe(
     if is_pattern(&request.topic) {
         return Err(Error::field("force", "set to remove a pattern"));
     }
+    // A repeated call keeps the ends of the first one.
     if subscription.ends.is_some() {
         return Ok(());
     }

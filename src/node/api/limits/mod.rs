@@ -6,11 +6,11 @@
 //!
 //! | budget | limit | enforced in |
 //! |---|---|---|
-//! | batches that wait for their disks | `append_buffer_bytes` | `quipu_engine::partition::AppendBudget` |
+//! | batches that wait for their disks | `append_buffer_bytes` | the engine's `AppendBudget` |
 //! | connections | [`Limits::connections_max`] | `port/accept.rs` |
 //! | calls and streams | [`Limits::requests_in_flight_max`] | `calls` |
 //! | memory for clients | [`Limits::client_memory_bytes`] | the next two rows |
-//! | requests and unsent responses | half of the memory for clients | `quipu_protocol::proto::stream::ClientMemory` |
+//! | requests and unsent responses | half of the memory for clients | `stream::ClientMemory` |
 //! | converted records that are not read yet | the other half | `read_buffer` |
 //! | records that were loaded from the bucket | a further quarter | `api/bucket` |
 //! | one object for the bucket | at most a further eighth | `bucket/upload.rs` |

@@ -112,11 +112,15 @@ impl Usages {
         }
     }
 
+    /// Returns the usage of a user, and adds it at the user's first call. Reading the map takes no
+    /// lock, and an addition copies the map.
     fn of(&self, name: &str) -> Arc<Usage> {
         loop {
             if let Some(usage) = self.0.load().get(name) {
                 return usage.clone();
             }
+            // `rcu` runs the closure again if another thread has replaced the map meanwhile. The
+            // next round of the loop reads the entry, which either thread may have added.
             self.0.rcu(|all| {
                 let mut all = HashMap::clone(all);
                 let new = || Arc::new(Usage { name: name.to_owned(), ..Usage::default() });
@@ -190,6 +194,8 @@ impl Throttle {
         self.pass(|usage| &usage.changed, bytes, wait_max).await
     }
 
+    /// Waits until the user's rate for writes allows another request on `meter`, and then counts
+    /// `bytes` there. A rate of 0 means no limit: the bytes are counted without a wait.
     async fn pass(
         &self,
         meter: fn(&Usage) -> &Meter,
@@ -199,6 +205,7 @@ impl Throttle {
         let Some((usage, quota)) = self.current() else { return Ok(()) };
         let rate = quota.write_bytes_per_second;
         let turn = meter(usage).wait_for_turn(|| self.delay(meter));
+        // The turn is held until the bytes are counted, so that the next request waits for them.
         let _turn = match rate {
             0 => None,
             _ => Some(

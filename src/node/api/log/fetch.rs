@@ -189,6 +189,9 @@ fn others(context: &Context, target: &PartitionRef, from_leader: bool) -> Vec<No
     others
 }
 
+/// Forwards a fetch to the nodes in `others`, one after the other, and returns the first response.
+/// `error` is the reason why the local replica has not served the fetch. The error of another node
+/// replaces it, unless it reports local corruption.
 async fn fetch_remote(
     context: &Context,
     params: &ReadParams,
@@ -198,6 +201,7 @@ async fn fetch_remote(
     mut error: Error,
 ) -> Result<FetchResponse, Error> {
     for node in others {
+        // All attempts share one wait time, so each node gets only the rest of it.
         let left = params.wait_until.saturating_duration_since(Instant::now());
         let max_wait_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         let request = FetchRequest { max_wait_ms, ..request.clone() };
@@ -208,6 +212,8 @@ async fn fetch_remote(
             Ok(Err(other)) => error = other,
             Err(_) => return Err(error),
         }
+        // An error without a reason is a failure of that node or of the connection to it, so the
+        // next node may still answer.
         if !can_try_other_replica(&error) && error.reason().is_some() {
             return Err(error);
         }
@@ -328,6 +334,8 @@ fn map_retention_race(error: FetchError, requested: u64) -> Error {
     }
 }
 
+/// Builds the response from the batches that fit into one message, and counts them in the metrics.
+/// The response has only stored batches: `serve` converts them to single records if necessary.
 fn respond(context: &Context, params: &ReadParams, fetched: &Fetched) -> FetchResponse {
     let (batches, next_offset) = take_up_to(fetched, RESPONSE_BYTES_MAX);
     let bytes = batches.iter().map(|batch| batch.payload().len() as u64).sum();

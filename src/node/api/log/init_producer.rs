@@ -41,6 +41,8 @@ pub(crate) async fn init_producer(
     sent.map_err(|error| context.explain_refusal(&request.topic, error))
 }
 
+/// Makes one attempt to register the producer at the leader of the partition, on this node or by
+/// forwarding. `hint` is the leader that the error of the previous attempt has named.
 async fn attempt(
     context: &Context,
     target: PartitionRef,

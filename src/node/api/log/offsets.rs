@@ -133,6 +133,7 @@ async fn earliest_from_any_replica(
     }
 }
 
+/// Looks up one position at the leader of a partition, and tries again until the call's deadline.
 async fn look_up_one(
     context: &Context,
     topic: &str,
@@ -147,6 +148,8 @@ async fn look_up_one(
     send_to_leader(Kind::Query, call, attempt).await
 }
 
+/// Makes one attempt to look up a position at the leader, on this node or by forwarding. `hint` is
+/// the leader that the error of the previous attempt has named.
 async fn attempt(
     context: &Context,
     topic: &str,
@@ -172,6 +175,8 @@ async fn attempt(
     }
 }
 
+/// Resolves `spec` to an offset on the replica of this node, after a quorum has confirmed that the
+/// replica leads. A time after the last record gives the high watermark.
 async fn look_up_local(
     context: &Context,
     handle: &Handle,
@@ -184,6 +189,8 @@ async fn look_up_local(
     })?;
     let log_start = handle.log_start();
     let status = handle.status();
+    // An open transaction holds the high watermark back. Records behind it can be acknowledged
+    // already, so their offsets are valid although readers do not see them yet.
     let acknowledged_end = status.committed_end.max(high_watermark);
     let offset = match spec {
         OffsetSpec::Earliest => log_start,
@@ -212,6 +219,8 @@ async fn look_up_local(
     })
 }
 
+/// Returns the offset of the first record on the disk that is not older than `time_ms`, if there is
+/// one. Searches in memory if possible, otherwise on a thread that may wait for the disk.
 async fn offset_for_time(
     context: &Context,
     handle: &Handle,

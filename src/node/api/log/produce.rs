@@ -153,6 +153,8 @@ pub(in crate::api) fn check_for(
     context.compute(bytes, move |scratch| validate(request, target, scratch))
 }
 
+/// Checks the checksum, the encoding and the sizes of a batch against the limits of its topic, and
+/// that each record has a key if the topic is compacted. `scratch` is the memory for decompression.
 fn validate(
     request: ProduceRequest,
     target: PartitionRef,

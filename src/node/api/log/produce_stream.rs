@@ -183,6 +183,8 @@ enum Delayed {
 }
 
 impl ProduceStream {
+    /// Creates a stream that has not read a request yet. It does its work only while `next` is
+    /// polled.
     fn new(
         context: Context,
         requests: Messages<StreamRequest>,
@@ -410,6 +412,8 @@ impl ProduceStream {
         }
     }
 
+    /// Queues the response to a request, frees the request's part of the stream's limits, and
+    /// counts the request in the metrics. Must be called exactly once for each accepted request.
     fn respond(&mut self, info: RequestInfo, produced: Produced) {
         assert!(self.in_flight > 0, "request {} was answered twice", info.request_id);
         self.in_flight -= 1;
@@ -424,6 +428,7 @@ impl ProduceStream {
         self.responses.push_back(ProduceStreamResponse {
             request_id: info.request_id,
             outcome,
+            // `produce_stream` sets the real value when the response leaves.
             throttled: false,
         });
     }

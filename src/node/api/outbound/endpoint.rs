@@ -128,6 +128,8 @@ impl Endpoint {
         Self::try_parse(url).ok_or_else(|| Error::field("webhook.url", expected))
     }
 
+    /// Parses an http or https URL. Returns `None` if the URL is invalid or too long, or has
+    /// credentials. Does not check whether the node may call the host: `resolve` does that.
     pub(crate) fn try_parse(url: &str) -> Option<Self> {
         if url.len() > URL_BYTES_MAX {
             return None;
@@ -149,6 +151,8 @@ impl Endpoint {
             is_https,
             authority: authority.to_string(),
             host: authority.host().trim_matches(['[', ']']).to_owned(),
+            // `port_u16` returns `None` both for a missing and for an invalid port. Only a missing
+            // port gets the default.
             port: if authority.as_str() == authority.host() {
                 default_port
             } else {

@@ -45,6 +45,8 @@ struct Changed {
 }
 
 impl Selection {
+    /// Resolves the filter of a request to its queue and partitions. An empty topic selects all
+    /// topics of the queue, and a missing partition number selects all partitions.
     async fn new(
         context: &Context,
         filter: Option<api::FailedRecordFilter>,
@@ -185,6 +187,9 @@ impl Selection {
     }
 }
 
+/// Serves a ListFailedRecords request: returns a page of the selected records, by partition and
+/// offset. A page ends at its number of records or after `PAGE_BYTES`, so the last page can be
+/// empty.
 pub(crate) async fn list(
     context: &Context,
     request: api::ListFailedRecordsRequest,
@@ -201,6 +206,7 @@ pub(crate) async fn list(
             from = open.offset + 1;
             let content = match &open.record {
                 _ if !request.with_records => None,
+                // The queue keeps its own copy of some records. The others are read from the log.
                 Some(record) => Some(record.clone()),
                 None => match content::read(context, partition, open.offset, call).await {
                     Ok(content) => content.map(|content| content.record),
@@ -217,6 +223,7 @@ pub(crate) async fn list(
                 return Ok(response);
             }
         }
+        // The offset in the token applies only to the first partition of the page.
         from = 0;
     }
     Ok(response)
@@ -232,6 +239,8 @@ fn parse_token(token: &str) -> Result<(usize, u64), Error> {
     parsed.ok_or_else(|| Error::field("page_token", "that of the previous response"))
 }
 
+/// Converts a failed record for clients. `content` is the encoded record. The result has no content
+/// if `content` is missing or cannot be decoded.
 fn shown(
     partition: &GroupPartition,
     record: OpenRecord,

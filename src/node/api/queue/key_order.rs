@@ -175,6 +175,12 @@ pub(crate) async fn of_topics(
     found
 }
 
+/// Returns the earlier records of a topic that the queue has not finished: those from before an
+/// addition of partitions.
+///
+/// Uses the state in `orders` while it is recent, or if all earlier records are finished. Otherwise
+/// asks the leaders of the former partitions, and stores the new state. Never fails: a partition
+/// whose leader does not answer keeps its previous state.
 async fn of_topic(
     context: &Context,
     orders: &KeyOrders,
@@ -184,6 +190,8 @@ async fn of_topic(
 ) -> Arc<KeyOrder> {
     let id = (queue.id, topic.id);
     let known = orders.known().get(&id).cloned();
+    // A reset of the queue, which changes its generation, can make finished records unfinished
+    // again. A further addition moves the log ends. Either makes the stored state invalid.
     let known = known
         .filter(|known| known.generation == queue.generation && known.additions == topic.additions);
     if let Some(known) = &known
@@ -193,6 +201,7 @@ async fn of_topic(
     }
     let ends = ends(&topic.additions);
     let before = known.map(|known| known.partitions.clone());
+    // Without a state, all earlier records count as unread, so that later records wait.
     let before = before.unwrap_or_else(|| vec![Earlier::default(); ends.len()]);
     let order = KeyOrder {
         additions: topic.additions.clone(),
@@ -203,6 +212,7 @@ async fn of_topic(
     // With the new time in `asked`, concurrent calls use this state and do not query the leaders.
     orders.store(id, Arc::new(order.clone()));
     let former = before.into_iter().enumerate().map(|(n, before)| async move {
+        // A partition whose earlier records are all finished stays so, and needs no request.
         if before.is_over(ends[n]) {
             before
         } else {

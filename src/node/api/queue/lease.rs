@@ -323,6 +323,8 @@ impl Lease {
         Ok((deliveries, end))
     }
 
+    /// Wraps a leased record for the worker, with the receipt by which the worker settles the
+    /// record. `attempt` counts from 1, and only failed deliveries raise it.
     fn delivery(&self, offset: u64, append_time_ms: i64, record: api::LogRecord) -> api::Delivery {
         let GroupPartition { topic, target } = &self.partition;
         let receipt = Receipt {

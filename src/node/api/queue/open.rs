@@ -53,6 +53,8 @@ pub(super) async fn ask(
     send_to_leader(Kind::Query, call, attempt).await
 }
 
+/// Lists up to `COUNT_MAX` open records from the replica on this node, after a quorum has confirmed
+/// that the replica leads. Also returns the cursor: the first offset that the queue has not passed.
 async fn list_here(
     handle: &Handle,
     queue: GroupId,
@@ -62,10 +64,13 @@ async fn list_here(
     handle.read_index().await?;
     let count_max = request.count_max.min(COUNT_MAX);
     let queue_ref = QueueRef { group: queue, start: request.start };
+    // The cursor is read before the records. So a record below the cursor that is not open in the
+    // list is really finished, and was not just taken between the two reads.
     let cursor = handle.queue_counts(queue_ref).await?.cursor;
     let mut records = handle.open_records(queue, ListOpenRequest { count_max, ..request }).await?;
     let log_start = handle.log_start();
     for record in &mut records {
+        // The log no longer has the record, and the queue has not kept a copy of it.
         record.is_deleted = record.offset < log_start && record.record.is_none();
     }
     Ok(ListOpenResponse { records, cursor })

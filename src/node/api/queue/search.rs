@@ -122,6 +122,9 @@ impl Search<'_> {
         }
     }
 
+    /// Groups the partitions by the node that leads them. Leaves out a partition whose leader is
+    /// unknown, or is on another node while the call may not be forwarded. Then `is_complete` is
+    /// false.
     fn leaders(&self) -> Leaders {
         let mut leaders = Leaders { here: Vec::new(), there: BTreeMap::new(), is_complete: true };
         for (n, searched) in self.partitions.iter().enumerate() {

@@ -40,22 +40,31 @@ struct Outcome {
     leased: Vec<String>,
 }
 
+/// Serves an Ack request: finishes the records, and returns the receipts that were no longer valid.
 pub(crate) async fn ack(
     context: &Context,
     request: api::AckRequest,
     call: RequestContext,
 ) -> Result<api::AckResponse, Error> {
     let count = request.receipts.len();
+    // The empty text is the error to store, which only a Nack has.
     let outcome = settle(context, request.receipts, Settlement::FINISH, "", call).await?;
     add(&context.counters().queue_finished, (count - outcome.lost.len()) as u64);
     Ok(api::AckResponse { lost: outcome.lost })
 }
 
+/// Serves a Nack request: ends the leases of records that a worker has not processed, and returns
+/// the receipts that were no longer valid.
+///
+/// By default the delivery counts as a failure, and the record comes again after a delay, or
+/// becomes a dead letter after too many failures. With `postpone` the delivery does not count as a
+/// failure. With `dead_letter` the record becomes a dead letter at once.
 pub(crate) async fn nack(
     context: &Context,
     request: api::NackRequest,
     call: RequestContext,
 ) -> Result<api::NackResponse, Error> {
+    // A delay keeps a record from all workers, as a lease does, and has the same limit of 12 hours.
     if request.retry_after_ms.is_some_and(|delay_ms| delay_ms > LEASE_MS_MAX) {
         return Err(Error::field("retry_after_ms", format!("at most {LEASE_MS_MAX}")));
     }
@@ -64,8 +73,12 @@ pub(crate) async fn nack(
     }
     let returned = Return {
         has_failed: !request.postpone,
+        // `None` does not mean "at once": the partition then chooses a backoff, which grows with
+        // the failures of the record.
         delay_ms: request.retry_after_ms,
         is_rejected: request.dead_letter,
+        // The partition stores the error text of a failure. `has_reason` makes it store the text of
+        // a postponed record, too, so that an operator can see why the record waits.
         has_reason: request.postpone && !request.error.is_empty(),
         ..Return::default()
     };
@@ -251,6 +264,8 @@ pub(super) fn command(
     Command::SettleRecords(settlement_of(queue, deliveries, settlement, error))
 }
 
+/// Returns the content of a command that settles deliveries. `error` is the text for operators that
+/// is stored with a failed record, or empty.
 fn settlement_of(
     queue: &Group,
     deliveries: impl Iterator<Item = DeliveryId>,
@@ -262,6 +277,8 @@ fn settlement_of(
         deliveries: deliveries.collect(),
         settlement: Some(settlement),
         error: error.to_owned(),
+        // The partition does not read the metadata, so each command carries the number of failures
+        // that make a record a dead letter.
         failures_max: queue.failures_max,
         ..SettleRecords::default()
     }

@@ -94,6 +94,9 @@ impl WorkStream {
         }
     }
 
+    /// Runs one request, and returns its encoded response. An error becomes part of the response,
+    /// and does not end the stream. The returned share counts the response for the memory of the
+    /// client until the share is dropped.
     async fn answer(&self, session: &Session, request: WorkRequest) -> Counted {
         let mut share = self.client.share();
         // Small messages count, too: a connection can have 1,000 streams with 256 of them each.

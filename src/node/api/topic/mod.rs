@@ -96,6 +96,9 @@ struct Created {
     topic: api::Topic,
 }
 
+/// Creates a topic: chooses the nodes of its replicas unless `chosen` names them, stores the topic
+/// in the metadata, and waits a limited time for its leaders. Does not check the name, so that it
+/// can also create internal topics. With `validate_only`, changes nothing.
 async fn create_named(
     context: &Context,
     request: api::CreateTopicRequest,
@@ -103,6 +106,8 @@ async fn create_named(
     call: RequestContext,
 ) -> Result<Created, Error> {
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
+    // The lock is held until the topic is stored. Otherwise, topics that are created at the same
+    // time would get the same nodes.
     let placing = context.lock_placement().await;
     context.try_catch_up().await;
     wait_for_seeds(context, call.deadline).await;
@@ -116,12 +121,14 @@ async fn create_named(
         return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
     }
     state.check_partition_quotas(&request.name, partitions)?;
+    // The empty slice stands for the existing partitions: a new topic has none.
     let placed = place(context, &state, &[], partitions, replicas, chosen)?;
     if request.validate_only {
         let config = settings.show();
         let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
         return Ok(Created { id: None, topic });
     }
+    // This id is a placeholder. `propose` chooses the real one.
     let id = Id::default();
     let Settings { config, texts: settings } = settings;
     let create = CreateTopic { id, name: request.name, config, partitions: placed, settings };
@@ -133,6 +140,7 @@ async fn create_named(
     if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
         return Err(Error::OutcomeUnknown);
     }
+    // All partitions are new, so the wait begins with partition 0.
     wait_for_leaders(context, id, 0, call.deadline).await;
     Ok(Created { id: Some(id), topic: api::Topic::default() })
 }
@@ -218,6 +226,9 @@ async fn wait_for_leaders(context: &Context, id: Id, first: u32, deadline: Insta
     }
 }
 
+/// Serves a ListTopics request: returns a page of the topics whose names begin with the prefix, by
+/// name. The sizes are those of the last regular measurement, and are missing for a topic that was
+/// not measured yet.
 pub(crate) async fn list(
     context: &Context,
     view: &View,
@@ -227,6 +238,7 @@ pub(crate) async fn list(
     let state = context.state(Freshness::SinceStart).await?;
     let measured = measurements::collect(context).await?;
     let size = page_size(request.page_size);
+    // The token of a page is the name of its first topic. It is empty for the first page.
     let from = if request.page_token > request.prefix {
         request.page_token.as_str()
     } else {
@@ -266,6 +278,9 @@ pub(crate) async fn list(
     Ok(api::ListTopicsResponse { topics, next_page_token })
 }
 
+/// Serves an AlterTopic request: resets and sets settings of a topic, and returns the topic. The
+/// command has the previous settings, and the metadata rejects it if they have changed. The call
+/// then begins again, so it does not undo a concurrent change.
 pub(crate) async fn alter(
     context: &Context,
     request: api::AlterTopicRequest,
@@ -418,6 +433,8 @@ pub(crate) async fn place_partitions(
     Ok(AddPartitions { id, from, partitions, additions: Vec::new() })
 }
 
+/// Serves a DeleteTopic request: removes the topic from the metadata, and returns its id. If the
+/// request has an id, deletes only the topic with that id, and not a new topic with the same name.
 pub(crate) async fn delete(
     context: &Context,
     request: api::DeleteTopicRequest,
@@ -435,6 +452,8 @@ pub(crate) async fn delete(
     Ok(api::DeleteTopicResponse { id: id.uuid().to_string() })
 }
 
+/// Serves a DescribeTopic request: returns a topic with the last measured sizes of its partitions.
+/// Finds the topic by its id if the name is empty. Also describes internal topics.
 pub(crate) async fn describe(
     context: &Context,
     request: api::DescribeTopicRequest,

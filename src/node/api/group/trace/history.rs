@@ -114,6 +114,8 @@ impl History {
         events
     }
 
+    /// Returns the event that a command outside a transaction causes for the record at `offset`,
+    /// with the id of its group. Returns `None` if the command does not concern the record.
     fn event_of(&self, command: &Command, offset: u64) -> Option<(Id, TraceEvent)> {
         match command {
             Command::SettleRecords(settle) => of_settlement(settle, offset),
@@ -191,10 +193,14 @@ fn of_upcoming(group: Id, upcoming: &Upcoming, offset: u64) -> Option<(Id, Trace
     Some(event(group, kind))
 }
 
+/// Returns the event for a command that settles the record at `offset`. Returns `None` if the
+/// command does not name the record, or if a trace does not show its kind, such as the extension of
+/// a lease.
 fn of_settlement(settle: &SettleRecords, offset: u64) -> Option<(Id, TraceEvent)> {
     let delivery = settle.deliveries.iter().find(|id| id.offset == offset)?.delivery;
     let (kind, error) = match settle.settlement? {
         Settlement::Finish(_) => (TraceKind::Finished, ""),
+        // `true` means that the record has expired, and `false` that the offset has no record.
         Settlement::Discard(true) => return Some(event(settle.group, TraceKind::Expired)),
         Settlement::Redrive(_) => (TraceKind::Redriven, ""),
         Settlement::Return(Return { is_rejected: true, .. }) => {

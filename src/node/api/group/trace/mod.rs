@@ -26,11 +26,14 @@ use crate::api::queue::content;
 use crate::api::{Context, Error, Route};
 use crate::peer::RequestContext;
 
+/// Serves a TraceRecord request: returns one page of the trace of a record. The leader of the
+/// partition builds the page, so another node forwards the request.
 pub(crate) async fn trace(
     context: &Context,
     request: api::TraceRecordRequest,
     call: RequestContext,
 ) -> Result<api::TraceRecordResponse, Error> {
+    // The request has no topic id, and the empty id accepts any topic with this name.
     let target = context.target(&request.topic, "", request.partition).await?;
     let partition = &GroupPartition { topic: request.topic.clone(), target };
     let request = &request;
@@ -59,12 +62,16 @@ struct Trace<'a> {
 }
 
 impl Trace<'_> {
+    /// Returns the page of the trace that `token` names, or the first page if `token` is empty. The
+    /// first page begins with the event `Stored`. Only the last page has the present state of the
+    /// record in each group.
     async fn page(
         &self,
         token: &str,
         call: RequestContext,
     ) -> Result<api::TraceRecordResponse, Error> {
         let Self { context, offset, .. } = *self;
+        // The token is the encoded state of the search. An empty token decodes to a new search.
         let history =
             URL_SAFE_NO_PAD.decode(token).ok().and_then(|token| History::decode(&*token).ok());
         let Some(history) = history else {
@@ -80,12 +87,15 @@ impl Trace<'_> {
             });
         }
         let log = self.handle.reader().clone();
+        // Only committed entries count, and only those that this replica has stored.
         let last_index = self.handle.status().committed_index.min(log.last_index());
+        // The search waits for the disk, so `check_copy` runs it on another thread.
         let (events, rest) =
             context.check_copy(move || history.read(&log, offset, last_index)).await??;
         context.try_catch_up().await;
         let state = context.node().state();
         response.events.extend(events.into_iter().map(|(id, event)| {
+            // A deleted group has no name any more, so the event shows its id.
             let group = state
                 .groups()
                 .get(id)
@@ -96,6 +106,7 @@ impl Trace<'_> {
             response.next_page_token = URL_SAFE_NO_PAD.encode(rest.encode_to_vec());
             return Ok(response);
         }
+        // The empty name is before all others, so the loop visits all groups.
         for group in state.groups().named_from("") {
             if group.mode() == Mode::Link || !reads_name(group, &self.partition.topic) {
                 continue;
