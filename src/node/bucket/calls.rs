@@ -45,11 +45,15 @@ struct Claim {
     oldest_ms: i64,
 }
 
+/// Serves SetBucket: sets the bucket and its history, or pauses or continues the uploads. Unless
+/// the request pauses them, checks first that all nodes can use the bucket, and takes the bucket
+/// with a new lease if this cluster is not its owner yet.
 pub(crate) async fn set(
     context: &Context,
     request: api::SetBucketRequest,
     call: RequestContext,
 ) -> Result<api::SetBucketResponse, Error> {
+    // A history of 0 keeps the current value.
     if (1..HISTORY_MIN.as_millis() as u64).contains(&request.history_ms) {
         return Err(Error::field("the history", "at least one minute"));
     }
@@ -62,11 +66,13 @@ pub(crate) async fn set(
         None => None,
     };
     let change = |state: &State| {
+        // The metadata can have changed while the nodes checked the bucket.
         check_settings(state, &request)?;
         let new = || Bucket { history_ms: HISTORY_DEFAULT.as_millis() as u64, ..Bucket::default() };
         let mut bucket = state.bucket().cloned().unwrap_or_else(new);
         if bucket.url != url {
             bucket.url.clone_from(&url);
+            // This makes all nodes check that the new bucket has their objects and tails.
             bucket.check_number += 1;
         }
         bucket.set_mode(if request.is_paused { BucketMode::Paused } else { BucketMode::Active });
@@ -76,6 +82,8 @@ pub(crate) async fn set(
         if let Some(Claim { lease, oldest_ms }) = claim {
             bucket.lease = lease;
             bucket.oldest_ms = bucket.oldest_ms.max(oldest_ms);
+            // Tails store the changes of the metadata after this index. If no tail has stored any
+            // yet, they begin with the changes from now on.
             if bucket.metadata_index == 0 {
                 bucket.metadata_index = state.applied_index();
             }
@@ -83,6 +91,7 @@ pub(crate) async fn set(
         Ok(Some(bucket))
     };
     let bucket = replace_bucket(context, change).await?.expect("the change returns a bucket");
+    // No node gets a permit to upload until the object `owner` has the new claim, too.
     if let (Some(store), Some(_)) = (store, claim) {
         Owner::write(context, &store, &bucket).await?;
         // The audit log hides the URL of a request, because a refused URL can have a password.
@@ -140,6 +149,7 @@ async fn claim(
         )?;
     }
 
+    // All nodes must see this empty object, which shows that they use the same bucket.
     let path = format!("checks/{}", Uuid::new_v4());
     store.put(&path, vec![Bytes::new()]).await.map_err(unusable)?;
     let request = CheckBucketRequest { url: url.to_owned(), path: path.clone(), writes: true };
@@ -251,6 +261,7 @@ pub(super) fn open(context: &Context, url: &str) -> Result<Store, Error> {
     Store::open(url, context.bucket().counters.clone()).map_err(refuse)
 }
 
+/// Turns an error of the store at `url` into an error that tells the operator what to check.
 pub(super) fn unusable(context: &Context, url: &str, error: &BucketError) -> Error {
     let node = context.node().id();
     Error::Precondition(match error {
@@ -288,6 +299,7 @@ pub(super) fn restore_runs() -> Error {
     Error::Precondition(text.to_owned())
 }
 
+/// Converts a bucket of the metadata to its form in the API.
 fn show(state: &State, bucket: &Bucket) -> api::Bucket {
     let mode = match bucket.mode() {
         BucketMode::Active => api::BucketState::Active,
@@ -307,6 +319,8 @@ fn show(state: &State, bucket: &Bucket) -> api::Bucket {
     }
 }
 
+/// Returns the progress of a running restore. The numbers of partitions are 0 until the restore has
+/// created all its hidden topics.
 fn progress(state: &State, restore: &Restore) -> api::RestoreProgress {
     let mut progress = api::RestoreProgress {
         time_ms: restore.time_ms,
@@ -319,6 +333,7 @@ fn progress(state: &State, restore: &Restore) -> api::RestoreProgress {
         for topic in state.topics() {
             if let Some(hidden) = &topic.restore {
                 progress.partitions += topic.partitions.len() as u32;
+                // `cuts` has only the partitions that are not completely copied yet.
                 progress.complete_partitions += (topic.partitions.len() - hidden.cuts.len()) as u32;
             }
         }
@@ -326,6 +341,8 @@ fn progress(state: &State, restore: &Restore) -> api::RestoreProgress {
     progress
 }
 
+/// Serves DescribeBucket. The response is empty if the cluster has no bucket. Only a request with
+/// `with_details` reads the bucket and asks the other nodes for their problems.
 pub(crate) async fn describe(
     context: &Context,
     view: &View,
@@ -335,6 +352,7 @@ pub(crate) async fn describe(
     let state = context.state(Freshness::Linearizable).await?;
     let Some(bucket) = state.bucket() else { return Ok(api::DescribeBucketResponse::default()) };
     let mut shown = show(&state, bucket);
+    // The caller may see only a part of the cluster.
     if !view.is_complete() {
         // These texts name the topics and groups of all teams.
         shown.last_restore = None;
@@ -347,6 +365,7 @@ pub(crate) async fn describe(
     if !request.with_details {
         return Ok(response);
     }
+    // These topics have no backup. The hidden topics of a running restore do not count.
     let excluded = state.topics().filter(|topic| topic.restore.is_none() && !is_uploaded(topic));
     response.excluded_topics = excluded.take(LISTED_MAX).map(|topic| topic.name.clone()).collect();
     response.problems = problems(context, &state, call).await;

@@ -42,6 +42,8 @@ pub(super) struct MetadataReplay {
 }
 
 impl Changes {
+    /// Converts entries of the metadata log to their form in a tail, without the credentials of
+    /// links. This node must have applied the entries.
     pub(super) fn of(entries: &[Entry]) -> Self {
         let mut changes = Self::default();
         for Entry { header, payload } in entries {
@@ -51,6 +53,7 @@ impl Changes {
                 command = Some(applied.expect("this node has applied the command"));
             }
             if let Some(Command { kind: Some(CommandKind::SetLink(set)) }) = &mut command {
+                // `access` has the token for the other cluster, which must stay out of the bucket.
                 for link in std::iter::once(&mut set.link).chain(&mut set.previous) {
                     link.access = None;
                 }

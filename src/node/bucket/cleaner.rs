@@ -147,6 +147,8 @@ impl Task for Cleaner {
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
     const STEP_TIME_MAX: Duration = INTERVAL_MAX;
 
+    /// Cleans the bucket if this node leads the metadata, and a run is due or the last run has
+    /// failed.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         if !node.leads_metadata() {

@@ -51,6 +51,8 @@ impl Task for Eviction {
     const NAME: &'static str = "bucket_eviction";
     const EFFECT: &'static str = "the node does not notice when its disk becomes too full";
 
+    /// Measures the disk, and chooses the records that leave it: in each round while the disk is
+    /// too full, and otherwise once in `QUIET_ROUNDS` rounds.
     async fn step(&mut self) -> Result<(), Failures> {
         if self.context.node().state().bucket().is_none() {
             return Ok(());
@@ -58,11 +60,14 @@ impl Task for Eviction {
         let is_regular = self.round.is_multiple_of(QUIET_ROUNDS);
         self.round = self.round.wrapping_add(1);
         if is_regular {
+            // The caches for reads from the bucket use this timer to free their unused memory.
             self.context.bucket().sweep();
         }
         let context = self.context.clone();
         let visit = move || {
             let measured = excess_bytes(&context);
+            // If the disk cannot be measured, `local.retention.*` still applies. The error is
+            // returned afterwards.
             let excess_bytes = *measured.as_ref().unwrap_or(&0);
             if is_regular || excess_bytes > 0 {
                 evict(&context, excess_bytes);

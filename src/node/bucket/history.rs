@@ -112,6 +112,7 @@ pub(super) struct Pieces {
 }
 
 impl History {
+    /// Lists the tails of a bucket, without reading any of them.
     pub(super) async fn list(store: Store) -> Result<Self, BucketError> {
         let mut written_ms = HashMap::new();
         for listed in store.list("tails").await? {
@@ -121,6 +122,7 @@ impl History {
         }
         let tails = Tails::of(written_ms.keys().copied().collect());
         Ok(Self {
+            // A restore must work even if the object `owner` is lost.
             store: store.accepting_lost_owner(),
             tails,
             written_ms,
@@ -321,12 +323,14 @@ impl History {
             let Some(next) = self.metadata(tail, &index).await? else { continue };
             checkpoints += 1;
             replay.confirm(next.state.applied_index(), tail.time_ms);
-            // The first format of tails has no changes. Mostly, there was none.
+            // Tails of generation 0 have the first format, which stores no changes. If the next
+            // checkpoint has the same topics and groups, the replay assumes that nothing changed.
             let has_no_changes = base.tail.generation == 0;
             if has_no_changes
                 && checkpoints == 1
                 && has_same_definitions(&replay.state, &next.state)
             {
+                // Every state has reached index 0, so this confirms the time unconditionally.
                 replay.confirm(0, tail.time_ms);
             }
         }
@@ -404,6 +408,8 @@ impl History {
             .buffered(TAILS_IN_MEMORY_MAX)
     }
 
+    /// Reads the entries from one tail that the logs need to reach their rows in `ends`. Leaves out
+    /// entries that are missing or damaged, and notes the tail as unreadable then.
     async fn pieces_in(&self, tail: TailName, ends: &Rows) -> Result<Pieces, BucketError> {
         let Some(index) = self.index(tail).await? else { return Ok(Pieces::default()) };
         let mut rows = index.rows.clone();
@@ -414,6 +420,7 @@ impl History {
         let (Some(first), Some(last)) = (rows.first(), rows.last()) else {
             return Ok(Pieces::default());
         };
+        // One request reads everything from the first to the last needed row.
         let bytes = last.position + last.bytes - first.position;
         let mut pieces = Pieces { by_log: Vec::new(), bytes };
         let Some(buffer) = self.read(tail, first.position, bytes, Ok).await? else {
@@ -439,6 +446,8 @@ impl History {
             .try_filter_map(|found| std::future::ready(Ok(found)))
     }
 
+    /// Returns the index at the start of a tail, which has its rows and the sizes of its parts.
+    /// Returns `None` if the tail is missing or damaged. Caches the index.
     async fn index(&self, tail: TailName) -> Result<Option<Arc<Index>>, BucketError> {
         if let Some(index) = lock(&self.indexes).get(&tail) {
             return Ok(Some(index.clone()));
@@ -489,6 +498,8 @@ impl History {
         )
     }
 
+    /// Turns the error for a missing or damaged tail into `None`, and notes the tail as unreadable.
+    /// Other errors, such as an unavailable store, stay errors.
     fn unless_lost<T>(
         &self,
         tail: TailName,

@@ -134,7 +134,10 @@ impl Uploader<'_> {
             let (gaps, start_offset) = self.find_gaps(&archive, &bucket.suspects).await?;
             let fork = repair(&archive, &gaps, self.disk_start().await?, start_offset);
             if !gaps.is_empty() && (archive.is_backup || fork.is_some()) {
-                tracing::warn!(%log, "objects in the bucket are missing or damaged; uploading them again");
+                tracing::warn!(
+                    %log,
+                    "objects in the bucket are missing or damaged; uploading them again"
+                );
                 archive = match fork {
                     Some(fork) if !archive.is_backup => self.fork(archive, fork).await?,
                     // The replicas of a compacted topic have all its records.

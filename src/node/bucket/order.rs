@@ -31,6 +31,9 @@ pub(super) struct Tails {
 }
 
 impl Tails {
+    /// Separates the listed tails into those with a credible time and those to ignore. Walks
+    /// through the tails by generation, and decides at each fall of the time which side of the fall
+    /// is wrong: see the examples at the top of this file.
     pub(super) fn of(mut listed: Vec<TailName>) -> Self {
         listed.sort_unstable_by_key(|tail| (tail.generation, *tail));
         let mut valid: Vec<TailName> = Vec::new();
@@ -39,8 +42,11 @@ impl Tails {
         while let Some(next) = rest.first() {
             let is_later =
                 |tail: &&TailName| tail.time_ms > next.time_ms.saturating_add(CLOCK_JUMP_MS);
+            // The number of last accepted tails that are much later than `next`, although their
+            // generations are not higher.
             let contradicted = valid.iter().rev().take_while(is_later).count();
             if contradicted > 0 {
+                // Count the tails until the clocks are back at about the time from which they fell.
                 let left_ms = valid[valid.len() - 1].time_ms - CLOCK_JUMP_MS;
                 let until_return = rest.iter().position(|tail| tail.time_ms >= left_ms);
                 if let Some(count) = until_return
@@ -51,6 +57,7 @@ impl Tails {
                     rest = &rest[count..];
                     continue;
                 }
+                // Otherwise, the clocks were ahead, and have been corrected.
                 ignored.extend(valid.drain(valid.len() - contradicted..));
             }
             valid.push(*next);

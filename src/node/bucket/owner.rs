@@ -268,7 +268,8 @@ impl Owner {
     }
 
     /// Fails while the owner may be running. If its clock was far ahead, only the operator can know
-    /// that, and says so with `is_forced`.
+    /// that it is gone, and says so with `is_forced`. `advice` is appended to the error, and can be
+    /// empty.
     pub(super) fn check_is_gone(&self, is_forced: bool, advice: &str) -> Result<(), Error> {
         let silent_ms = self.written_ms.saturating_add(self.silence_ms);
         let is_from_future = self.written_ms > now_ms() + CLOCK_JUMP_MS;
@@ -350,9 +351,18 @@ impl OwnerCheck {
     }
 
     /// Replaces the lease `checked` by its next generation: first in the metadata, and then in the
-    /// object `owner`.
+    /// object `owner`. A copy of this cluster from earlier disk snapshots then has an outdated
+    /// lease, and gets no permit.
+    ///
+    /// The order matters. `Lease::continues` accepts an object with an older generation than the
+    /// metadata, because writing the object can fail. An object with a newer generation looks like
+    /// the renewal by another copy, so the nodes would revoke their own permits.
     async fn renew(&self, store: &Store, checked: Lease) -> Result<(), Error> {
+        // Two copies of a cluster can reach the same generation. The random token tells their
+        // leases apart.
         let lease = Lease { generation: checked.generation + 1, token: random(), ..checked };
+        // The tails have the metadata log up to this index, and the next tail continues after it.
+        // The index is no part of the lease: storing it here only saves a command of its own.
         let saved_index = self.permit.saved_metadata_index.load(Ordering::Relaxed);
         let renew = |bucket: &mut Bucket| {
             if bucket.lease == checked {
@@ -376,6 +386,8 @@ impl Task for OwnerCheck {
         "new records have no backup, and stay on the disks until these are full";
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
+    /// Checks the owner, if this cluster holds a lease. After a start, first lets the phase
+    /// `Watching` end, so that a copy of a running node gets no permit: see `watch_after_start`.
     async fn step(&mut self) -> Result<(), Failures> {
         if matches!(self.phase, Phase::Starting)
             && let Some(watching) = self.watch_after_start().await?
@@ -388,6 +400,8 @@ impl Task for OwnerCheck {
             && lease == watched
             && Instant::now() < until
         {
+            // No node of this cluster has renewed the lease since the start, and an original may
+            // still do so.
             return Ok(());
         }
         self.phase = Phase::Checking { claim: lease.claim, next: Instant::now() + self.interval() };
@@ -397,6 +411,8 @@ impl Task for OwnerCheck {
         Ok(())
     }
 
+    /// Waits until the watched lease changes or its time is over. In the phase `Checking`, waits
+    /// for the next interval, for a new claim, or for the revocation of the permit.
     async fn wait(&mut self) {
         let context = &self.context;
         match self.phase {

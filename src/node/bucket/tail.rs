@@ -2,7 +2,8 @@
 //! interval.
 //!
 //! ```text
-//! index | checkpoint of the metadata | changes of the metadata | entries of the first row | entries of the second row | ...
+//! index | checkpoint of the metadata | changes of the metadata
+//!       | entries of the first row | entries of the second row | ...
 //! ```
 //!
 //! The first three parts each end with a CRC-32, and each entry has checksums of its own. The index

@@ -144,6 +144,8 @@ impl Task for Tails {
     const NAME: &'static str = "bucket_tails";
     const EFFECT: &'static str = "the newest records have no backup; see `quipu backup status`";
 
+    /// Uploads a tail if the node has the permit, and sets the time of the next step: after the
+    /// interval, or after a short pause if the node may not upload yet.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = self.context.clone();
         let interval = context.limits().bucket.tail_interval;
@@ -152,6 +154,8 @@ impl Task for Tails {
         // The task `bucket_owner` reports why the node has no permit.
         let Some(store) = self.permit.store() else { return Ok(()) };
         self.due = (Instant::now() + interval, true);
+        // The upload also answers the callers that wait for a tail, such as the deletion of a
+        // topic.
         if !context.bucket().flushes.serve_with(self.upload_all(&store)).await? {
             self.due = later;
         }
@@ -238,8 +242,13 @@ impl Upload<'_> {
         Ok(())
     }
 
+    /// Uploads the tail for `time_ms`: the metadata if this node leads it, and a row for each
+    /// partition that this node leads. Splits the tail whenever it reaches `object_bytes`.
+    ///
+    /// A part that cannot be read is left out, and returned as a failure after the upload.
     async fn run(&mut self, state: &State, bucket: &Bucket, time_ms: i64) -> Result<(), Failures> {
         let node = self.context.node();
+        // Names have the generation plus 1, because 0 marks the first format of tails.
         let generation = bucket.lease.generation + 1;
         let name = TailName {
             time_ms,
@@ -255,6 +264,8 @@ impl Upload<'_> {
             failures.merge(self.add_metadata(&mut draft, state, bucket).await);
         }
         let handles = node.registry().select(Handle::is_leader);
+        // A writer is valid for one term. In a new term, a new writer uploads all entries after the
+        // archive again.
         self.series.writers.retain(|log, writer| {
             node.replica(*log).is_some_and(|handle| handle.status().term == writer.term)
         });
@@ -273,6 +284,8 @@ impl Upload<'_> {
         failures.into_result()
     }
 
+    /// Adds a checkpoint of the metadata to a tail, and the entries of the metadata log after
+    /// `bucket.metadata_index`, up to which earlier tails have them.
     async fn add_metadata(
         &self,
         draft: &mut Draft,
@@ -362,8 +375,11 @@ impl Upload<'_> {
         Ok(())
     }
 
+    /// Uploads a draft as the next tail of the series, and then notes its entries as uploaded.
     async fn put(&mut self, draft: Draft) -> Result<(), Error> {
         let Draft { name, index, mut parts, metadata_index, .. } = draft;
+        // The index comes first, and the name has its length, so a reader can request the index
+        // alone.
         parts.insert(0, seal(&index));
         let name =
             TailName { number: self.series.count, index_bytes: parts[0].len() as u64, ..name };

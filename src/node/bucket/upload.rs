@@ -69,6 +69,7 @@ impl Shared {
 }
 
 impl Uploads {
+    /// Creates the task. `object_bytes` is the size of a full object.
     pub(super) fn new(context: &Context, permit: &Arc<Permit>, object_bytes: u64) -> Self {
         let shared = Shared {
             context: context.clone(),
@@ -124,9 +125,12 @@ impl Uploads {
         }
     }
 
+    /// Spawns the task of a partition, if the partition has an upload or a check to do. The task
+    /// owns the `Leader` of the partition until `collect_finished` takes it back.
     fn start(&mut self, handle: &Handle, bucket: &Bucket) {
         let log = handle.log();
         let term = handle.status().term;
+        // The state of an earlier term does not count, because another node may have led since.
         let mut leader = match self.idle.remove(&log) {
             Some(known) if known.term == term => known,
             _ => Leader::new(term),
@@ -143,6 +147,8 @@ impl Uploads {
         });
     }
 
+    /// Returns the failures of the partitions in `handles`: the first range of records that the
+    /// bucket lacks, and the error of the last task.
     fn failures(&self, handles: &[Handle]) -> Failures {
         let context = &self.shared.context;
         let mut failures = Failures::default();
@@ -169,6 +175,8 @@ impl Task for Uploads {
     const NAME: &'static str = "bucket_uploads";
     const EFFECT: &'static str = "the backup is incomplete; see `quipu backup status`";
 
+    /// Collects the finished tasks, and starts a task for each partition that this node leads and
+    /// that has work. Does not wait for these tasks, so a later step returns their errors.
     async fn step(&mut self) -> Result<(), Failures> {
         self.collect_finished();
         let node = self.shared.context.node().clone();
@@ -200,6 +208,8 @@ impl Task for Uploads {
     }
 }
 
+/// Tells the operator that the bucket lacks the offsets in `gap`, and whether this node can upload
+/// some of them again. `disk_start` is the first offset on its disk.
 fn describe_gap(gap: &Range<u64>, disk_start: u64) -> String {
     let Range { start, end } = *gap;
     if end > disk_start {

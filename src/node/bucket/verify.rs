@@ -1,13 +1,14 @@
 //! Checks the backup. A backup that nobody checks is found damaged on the day on which it is
 //! needed.
 //!
-//! | check | finds | when |
-//! |---|---|---|
-//! | the leader of a partition lists its chain (`object`) | missing objects of the present log | regularly |
-//! | a node lists its tails (`tail_upload`) | missing tails with entries that are in no object | regularly |
-//! | [`HistoryCheck`] | missing objects and tails that only restores to earlier times need | regularly |
-//! | [`ReadFaults`] | missing and damaged objects that a consumer has run into | at once |
-//! | [`verify`] | all of these, and damage in any object or tail | when an operator asks |
+//! * The leader of a partition lists its chain (`object`), regularly. This finds missing objects of
+//!   the present log.
+//! * A node lists its tails (`tail_upload`), regularly. This finds missing tails with entries that
+//!   are in no object.
+//! * [`HistoryCheck`] finds missing objects and tails that only restores to earlier times need,
+//!   regularly.
+//! * [`ReadFaults`] finds missing and damaged objects that a consumer has run into, at once.
+//! * [`verify`] finds all of these, and damage in any object or tail, when an operator asks.
 //!
 //! Only the first two checks repair. So the others note damaged objects in the metadata as
 //! *suspects*, and raise the [`CheckEpoch`], after which all nodes repeat the first two checks.
@@ -81,6 +82,9 @@ impl Task for HistoryCheck {
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     const STEP_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
+    /// Checks that restores to earlier times would find their objects and tails, if this node leads
+    /// the metadata. A check that has passed counts for one interval of the cleaner, or until the
+    /// `CheckEpoch` changes.
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.context.node().state();
         // The task `bucket_owner` reports why the node has no permit.
@@ -125,6 +129,8 @@ impl Task for ReadFaults {
     const EFFECT: &'static str = "consumers stop at these records; put the object back, or give \
                                   up its records with `quipu topic delete-records`";
 
+    /// Returns the recent faults of readers as failures. If a fault is new, asks all nodes to check
+    /// their objects and tails, which repairs what the disks still have.
     async fn step(&mut self) -> Result<(), Failures> {
         let mut failures = Failures::default();
         let mut current = BTreeSet::new();
@@ -244,6 +250,8 @@ impl Page {
         Ok(true)
     }
 
+    /// Verifies some objects at the same time, and adds the results to the response. `paths` must
+    /// be sorted, because the next page continues after the last of them.
     async fn read_some(&mut self, paths: &[String]) -> Result<(), BucketError> {
         let results =
             try_join_all(paths.iter().map(|path| verify_object(&self.store, path))).await?;
@@ -351,6 +359,8 @@ async fn newest_losses(history: &History, suspects: &[String]) -> Result<Losses,
     Ok(losses)
 }
 
+/// Returns the first loss of each partition that a restore to `moment` would have. Only lists the
+/// objects, and reads none but the `suspects`, which may be damaged.
 async fn missing_objects(
     history: &History,
     moment: Moment,

@@ -33,6 +33,8 @@ impl Task for Recorder {
     const NAME: &'static str = "clock";
     const EFFECT: &'static str = "no record is deleted by its age";
 
+    /// Records the time in the metadata if this node leads it, and if the interval is over or the
+    /// clock has jumped: see `Reading::to_record`.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         // `quipu doctor` has a rule of its own for clocks that differ.

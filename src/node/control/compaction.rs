@@ -88,7 +88,11 @@ impl Problems {
         let lasting = self.0.iter_mut().filter(move |(_, problem)| problem.since.elapsed() >= age);
         lasting.map(|(log, Problem { obstacle, is_logged, .. })| {
             if !std::mem::replace(is_logged, true) {
-                tracing::warn!(%log, reason = obstacle.reason, "the compaction of a partition is late");
+                tracing::warn!(
+                    %log,
+                    reason = obstacle.reason,
+                    "the compaction of a partition is late"
+                );
             }
             (*log, obstacle.clone())
         })
@@ -120,8 +124,10 @@ impl Task for Compaction {
 }
 
 impl Compaction {
+    /// Creates the task. Its first step visits no partition, but the first tick follows at once.
     pub(crate) fn new(context: &Context, config: CompactionConfig) -> Self {
         let mut ticks = interval(config.interval());
+        // After a slow round, the missed rounds must not follow in a burst.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             context: context.clone(),

@@ -32,6 +32,8 @@ impl Task for QueueExpiry {
     const NAME: &'static str = "queue_expiry";
     const EFFECT: &'static str = "expired records stay in a queue until a worker asks for records";
 
+    /// Drops the expired records of each queue with a time to live, for at most `TURN` in each
+    /// partition. Skips the partitions of topics that another cluster owns.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
         let state = context.node().state();
@@ -45,6 +47,7 @@ impl Task for QueueExpiry {
                     && Instant::now() < until
                 {
                     match drop_oldest(context, queue, &partition, &handle).await {
+                        // Some records were dropped, and more may have expired.
                         Ok(true) => {}
                         Ok(false) => break,
                         Err(error) => {

@@ -184,6 +184,8 @@ pub(crate) fn offsets_at<'a>(
     readers(state, topic).filter_map(offset).collect()
 }
 
+/// Returns the progress of a group in a partition, or `None` if the group needs no records of it.
+/// `positions` are those in the log of the partition, sorted by group.
 fn offset_of<'a>(
     group: &'a Arc<Group>,
     topic: &Topic,
@@ -192,7 +194,8 @@ fn offset_of<'a>(
 ) -> Option<GroupOffset<'a>> {
     let found = positions.binary_search_by_key(&group.id, |position| position.group);
     let position = found.map_or_else(|_| Position::default(), |n| positions[n]);
-    // A cluster that copied the topic before it moved away still copies it from here.
+    // A group that does not read the topic counts only if it has an offset here. It then stands for
+    // a cluster that copied the topic before it moved away, and still copies it from here.
     if position.offset.is_none() && !reads(group, topic) {
         return None;
     }

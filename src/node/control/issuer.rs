@@ -45,17 +45,21 @@ impl Task for KeyFetcher {
         "only tokens with known keys work; check the issuer and the settings `oidc.*`";
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
+    /// Fetches the keys, and saves them if they have changed. The first step loads the saved keys
+    /// before that, so that logins work even if the fetch fails.
     async fn step(&mut self) -> Result<(), Failures> {
         let issuer = self.context.issuer().expect("the node has an issuer");
         let path = self.context.node().dir().root().join(SAVED_KEYS);
         if self.saved.is_none() {
             self.saved = Some(load(issuer, &path).await);
         }
+        // Each token with an unknown key causes a step, so this pause protects the issuer.
         sleep_until(self.next_fetch).await;
         let fetched = timeout(FETCH_TIMEOUT, fetch(issuer, &self.connector)).await;
         let fetched =
             fetched.unwrap_or_else(|_| Err(format!("no response within {FETCH_TIMEOUT:?}")));
         self.next_fetch = Instant::now() + PAUSE;
+        // This wakes the logins that wait for the fetch, also after an error.
         issuer.end_fetch(fetched.as_ref().err().cloned());
         let keys = fetched.map_err(|error| {
             Failures::of(format!("cannot fetch the keys of the OpenID Connect issuer: {error}"))

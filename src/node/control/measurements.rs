@@ -48,9 +48,12 @@ impl Task for Measurer {
     const NAME: &'static str = "measurements";
     const EFFECT: &'static str = "the sizes of topics and the lags of groups are outdated";
 
+    /// Measures the sizes of the replicas and the lags of the groups, and publishes them. Also
+    /// updates the topics whose users have used up their quota for stored bytes.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
         let node = context.node().clone();
+        // This comes first, so that a change during the measurement causes another step.
         self.changes.mark_unchanged();
         // The sizes of segments that were not used since the start are in files.
         let sizes = move || node.registry().handles().iter().map(size_of).collect();
@@ -73,6 +76,7 @@ impl Task for Measurer {
             stalls,
             ..Default::default()
         });
+        // Forget the counters of deleted topics and users.
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
         context.clients().usages.retain(|name| name == ADMIN || state.user(name).is_some());

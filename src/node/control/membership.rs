@@ -51,6 +51,8 @@ impl Task for Controller {
     const EFFECT: &'static str =
         "no node joins or leaves the cluster, and a rebalance stands still";
 
+    /// Does the jobs at the top of this file, if this node leads the metadata. Begins at most one
+    /// change of the metadata's replicas, and proposes at most one command.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         if !node.leads_metadata() {
@@ -60,6 +62,7 @@ impl Task for Controller {
             let text = "the replica of the metadata is busy, or has stopped";
             return Err(Error::Precondition(text.to_owned()).into());
         };
+        // The leadership can have moved since the check above.
         if group.role != Role::Leader {
             return Ok(());
         }
@@ -76,6 +79,7 @@ impl Task for Controller {
         if is_unable || is_outdated(node) {
             hand_over(node, &group);
         }
+        // The slots say how many further replicas each node can take.
         let mut slots = node.all_replica_slots();
         // A move to a dead node would never end.
         for dead in state.nodes().filter(|other| !is_alive(node, other.node_id())) {

@@ -99,6 +99,8 @@ impl Task for Reassignments {
     const NAME: &'static str = "reassignment";
     const EFFECT: &'static str = "partitions do not move to other nodes";
 
+    /// Takes the next step in the partitions that have changed or are unfinished. Visits all
+    /// partitions when this node gains or loses the ability to lead.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = &self.task.node;
         let could_keep = mem::replace(&mut self.may_keep, may_lead(node, node.id()));

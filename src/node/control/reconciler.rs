@@ -76,6 +76,8 @@ impl Task for Registration {
     const RETRY_PAUSE_MAX: Duration = PAUSE;
     const STEP_TIME_MAX: Duration = Duration::from_secs(60);
 
+    /// Asks the leader of the metadata for the committed index, waits until this node has applied
+    /// that index, and registers the node. Ends the node if the cluster rejects it.
     async fn step(&mut self) -> Result<(), Failures> {
         let index = match self.context.proposer().committed(Instant::now() + DEADLINE).await {
             Ok(index) => index,
@@ -88,6 +90,8 @@ impl Task for Registration {
                 return Err(error.into());
             }
         };
+        // The `Reconciler` creates and deletes no replica until its metadata has reached this
+        // index.
         self.current_index.send_replace(Some(index));
         let node = self.context.node();
         let state = node.wait_for_state(index).await;
@@ -106,6 +110,8 @@ impl Task for Registration {
 }
 
 impl Reconciler {
+    /// Creates the task. `current_index` is the receiver of the channel that `Registration` fills.
+    /// The first step visits all replicas.
     pub(crate) fn new(
         context: &Context,
         current_index: watch::Receiver<Option<u64>>,
@@ -148,15 +154,21 @@ impl Task for Reconciler {
     const EFFECT: &'static str =
         "this node lacks replicas of new partitions, and keeps those of deleted partitions";
 
+    /// Opens, creates and deletes replicas to match the metadata, and asks the cluster to replace
+    /// lost replicas. Ends the start of the node once its metadata is current, the node is
+    /// registered, and all replicas run that are not lost.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node().clone();
         let state = self.states.borrow_and_update().clone();
         let current_index = *self.current_index.borrow_and_update();
+        // Outdated metadata, as after a restart, may only open replicas, but not create or delete
+        // any.
         let is_current = current_index.is_some_and(|index| state.applied_index() >= index);
         self.diverged = node.registry().diverged();
         let earlier = self.matched_state(&state);
         self.state = state.clone();
         self.knew_index = current_index.is_some();
+        // If the step returns early, the next step must visit all replicas again.
         self.is_whole = false;
         self.is_matched = false;
 
@@ -175,10 +187,13 @@ impl Task for Reconciler {
                 return Err(error.into());
             }
         };
+        // `reconcile` also raises the level of the formats in the data directory, and only logs a
+        // failure to do so.
         self.is_whole = stopped.is_empty() && node.dir().level() >= state.level();
         self.is_matched = is_current && self.is_whole;
 
-        // `quipu doctor` reports each stopped replica.
+        // A lost replica is replaced below. Any other stopped replica can run again once its cause
+        // is resolved, so the start waits for it. `quipu doctor` reports both kinds.
         let blocked = stopped.iter().find(|replica| !replica.is_lost);
         if let Some(StoppedReplica { log, reason, .. }) = blocked {
             self.readiness.wait_for(format!("cannot open the replica of log {log}: {reason}"));
@@ -199,6 +214,8 @@ impl Task for Reconciler {
         failures.into_result()
     }
 
+    /// Waits for a relevant change of the metadata, for the current index, or for a newly diverged
+    /// replica. Waits at most for `RETRY` while a replica does not run.
     async fn wait(&mut self) {
         // Most commands change only groups. They need no step if all replicas match already.
         let needs_step = |now: &Arc<State>| {

@@ -52,6 +52,8 @@ impl Task for RecordCopies {
     const NAME: &'static str = "record_copies";
     const EFFECT: &'static str = "the replica on this node lacks compacted records";
 
+    /// Starts a copy for each replica that lacks records and has no running copy. Does not wait for
+    /// the copies. Returns the last error of each replica that still lacks records.
     async fn step(&mut self) -> Result<(), Failures> {
         let mut earlier = std::mem::take(&mut self.lacking);
         while let Some(copied) = self.copies.try_join_next() {

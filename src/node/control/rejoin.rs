@@ -180,8 +180,8 @@ async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
             if mem::replace(limit, LEADERLESS_LATER) == LEADERLESS {
                 tracing::error!(
                     %leader,
-                    "the metadata was recovered on another node, but still has a majority here; keeping it: \
-                     start the other node again with another, empty data directory"
+                    "the metadata was recovered on another node, but still has a majority here; \
+                     keeping it: start the other node again with another, empty data directory"
                 );
             }
         } else if (LEADERLESS..*limit).contains(&leaderless_since.elapsed()) && !has_warned {

@@ -60,7 +60,10 @@ impl Task for Retention {
     const NAME: &'static str = "retention";
     const EFFECT: &'static str = "expired records stay on the disks and in the bucket";
 
+    /// Deletes the expired records of the partitions that this node leads. Then lets all replicas
+    /// of this node, also followers, free the disk space of deleted records.
     async fn step(&mut self) -> Result<(), Failures> {
+        // Without a reliable clock, this is `None`, and no record is deleted by its age.
         let time = self.read_clock();
         self.deleted.retain(|_, at| at.elapsed().as_millis() < u128::from(DELAY_MS_MIN));
         self.bucket_deadline = Instant::now() + BUCKET_WAIT_MAX;
@@ -71,7 +74,8 @@ impl Task for Retention {
                 failures.add(self.context.partition_name(handle.log()), error);
             }
         }
-        // Nodes that are down get the state instead of old entries.
+        // This also removes old entries of the metadata that followers still need. A node that is
+        // down gets a snapshot instead when it returns.
         node.metadata_shards().retain(&[node.metadata_log()]);
         let groups: Vec<_> = node.registry().handles().iter().map(Handle::log).collect();
         for some in groups.chunks(RETAINED_TOGETHER) {

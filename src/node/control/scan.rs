@@ -141,7 +141,10 @@ impl Task for Scan {
     const NAME: &'static str = "queue_scan";
     const EFFECT: &'static str = "the queue gets no new records that match its filter";
 
+    /// Scans the next records if this node leads the partition, and sets `next` to the event for
+    /// which `wait` then waits.
     async fn step(&mut self) -> Result<(), Failures> {
+        // This stays if the replica does not run, or if the scan fails.
         self.next = Next::Pause;
         if self.replica.is_none() {
             let handle = self.context.node().replica(self.key.log());
@@ -159,6 +162,7 @@ impl Task for Scan {
             Ok(Some(wait_max)) => self.next = Next::Change { high_watermark, wait_max },
             Err(error) => {
                 let state = self.context.node().state();
+                // An error does not matter if the queue was deleted.
                 let Some(queue) = state.groups().get(self.key.queue) else { return Ok(()) };
                 self.forget_replica();
                 return Err(Failures::about(format!("group {}", queue.name), error));
@@ -167,6 +171,8 @@ impl Task for Scan {
         Ok(())
     }
 
+    /// Waits for the event in `next`. If the replica has stopped, forgets it and pauses, so that
+    /// the next step looks the replica up again.
     async fn wait(&mut self) {
         let is_running = match (self.next, &mut self.replica) {
             (Next::Pause, _) | (_, None) => false,
@@ -181,9 +187,11 @@ impl Task for Scan {
             (Next::Change { high_watermark, wait_max }, Some((handle, statuses))) => {
                 match timeout(wait_max, statuses.changed()).await {
                     Ok(Ok(())) => {
+                        // New records end the wait at once. Other changes are collected.
                         wait::at_most(DEBOUNCE, handle.wait_for_offset(high_watermark)).await;
                         true
                     }
+                    // The channel closes when the replica stops.
                     Ok(Err(_)) => false,
                     Err(_) => true,
                 }

@@ -107,6 +107,8 @@ impl Task for Scrubber {
         "damage in the file stays unnoticed; check the disk and the kernel's log";
     const RETRY_PAUSE_MAX: Duration = PAUSE;
 
+    /// Reads the unreadable files again, and the next file of the pass if it is due. The runner
+    /// repeats a failed step early, which must not speed up the pass.
     async fn step(&mut self) -> Result<(), Failures> {
         let mut files: Vec<_> = std::mem::take(&mut self.unreadable).into_values().collect();
         if Instant::now() >= self.due {
@@ -149,6 +151,7 @@ pub(super) async fn verify(context: Context, handle: Handle) {
     }
 }
 
+/// Returns the files that a replica has now: its compacted files, and then its segments.
 fn files_of(handle: &Handle) -> Vec<File> {
     let log = handle.log();
     let mut files = Vec::new();

@@ -47,6 +47,9 @@ impl Task for UnfinishedTransactions {
     const NAME: &'static str = "transaction_coordinators";
     const EFFECT: &'static str = "the transactions of failed clients stay unfinished";
 
+    /// Tries to finish each transaction that the previous step has seen already, in the
+    /// coordinators that this node leads. A transaction without an outcome is aborted only after
+    /// its timeout.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
         let before = std::mem::take(&mut self.known);
@@ -110,6 +113,9 @@ impl Task for OpenTransactions {
     const NAME: &'static str = "open_transactions";
     const EFFECT: &'static str = "consumers get no records from the first open transaction on";
 
+    /// Finds the open transactions in the partitions that this node leads. For each that an earlier
+    /// step has seen already, asks its coordinator for the outcome, and applies that outcome to the
+    /// partition.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
         let state = context.node().state();
@@ -149,6 +155,8 @@ impl Task for OpenTransactions {
         let oldest = old.iter().map(|transaction| transaction.age).max().unwrap_or_default();
         context.counters().transaction_open_ms.store(oldest.as_millis() as u64, Ordering::Relaxed);
         let questions = old.into_iter().map(|OldTransaction { log, id, age }| async move {
+            // The question is not urgent (`false`), so a transaction without an outcome stays open
+            // until its timeout.
             (log, ask_outcome(context, log, &id, age, false).await)
         });
         for (log, answer) in join_limited(AT_ONCE_MAX, questions).await {

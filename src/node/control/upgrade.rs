@@ -34,6 +34,8 @@ impl Task for Finalizer {
     const NAME: &'static str = "upgrade";
     const EFFECT: &'static str = "the cluster keeps the formats of the earlier version";
 
+    /// Plans, postpones or finalizes an upgrade, as `next_command` decides, if this node leads the
+    /// metadata.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         if !node.leads_metadata() {
@@ -45,6 +47,8 @@ impl Task for Finalizer {
         let next = next_command(&node.state(), is_healthy, time.now_ms, time.before(DAY_MS));
         let Some(set) = next else { return Ok(()) };
         if set.at_ms.is_none() {
+            // This command finalizes the upgrade, which cannot be undone. The versions in the
+            // metadata can be outdated, so the nodes are asked first.
             confirm_level(&self.context, Level(set.level)).await?;
         }
         self.context.propose(CommandKind::SetLevel(set)).await?;

@@ -271,6 +271,7 @@ impl Failure {
         }
     }
 
+    /// Converts the failure to the error that the status of the copy shows in the API.
     fn detail(&self) -> ErrorDetail {
         let reason = match self {
             Self::Origin(error) => error.reason(),
@@ -455,6 +456,9 @@ impl Copy {
         Ok(Some(position))
     }
 
+    /// Builds a request for the origin's log. The origin continues after `position` in its own log,
+    /// or else at `end`, the end of local records that were not copied from that log. Without both,
+    /// the origin sends its log from the start.
     fn request(&self, position: Option<OriginPosition>, end: Option<LogEnd>) -> PullRequest {
         PullRequest {
             topic: self.job.topic.clone(),
@@ -466,6 +470,8 @@ impl Copy {
                 last_batch: end.last_batch,
                 log_id: self.job.handle.log().0.to_string(),
             }),
+            // The offset before which the copy may lack tombstones. `open` sets it when it
+            // continues a copy.
             deleted_before: 0,
         }
     }

@@ -200,6 +200,8 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     }
 }
 
+/// Describes the copies of a link whose partitions this node leads, with the lags of the origin's
+/// groups in these partitions. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
     for (log, status) in context.copies().all() {
@@ -211,11 +213,15 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
         let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
             continue;
         };
+        // During a hand-over, the seal shows that the copy has all records of the origin.
         let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
         let positions = handle.origin_group_positions().await.unwrap_or_default();
         let log_start = handle.log_start();
+        // These are records that a group of the origin has not read, and that this cluster has
+        // deleted.
         let skipped = skipped_records(link, topic, partition, &positions, log_start);
         let is_damaged = !handle.reader().is_whole();
+        // These are records that the origin has deleted before they were copied.
         let gap = state.gap(topic.id, partition);
         let (state, error) = match status.failure.clone() {
             None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),

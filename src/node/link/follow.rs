@@ -74,6 +74,8 @@ impl Task for Follower {
     const EFFECT: &'static str =
         "the copies of topics do not follow the changes in the other cluster";
 
+    /// Asks the other cluster for its topics and groups, and applies them to this cluster. A
+    /// cluster that does not answer is logged once, and is no failure of the task.
     async fn step(&mut self) -> Result<(), Failures> {
         let subject = match &self.partner.link {
             Some(link) => format!("link {link}"),
@@ -94,7 +96,12 @@ impl Task for Follower {
                 // be gone for good.
                 if std::mem::replace(&mut self.is_reachable, false) {
                     let servers = self.partner.servers.join(",");
-                    tracing::warn!(servers, link = self.partner.link, %error, "cannot follow another cluster");
+                    tracing::warn!(
+                        servers,
+                        link = self.partner.link,
+                        %error,
+                        "cannot follow another cluster"
+                    );
                 }
                 return Ok(());
             }
@@ -146,6 +153,9 @@ impl Task for OwnerCheck {
         "this node accepts no records for topics that it shares with other clusters";
     const RETRY_PAUSE_MAX: Duration = CHECK_INTERVAL;
 
+    /// Asks the other clusters once, and gives up the topics that they have taken over. Only then
+    /// lets this node accept records for shared topics. After a failure, the next step uses the
+    /// same answers.
     async fn step(&mut self) -> Result<(), Failures> {
         if self.origins.is_none() {
             self.origins = Some(ask_partners(&self.context).await);
@@ -156,6 +166,7 @@ impl Task for OwnerCheck {
         }
         failures.into_result()?;
         self.context.confirm_ownership();
+        // This frees the answers. `None` would make a further step ask again.
         self.origins = Some(Vec::new());
         Ok(())
     }
@@ -320,6 +331,8 @@ async fn forget_deleted(context: &Context, link: &Link, origin: &Origin) -> Resu
     changed.await.map(drop)
 }
 
+/// Brings the local counterpart of one topic of the origin up to date: creates its copy, adapts an
+/// existing copy, or lets a local topic follow the origin as its owner.
 async fn follow_topic(
     context: &Context,
     link: &Link,
@@ -335,6 +348,7 @@ async fn follow_topic(
             tracing::info!(link = link.name, topic = topic.name, "following the owner of a topic");
             change_role(context, change, origin).await
         }
+        // A local topic that cannot become the copy has the name. `existing_topics` reports that.
         Counterpart::Other => Ok(()),
     }
 }

@@ -76,7 +76,10 @@ impl HandOvers {
         for (topic, token) in current {
             let since = self.sealed.entry((topic, token)).or_insert_with(Instant::now);
             if since.elapsed() > SEAL_TIMEOUT {
-                tracing::warn!(topic = %topic.uuid(), "the other cluster has not taken over a topic");
+                tracing::warn!(
+                    topic = %topic.uuid(),
+                    "the other cluster has not taken over a topic"
+                );
                 failures.merge(self.context.propose(release(topic, token)).await.map(drop));
             }
         }
@@ -88,9 +91,12 @@ impl Task for HandOvers {
     const NAME: &'static str = "link_hand_overs";
     const EFFECT: &'static str = "topics that move between clusters accept no records";
 
+    /// Does both sides of hand-overs, if this node leads the metadata. As the origin, releases
+    /// seals that are too old. As the new owner, takes the next step of each running hand-over.
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.states.borrow_and_update().clone();
         if !self.context.node().leads_metadata() {
+            // The time limits begin again if this node becomes the leader later.
             self.started.clear();
             self.sealed.clear();
             return Ok(());

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `rules` | the decisions of all other files, without I/O |
 //! | `partner` | the addresses of other clusters, and their answers |
-//! | `follow` | gives up topics that others have taken over; creates and changes copies of their topics |
+//! | `follow` | gives up topics that others took over; creates and changes copies of their topics |
 //! | `copy`, `rate_limit` | copies the partitions that this node leads |
 //! | `reports` | reports the copies to their origins, and measures what they lack |
 //! | `describe` | the state of a link, collected from all nodes |
@@ -125,7 +125,11 @@ async fn keep_records(context: &Context, link: &Link, origin: &Origin) {
     context.try_catch_up().await;
     let Ok(client) = connect(link) else { return };
     if let Err(error) = follow::keep_records(context, &client, link, origin).await {
-        tracing::warn!(link = link.name, %error, "the origin keeps no records for this cluster yet");
+        tracing::warn!(
+            link = link.name,
+            %error,
+            "the origin keeps no records for this cluster yet"
+        );
     }
 }
 
@@ -312,6 +316,8 @@ async fn check_user(
     }
 }
 
+/// Checks the CA certificates and the token with which a link logs in to its origin, and returns
+/// them in the form that the metadata stores. `None` stays `None`.
 fn checked_access(access: Option<api::OriginAccess>) -> Result<Option<LinkAccess>, Error> {
     let Some(api::OriginAccess { ca, token }) = access else { return Ok(None) };
     if Tls::with_authorities(ca.as_bytes()).is_err() {
@@ -362,6 +368,7 @@ fn check_rename(rename: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Converts a link to its form in the API, which leaves out the credentials for the origin.
 fn shown(link: &Link) -> api::Link {
     api::Link {
         name: link.name.clone(),

@@ -146,12 +146,15 @@ pub(crate) async fn pull(
     Ok(responses.boxed())
 }
 
+/// Opens a Pull stream on the node `leader`, and relays its responses until that stream or the
+/// lifetime of the caller's stream ends.
 async fn forward_pull(
     context: &Context,
     leader: NodeId,
     request: api::PullRequest,
     stream: StreamContext,
 ) -> Result<Messages<api::PullResponse>, Error> {
+    // This only counts the call for the metrics.
     context.counters().forward(Method::Pull);
     let channel = context.channel(leader)?;
     let opened = peer::forward_stream(channel, Method::Pull, request, stream.source).await?;

@@ -157,6 +157,8 @@ impl Origin {
         origin.check(link).map(|()| origin)
     }
 
+    /// Sends `request` to the cluster of `client`, and converts its answer. An invalid cluster id
+    /// becomes the nil UUID.
     async fn with(
         client: &Client,
         request: api::DescribeOriginRequest,
@@ -190,6 +192,8 @@ impl Origin {
     }
 }
 
+/// Turns the error of a call to the cluster at `servers` into an error that tells the operator
+/// whether that cluster refuses the link or does not answer.
 pub(super) fn unreachable(servers: &[String], error: &client::Error) -> Error {
     let servers = servers.join(", ");
     Error::Precondition(match error.reason() {

@@ -61,6 +61,8 @@ impl Task for Reporters {
     const EFFECT: &'static str = "the lag of the link is unknown, and its origin keeps all \
                                   records that this cluster may need";
 
+    /// Keeps one `Reporter` running for each link. Restarts a reporter if the addresses or the
+    /// credentials of its link have changed.
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.states.borrow_and_update().clone();
         self.context.copies().retain_links(|name| state.link(name).is_some());
@@ -71,6 +73,7 @@ impl Task for Reporters {
             }
             is_current
         });
+        // Remove the aborted tasks from the set.
         while self.tasks.try_join_next().is_some() {}
         let mut failures = Failures::default();
         for link in state.links() {
@@ -129,9 +132,12 @@ impl Reporter {
         }
     }
 
+    /// Tells the origin the progress of each copy of the link that this node leads, and notes the
+    /// lags that the origin returns.
     async fn report(&mut self, state: &State, link: &Link) {
         let copies = self.copies(state, link);
         let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
+        // Forget the status of partitions that this node no longer leads.
         self.context.copies().set_all(&link.name, link.is_paused, &logs);
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
@@ -150,6 +156,7 @@ impl Reporter {
             let request = ReportCopiesRequest { cluster_id, copies: progress.clone(), renamed };
             match self.client.report_copies(request).await {
                 Ok(lags) => {
+                    // The origin answers in the order of the request.
                     for ((copy, sent), lag) in copies.iter().zip(&progress).zip(&lags) {
                         self.note(copy, sent, lag);
                     }

@@ -52,6 +52,8 @@ impl Task for Roles {
     const NAME: &'static str = "link_roles";
     const EFFECT: &'static str = "a topic that moves between clusters accepts no records";
 
+    /// Writes the role of each linked topic to its partitions that this node leads. Skips the
+    /// partitions that are known to have this version of the role in the current term.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
         let state = self.states.borrow_and_update().clone();

@@ -603,11 +603,13 @@ mod tests {
     #[test]
     fn a_successor_that_did_not_take_over_names_the_owner() {
         let state = moved();
-        let owner = |remote, topic: api::OriginTopic| match &yields(&state, OWN, remote, &[topic])[..]
-        {
-            [] => None,
-            [RoleChange { event: Some(RoleEvent::Yield(to)), .. }] => Some(to.owner.cluster),
-            other => panic!("{other:?}"),
+        let owner = |remote, topic: api::OriginTopic| {
+            let changes = yields(&state, OWN, remote, &[topic]);
+            match &changes[..] {
+                [] => None,
+                [RoleChange { event: Some(RoleEvent::Yield(to)), .. }] => Some(to.owner.cluster),
+                other => panic!("{other:?}"),
+            }
         };
         assert_eq!(owner(SUCCESSOR, copy(2, OTHER)), Some(OTHER));
         assert_eq!(owner(SUCCESSOR, copy(1, OWN)), None, "it can still take over");

@@ -38,6 +38,7 @@ pub(super) fn check(
     findings
 }
 
+/// Returns a problem if the metadata has no leader, for which the id 0 stands.
 fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<Finding> {
     if cluster.metadata_leader_id != 0 {
         return None;
@@ -49,6 +50,7 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
              are lost for good: quipu recover --metadata --node {}",
             cluster.responding_node_id
         ),
+        // A silent node that still runs has its data, so no advice may give that data up.
         running => format!("let {} take part again: see below", node_names(running)),
     };
     Some(Finding::problem("cluster", "no leader for the cluster metadata", remedy))
@@ -79,6 +81,8 @@ fn of_retention(delay_ms: u64) -> Option<Finding> {
     Some(Finding::note("cluster", what, remedy))
 }
 
+/// Returns the findings about the state of a node in the cluster: a problem if its clock disagrees
+/// with the majority, and a note if it drains or is being removed.
 fn of_membership(node: &Node) -> Vec<Finding> {
     let about = name(node.id);
     let mut findings = Vec::new();

@@ -69,6 +69,8 @@ fn is_late(since_ms: i64, now_ms: i64) -> bool {
     now_ms.saturating_sub(since_ms) >= STALLED_MS_MAX
 }
 
+/// Returns the problem of a member that has committed nothing since `since_ms`. `partition` is a
+/// name such as `orders/3`.
 fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Finding {
     let Member { client_id, address, .. } = member;
     let what = format!(

@@ -46,6 +46,8 @@ pub(super) fn of_topic_elsewhere(
     })
 }
 
+/// Returns the findings of one link: an origin that does not answer, a pause or a long lag, and
+/// then missed records, topics without a copy, and partitions whose copy has failed.
 fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     let link = &status.link.clone().unwrap_or_default();
     let name = &link.name;
@@ -108,6 +110,8 @@ fn missing(status: &DescribeLinkResponse) -> String {
     }
 }
 
+/// Returns a problem if the origin has deleted records before they were copied. Counts only the
+/// partitions in which that was noticed within `MISSED_FOR`.
 fn missed(about: &str, status: &DescribeLinkResponse) -> Option<Finding> {
     let since_ms = now_ms() - MISSED_FOR.as_millis() as i64;
     let missed = status.partitions.iter().filter(|p| p.missed_time_ms > since_ms);

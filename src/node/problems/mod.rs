@@ -124,6 +124,9 @@ pub(crate) async fn find(
     Ok(api::FindProblemsResponse { ok, summary, findings })
 }
 
+/// Collects the state of the nodes, links, groups and transactions, and applies all rules to it.
+/// The result covers the whole cluster, because all callers share it. `find` limits the result to
+/// the view of each caller.
 async fn search(context: &Context, call: RequestContext) -> Result<Found, Error> {
     let (described, links) =
         tokio::join!(describe_all(context, call), describe_links(context, call));
@@ -146,6 +149,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     // If the transactions cannot be listed, the partitions that fail have findings of their own.
     let open = timeout(OFFSETS_TIMEOUT, open).await.ok().and_then(Result::ok).unwrap_or_default();
     findings.extend(transactions::check(&open.transactions));
+    // Planning a rebalance is worthwhile only if some nodes have far fewer replicas than others.
     let few = balance::few_replicas(&cluster.nodes);
     if !few.is_empty() {
         findings.extend(balance::check(&few, &rebalance::describe_rebalance(context).await?));

@@ -59,6 +59,8 @@ pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
     findings
 }
 
+/// Returns the problems with the TLS files of a node: changed files that it cannot use, a
+/// certificate that expires soon or has expired, and an outdated revocation list.
 fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !described.tls_error.is_empty() {
@@ -66,6 +68,7 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
         findings.push(Finding::problem(about, what, remedy));
     }
+    // This is 0 if the node has no certificate.
     let expires_ms = described.certificate_expires_ms;
     let left_ms = expires_ms - described.clock_ms;
     if expires_ms > 0 && left_ms < CERTIFICATE_VALIDITY_MIN_MS {
@@ -77,6 +80,7 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let remedy = "replace tls.crt and tls.key in `tls.dir`; the node needs no restart";
         findings.push(Finding::problem(about, what, remedy));
     }
+    // This is 0 if the node has no revocation list.
     let expired_ms = described.revocation_list_expires_ms;
     if (1..described.clock_ms).contains(&expired_ms) {
         let what = format!(
@@ -157,6 +161,8 @@ fn of_corruption(about: &str, described: &DescribeNodeResponse) -> Option<Findin
     Some(Finding::problem(about, logs, remedy))
 }
 
+/// Returns the problems with the limits of a node: more than 80 % of its open files or memory maps
+/// in use, no room for replicas, and users that have used up their quota for stored bytes.
 fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
     let is_near = |used: u64, max: u64| max > 0 && used > max / 5 * 4;
     let DescribeNodeResponse { open_files, open_files_max, .. } = described;

@@ -28,9 +28,12 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     findings
 }
 
+/// Returns the problem of a partition without a leader. The remedy depends on how many of its
+/// replicas are down or stopped.
 fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Finding {
     let lost = nodes(partition, &[UnavailableReason::NodeDown, UnavailableReason::Stopped]);
     if lost.len() * 2 < partition.replicas.len() {
+        // A majority of the replicas runs, and should be able to elect a leader.
         let what = "offline: it accepts no records, because its replicas elect no leader";
         let replicas = node_names(&partition.replicas);
         let remedy = format!("check the network between {replicas}, and their logs");

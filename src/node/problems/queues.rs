@@ -81,6 +81,9 @@ fn unfinished(offset: &GroupOffset) -> [(Unfinished, u64); 5] {
     ]
 }
 
+/// Returns the problem that `queue` is full in `partitions`. `filler` is the queue with the most
+/// unfinished records there, which can be another queue, because all queues of a partition share a
+/// limit. `records` of them are in `state`.
 fn finding(
     queue: &str,
     filler: &str,
@@ -128,6 +131,7 @@ fn finding(
     };
     let about = partitions.iter().map(|at| format!("{}/{}", at.topic, at.partition)).collect();
     let what = format!("queue {queue} is full and delivers no new records: {filled_by}");
+    // The list of partitions replaces the empty subject.
     Finding { about, ..Finding::problem("", what, remedy) }
 }
 

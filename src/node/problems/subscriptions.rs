@@ -5,6 +5,8 @@ use quipu_engine::group::Group;
 use quipu_protocol::proto::internal::GroupLag;
 use quipu_protocol::proto::v1::Finding;
 
+/// Returns the findings of one queue. Any other kind of group has none. `lag` is the sum of the
+/// measurements in all partitions.
 pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
     let name = &queue.name;
     let totals = lag.queue.unwrap_or_default();
@@ -19,6 +21,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         );
         findings.push(Finding::problem(&about, what, remedy));
     }
+    // A queue whose topics have moved to another cluster needs no URL here.
     if queue.lacks_webhook_url() && !queue.has_moved_topics {
         let what =
             format!("queue {name} has come from another cluster without the URL of its webhook");
@@ -42,6 +45,8 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         );
         findings.push(Finding::note(&about, what, remedy));
     }
+    // A subscription has `ends` after the queue has unsubscribed, until the records before these
+    // offsets are finished.
     for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some()) {
         let topic = &ending.topic;
         let what =

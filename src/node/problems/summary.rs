@@ -47,11 +47,14 @@ impl Health {
     }
 }
 
+/// Returns the part of the summary that names the nodes that are `down`, or `None` if there are
+/// none.
 fn outage(down: &[&Node]) -> Option<String> {
     match down {
         [] => None,
         [node] => {
             let since = match node.last_seen_ms {
+                // The time is unknown.
                 0 => String::new(),
                 last_seen_ms => format!(" since {}", minute(last_seen_ms)),
             };

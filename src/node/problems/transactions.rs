@@ -17,6 +17,8 @@ pub(super) fn check(transactions: &[Transaction]) -> impl Iterator<Item = Findin
     })
 }
 
+/// Returns the finding that readers of `partition`, a name such as `orders/3`, wait for a
+/// transaction. The finding is only a note, because the timeout of the transaction ends the wait.
 fn finding(open: &Transaction, partition: &str) -> Finding {
     let what = format!(
         "readers wait for the transaction of {}, which is open for {}",

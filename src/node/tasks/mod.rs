@@ -7,8 +7,8 @@
 //! | event | reaction |
 //! |---|---|
 //! | a step fails | The runner repeats the step, with exponential backoff |
-//! | a failure lasts for [`LASTING`] | The log, the metric `quipu_task_failures` and `quipu doctor` report it |
-//! | a step does not end | The metric and `quipu doctor` report it |
+//! | a failure lasts for [`LASTING`] | The log, a metric and `quipu doctor` report it |
+//! | a step does not end | The metric `quipu_task_failures` and `quipu doctor` report it |
 //! | a task panics | The node ends, because the task may have left shared state half changed |
 //!
 //! The runner does not look at the kind of an error. Elections and restarts cause errors in most

@@ -61,6 +61,8 @@ impl Status {
         self.end_step_at(result, Instant::now());
     }
 
+    /// Does the work of `end_step` at the time `now`, which tests choose. A failure continues the
+    /// streak of its subject. The streaks of all other subjects end.
     fn end_step_at(&self, result: Result<(), Failures>, now: Instant) {
         let task = self.task;
         let mut state = self.lock();
@@ -87,6 +89,7 @@ impl Status {
             let streak = Streak { since, last_error: error, is_logged: is_lasting };
             state.by_subject.insert(subject, streak);
         }
+        // The subjects that are left have not failed in this step.
         for (subject, streak) in earlier {
             if streak.is_logged {
                 tracing::info!(task, subject, "a task works again");
@@ -99,6 +102,8 @@ impl Status {
         self.failures_at(age_min, Instant::now())
     }
 
+    /// Returns the failures that have lasted for at least `age_min` at the time `now`. A running
+    /// step that has exceeded its time limit counts as a failure too, regardless of `age_min`.
     fn failures_at(&self, age_min: Duration, now: Instant) -> Vec<Failure> {
         let Self { task, effect, .. } = *self;
         let state = self.lock();

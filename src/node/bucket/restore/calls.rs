@@ -21,6 +21,11 @@ use crate::bucket::owner::Owner;
 use crate::bucket::replace_bucket;
 use crate::peer::RequestContext;
 
+/// Serves Restore: checks the request against the bucket and this cluster, and stores the restore
+/// in the metadata. Returns before anything is copied, which the task `Restorer` does.
+///
+/// With `validate_only`, changes nothing and only reports the outcome. Otherwise, refuses a restore
+/// with known losses, unless the request accepts them with `is_partial`.
 pub(crate) async fn start(
     context: &Context,
     request: api::RestoreRequest,
@@ -37,6 +42,8 @@ pub(crate) async fn start(
     };
     let takes_over = takes_over(&state, &request, &owner, &url)?;
     let moment = find_moment(&history, &request, &owner).await?;
+    // The leaders of the new partitions read the bucket themselves, so each running node must see
+    // the newest tail.
     let last_tail = *history.tails.valid.last().expect("the moment has a tail");
     let seen = CheckBucketRequest { url: url.clone(), path: last_tail.to_string(), writes: false };
     check_nodes(context, seen, call).await?;
@@ -74,8 +81,10 @@ pub(crate) async fn start(
     } else if !response.losses.is_empty() && !request.is_partial {
         return Err(refusal(&response.losses));
     } else {
+        // A cluster without a bucket adopts the history setting of the restored cluster.
         let history_ms = moment.metadata.bucket().map(|bucket| bucket.history_ms);
         replace_bucket(context, |state| {
+            // The metadata can have changed since the first check.
             check_target(state, &request, &restore)?;
             Ok(Some(with_restore(state, &url, history_ms, restore.clone())))
         })
@@ -85,6 +94,8 @@ pub(crate) async fn start(
     Ok(response)
 }
 
+/// Serves CancelRestore: removes the running restore, if any, from the metadata, which then deletes
+/// its hidden topics.
 pub(crate) async fn cancel(
     context: &Context,
     _: api::CancelRestoreRequest,
@@ -93,6 +104,7 @@ pub(crate) async fn cancel(
     let was_running = context.state(Freshness::Linearizable).await?.restore().is_some();
     let end = |state: &State| {
         if state.restore().is_some_and(|restore| restore.sets_bucket) {
+            // The cluster had no bucket before this restore, so the bucket is removed, too.
             return Ok(None);
         }
         Ok(state.bucket().map(|bucket| Bucket { restore: None, ..bucket.clone() }))
@@ -126,6 +138,9 @@ fn takes_over(
     Ok(true)
 }
 
+/// Chooses the time of a restore, and returns the cluster of that time. A `time_ms` of 0 in the
+/// request stands for the latest time with a complete backup. Fails if the time is before the
+/// history of the bucket, or in the future.
 async fn find_moment(
     history: &History,
     request: &api::RestoreRequest,
@@ -135,6 +150,7 @@ async fn find_moment(
         || Error::Precondition("the bucket has no backup yet; try again in a minute".to_owned());
     let first_ms = history.first_ms().await?.ok_or_else(no_backup)?.max(owner.oldest_ms);
     let last_ms = history.tails.valid.last().ok_or_else(no_backup)?.time_ms;
+    // The coordinators of transactions are not restored, but the plan reads their logs.
     let is_selected =
         |topic: &Topic| topic.name == TRANSACTIONS_TOPIC || is_named(request, &topic.name);
     // DURABILITY: one partition without a leader must not take the other partitions back to its

@@ -186,12 +186,16 @@ impl Sink for Target<'_> {
         self.cut.last_index
     }
 
+    /// Lets the partition continue from the checkpoint of object `n`. Before the first entry, also
+    /// gives the partition the earlier records: a compacted topic (`is_backup`) copies them, and
+    /// any other topic inherits their objects.
     async fn start(&mut self, source: &Source, n: usize, object: &Object) -> Result<(), Error> {
         let position = self.handle.origin_position().await?;
         if position == Some(object.position) {
             // An earlier leader has got this far.
             return Ok(());
         }
+        // Index 0 means that the partition has copied no entry yet, but at most compacted records.
         if position.is_none_or(|position| {
             position.tip.index == 0 && (position.is_after_records() || source.archive.is_backup)
         }) {
@@ -212,6 +216,7 @@ impl Sink for Target<'_> {
         Ok(self.handle.start_copy(start).await?)
     }
 
+    /// Appends the entries in parts of about `COPY_BYTES`, and waits for the commit of each part.
     async fn append(
         &mut self,
         mut after: OriginPosition,
@@ -225,6 +230,7 @@ impl Sink for Target<'_> {
             part.push(entry);
             if part_bytes >= COPY_BYTES || entries.peek().is_none() {
                 let end = part.iter().fold(after, |position, entry| position.at(&entry.header));
+                // The first `await` submits the entries, and the second waits for their commit.
                 self.handle.copy(after, std::mem::take(&mut part)).await?.await?;
                 after = end;
                 part_bytes = 0;

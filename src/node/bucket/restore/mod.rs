@@ -4,9 +4,9 @@
 //! | step | node | file |
 //! |---|---|---|
 //! | 1. Check the request, and store it in the metadata | the node of the call | `calls` |
-//! | 2. Choose the cut of each log, and create the hidden topics | the leader of the metadata | `plan` |
+//! | 2. Choose the cut of each log, and create the hidden topics | the metadata leader | `plan` |
 //! | 3. Copy each log up to its cut | the leader of each new partition | `copy` |
-//! | 4. Give the topics their names, and create the groups | the leader of the metadata | `outcome` |
+//! | 4. Give the topics their names, and create the groups | the metadata leader | `outcome` |
 //!
 //! `source` chooses the objects and tails of a log, and `read` reads them for steps 2 and 3.
 //!
@@ -83,8 +83,11 @@ impl Restorer {
         Self { context: context.clone(), job: None, failing: None, retry_at: Instant::now() }
     }
 
+    /// Takes the next step of a restore that is up to this node: steps 2 to 4 of the table at the
+    /// top of this file.
     async fn advance(&mut self, state: &State, restore: &Restore) -> Result<(), Error> {
         let leads = self.context.node().leads_metadata();
+        // There is nothing to copy until the leader of the metadata has created the hidden topics.
         if !restore.is_planned && !leads {
             return Ok(());
         }
@@ -101,6 +104,7 @@ impl Restorer {
             .filter_map(|topic| topic.restore.as_ref())
             .any(|hidden| !hidden.cuts.is_empty())
         {
+            // A partition keeps its cut in the metadata until the partition is completely copied.
             job.copy_partitions(state).await?;
         } else if leads {
             job.finish().await?;
@@ -117,6 +121,8 @@ impl Task for Restorer {
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
     const STEP_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+    /// Advances the running restore, if any. Stores an error that lasts for `ERROR_DELAY` in the
+    /// metadata, where the operator sees it, and clears that error after a success.
     async fn step(&mut self) -> Result<(), Failures> {
         let context = self.context.clone();
         let state = context.node().state();
@@ -125,6 +131,7 @@ impl Task for Restorer {
             self.failing = None;
             return Ok(());
         };
+        // A step can take hours, so it is dropped as soon as the restore is cancelled or replaced.
         let is_over = wait_for_end(&context, restore.id);
         let advanced = tokio::select! {
             advanced = self.advance(&state, restore) => advanced,
@@ -149,6 +156,8 @@ impl Task for Restorer {
         Err(Failures::about("backup restore".to_owned(), error))
     }
 
+    /// Waits for the next attempt after a failure, for `POLL_INTERVAL` while a restore runs, and
+    /// otherwise for a new restore.
     async fn wait(&mut self) {
         if let Some((id, _)) = self.failing {
             // The runner repeats the step earlier.
@@ -166,9 +175,12 @@ impl Task for Restorer {
 }
 
 impl Job {
+    /// Lists the bucket, and finds the metadata and the rows for the time of a restore. Fails if
+    /// the tails no longer have all topics of the restore at that time.
     async fn load(context: &Context, state: &State, restore: &Restore) -> Result<Self, Error> {
         let history = History::list(context.store()?).await?;
         let ids: HashSet<_> = restore.topics.iter().map(|topic| topic.source).collect();
+        // The coordinators of transactions are not restored, but the plan reads their logs.
         let is_selected =
             |topic: &Topic| ids.contains(&topic.id) || topic.name == TRANSACTIONS_TOPIC;
         let moment = history.at(restore.time_ms, is_selected).await?;
@@ -177,6 +189,7 @@ impl Job {
         let moment = moment.ok_or_else(|| {
             BucketError::Missing(format!("the tails before {}", time(restore.time_ms)))
         })?;
+        // These are the paths of objects that were found damaged earlier.
         let suspects = state.bucket().map(|bucket| bucket.suspects.clone()).unwrap_or_default();
         let sources = Sources::find(&history, moment, suspects).await?;
         Ok(Self { context: context.clone(), restore: restore.clone(), history, sources })
@@ -210,7 +223,8 @@ impl Job {
         if self.restore.is_partial { Ok(()) } else { Err(refused) }
     }
 
-    /// Notes that the restore has made progress, so that its last error is over.
+    /// Notes that the restore has made progress, so that its last error is over. With `is_planned`,
+    /// also notes that all hidden topics exist. False leaves that flag as it is.
     async fn note_progress(&self, is_planned: bool) -> Result<(), Error> {
         let clear = |restore: &mut Restore| {
             restore.is_planned |= is_planned;
@@ -259,18 +273,23 @@ impl Job {
         self.note_progress(true).await
     }
 
+    /// Creates the topic into which `source` is restored. The topic has an internal name until the
+    /// restore ends, so that no client uses incomplete partitions. `cuts` says for each partition
+    /// up to which entry it is copied.
     async fn create_hidden(
         &self,
         source: &Topic,
         target: &RestoredName,
         cuts: BTreeMap<u32, Cut>,
     ) -> Result<(), Error> {
+        // Without the lock, topics that are created at the same time would get the same nodes.
         let _placing = self.context.lock_placement().await;
         let state = self.context.state(Freshness::Linearizable).await?;
         let slots = self.context.node().all_replica_slots();
         let partitions = placement::place(
             &state,
             &slots,
+            // The new topic has no partitions yet.
             &[],
             source.partitions.len(),
             replicas_of(&state, source),
@@ -416,11 +435,14 @@ async fn change_restore(
     change_bucket(context, change).await.map(drop)
 }
 
+/// Returns the notes of a restore for the operator: the differences from the cluster of that time
+/// that are no losses, and a hint if tails were unreadable.
 async fn notes(
     context: &Context,
     history: &History,
     outcome: Outcome<'_>,
 ) -> Result<Vec<String>, Error> {
+    // Users are restored from the newest metadata in the bucket, not from that of the time.
     let newest = history.before(i64::MAX).await?;
     let newest = newest.as_ref().map_or(&outcome.moment.metadata, |newest| &newest.metadata.state);
     let mut notes = outcome.notes(newest, context.channels().tls().is_some());

@@ -165,6 +165,8 @@ impl Outcome<'_> {
         notes.into_lines()
     }
 
+    /// Adds a note for each way in which a restored topic differs from its source, and for the
+    /// topics that the restore of a whole cluster leaves out.
     fn note_topics(&self, notes: &mut Notes) {
         let nodes = self.state.nodes().len();
         for (topic, name) in self.topics() {
@@ -214,10 +216,13 @@ impl Outcome<'_> {
         }
     }
 
+    /// Adds the notes about restored groups: those that meet a present group, webhooks that a drill
+    /// does not call, and queues whose time to live can drop restored records.
     fn note_groups(&self, notes: &mut Notes) {
         for former in self.groups() {
             let mut ttl_ms = former.ttl_ms;
             match self.state.place_of(former) {
+                // A name that another group has taken is a loss, which `losses` reports.
                 GroupPlace::Free | GroupPlace::Taken => {}
                 GroupPlace::Survived => {
                     notes.add(

@@ -26,6 +26,11 @@ struct Replayed {
     losses: Vec<Loss>,
 }
 
+/// Replays the entries of each log around the time of the restore, and chooses the cuts: the
+/// entries at which the restored logs end. Only reads the bucket.
+///
+/// A log can be read through two rows of tails: the first row that is complete for the time, or its
+/// newest row (`is_newest`). After a loss with one row, the plan tries the other row.
 pub(super) async fn plan(history: &History, sources: &Sources) -> Result<Plan, Error> {
     let mut replayed = replay(history, sources.survey(history).await?).await?;
 
@@ -59,6 +64,7 @@ pub(super) async fn plan(history: &History, sources: &Sources) -> Result<Plan, E
             replays.push(replay);
         }
     }
+    // The cuts are chosen together, because a transaction can span several logs.
     for ((log, is_from_newest_row), cut) in logs.into_iter().zip(choose_cuts(replays)) {
         plan.cuts.insert(log, Cut { is_from_newest_row, ..cut });
     }

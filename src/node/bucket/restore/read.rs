@@ -122,9 +122,14 @@ impl<S: Sink> Reader<S> {
         self.position.is_some_and(|position| position.tip.index < last_index)
     }
 
+    /// Passes the entries in the objects of the log to the sink, until the sink has all that it
+    /// needs. After a gap, restarts the sink from the checkpoint of the next intact object.
+    /// `read_all` adds the entries of tails afterwards.
     async fn read_objects(&mut self, history: &History) -> Result<(), Error> {
         let mut next = 0;
         if self.position.is_none() {
+            // Without an object to begin with, the position stays `None`, and `read_all` reports
+            // the loss.
             let Some((n, first)) = self.find_start(history).await? else { return Ok(()) };
             self.start(n, &first).await?;
             self.pass(first.entries).await?;
@@ -137,12 +142,15 @@ impl<S: Sink> Reader<S> {
                 break;
             }
             if name.end_offset < tip.end_offset || name.last_index <= tip.index {
+                // The sink is past this object already.
                 continue;
             }
             // If the object is lost, the next object or the end of the log shows the gap.
             let Some(object) = self.own_object(history, n).await? else { continue };
             let start = object.position.tip;
             if start.index > tip.index {
+                // Entries are missing before this object. If the object begins after the cut, the
+                // log ends at the gap.
                 if !self.sink.may_start_at(&self.source, start) {
                     break;
                 }
