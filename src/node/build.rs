@@ -10,6 +10,8 @@ use std::{env, fs};
 
 const CONSOLE: &str = "web/console";
 
+/// Writes an array of pairs, each with the name and the content of a file. The array is empty in
+/// debug builds.
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     let mut list = "[\n".to_owned();

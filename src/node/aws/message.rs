@@ -3,7 +3,7 @@
 //! | message | record |
 //! |---|---|
 //! | body | value |
-//! | attribute | header of the same name; its type is in the header `sqs-type:NAME`, unless it is `String` |
+//! | attribute | header of the same name; a type other than `String` is in header `sqs-type:NAME` |
 //! | system attribute | header `sqs:NAME` |
 //! | subject of SNS | header `sns:Subject` |
 //! | group id | key |
@@ -63,7 +63,10 @@ impl Attribute {
 
     /// Returns the attribute as the envelope of SNS has it.
     pub(super) fn in_envelope(self) -> serde_json::Value {
-        serde_json::json!({"Type": self.data_type, "Value": self.string_value.or(self.binary_value)})
+        serde_json::json!({
+            "Type": self.data_type,
+            "Value": self.string_value.or(self.binary_value),
+        })
     }
 
     fn is_binary(&self) -> bool {
@@ -94,12 +97,15 @@ impl Attribute {
         }
     }
 
+    /// Checks the name, the type and the value of an attribute that a client sends. Returns the
+    /// value as the bytes of a header.
     fn check(&self, name: &str) -> Result<Vec<u8>, Fault> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_plain) {
             let expected = format!("1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 _ - . as the name");
             return Err(Fault::value("MessageAttributes", name, &expected));
         }
+        // A type can have a label after a dot, such as `Number.float`.
         let kind = self.data_type.split('.').next().unwrap_or_default();
         if !matches!(kind, STRING | "Number" | BINARY) || self.data_type.len() > NAME_BYTES_MAX {
             let expected = "String, Number or Binary, and optionally a dot and a label";
@@ -388,7 +394,9 @@ mod tests {
                 "code": {"DataType": "Binary.gif", "BinaryValue": "/wA="},
                 "n": {"DataType": "Number", "StringValue": "7"},
             },
-            "MessageSystemAttributes": {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=1"}},
+            "MessageSystemAttributes": {
+                "AWSTraceHeader": {"DataType": "String", "StringValue": "Root=1"},
+            },
         });
         let sent: NewMessage = serde_json::from_value(sent).unwrap();
         let attributes = sent.message_attributes.clone();

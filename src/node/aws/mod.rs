@@ -133,6 +133,8 @@ impl Aws {
         self.try_answer(admitted, envelope).await.unwrap_or_else(|fault| envelope.fail(fault))
     }
 
+    /// Receives the body of a request, executes its operation in SNS or SQS, and encodes the
+    /// response. The signature names the service.
     async fn try_answer(
         self,
         admitted: Admitted,
@@ -144,9 +146,13 @@ impl Aws {
         let Ok(received) = timeout(context.limits().body_timeout, receiving).await else {
             return Err(Status::deadline_exceeded("the request did not arrive in time").into());
         };
+        // `_held` counts the body as memory of the client until the response is ready.
         let (body, _held) = received.map_err(Status::from)?;
+        // From here on, each gRPC call that the operation makes takes a permit of its own.
         drop(permit);
         let (operation, request) = envelope.parse(&head, &body)?;
+        // The URLs of queues use the host by which the client has reached this node. HTTP/2 has the
+        // host in the URI, and not in a header.
         let host = head
             .headers
             .get(HOST)

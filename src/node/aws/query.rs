@@ -112,6 +112,8 @@ pub(super) fn fail(culprit: &str, code: &str, message: &str, request_id: &str) -
     )
 }
 
+/// Appends a JSON value as XML. Each field of an object becomes an element, and a list or a map
+/// becomes one element for each item. `collections` has the names of these elements.
 fn write(xml: &mut String, value: &Value, collections: &[Collection], operation: &str) {
     let object = match value {
         Value::Object(object) => object,
@@ -122,6 +124,7 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
         let collection = collections.iter().find(|(known, ..)| known == name);
         let tag =
             collection.map_or(name.as_str(), |found| found.1).replace("{operation}", operation);
+        // For `Tags.member`, one element `Tags` encloses all elements `member`.
         let (outer, tag) =
             tag.split_once('.').map_or((None, &*tag), |(outer, tag)| (Some(outer), tag));
         xml.extend(outer.map(|outer| format!("<{outer}>")));
@@ -132,6 +135,7 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
         };
         match (collection, value) {
             (Some(&(.., Shape::Map(key))), Value::Object(entries)) => {
+                // An item has the fields `key` and `value`, or else `Name` or `Key`, and `Value`.
                 let field = if key == "key" { "value" } else { "Value" };
                 entries.iter().for_each(|(name, value)| add(&json!({key: name, field: value})));
             }
@@ -144,7 +148,12 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
 
 /// Replaces the characters that XML cannot have. Callers compute checksums from the result.
 pub(super) fn clean(text: String) -> String {
-    let is_allowed = |c: char| !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+    let is_allowed = |c: char| {
+        !matches!(
+            c,
+            '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}'
+        )
+    };
     if text.chars().all(is_allowed) {
         text
     } else {

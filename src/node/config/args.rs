@@ -51,6 +51,8 @@ impl clap::FromArgMatches for Args {
     }
 }
 
+/// Returns the command-line flag for a key. Its value stays text, which `load` validates like the
+/// values of the file and the environment.
 fn flag(key: &'static Key) -> Arg {
     let flag = Arg::new(key.name).long(key.flag()).action(ArgAction::Set).help(help(key));
     let flag = match key.section() {
@@ -58,6 +60,8 @@ fn flag(key: &'static Key) -> Arg {
         section => flag.help_heading(heading(section)),
     };
     if key.is_switch() {
+        // `--join` alone means true. A value needs an equals sign, as in `--join=false`, so that
+        // the flag does not take the next argument.
         flag.num_args(0..=1)
             .require_equals(true)
             .default_missing_value("true")

@@ -29,6 +29,8 @@ pub(super) fn complete(layers: &mut ConfigBuilder) {
     }
 }
 
+/// Sets `advertise` and `peer_advertise` to the addresses on which the node listens, unless they
+/// are set. Also records the values as derived, for `quipu config show`.
 fn derive_addresses(layers: &mut ConfigBuilder) {
     let config = &mut layers.config;
     let advertise = config.advertise.is_empty().then(|| config.listen.to_string());
@@ -51,6 +53,8 @@ fn derive_shards(layers: &mut ConfigBuilder) {
     }
 }
 
+/// Adds a problem for each required key that is not set. A key with an invalid value has its
+/// problem already, and is not reported twice.
 fn require(layers: &mut ConfigBuilder) {
     let is_required = |key: &&Key| matches!(key.fallback, DefaultValue::Required(_));
     for key in KEYS.iter().filter(is_required) {
@@ -78,6 +82,8 @@ fn check_cluster(layers: &mut ConfigBuilder) {
     }
 }
 
+/// Checks that the keys for OpenID Connect are complete, that the cluster has TLS, and that the
+/// node has a secure URL for the signing keys of the issuer.
 fn check_oidc(layers: &mut ConfigBuilder) {
     let OidcConfig { issuer, keys_url, .. } = layers.config.oidc.clone();
     let Some(issuer) = issuer else {
@@ -93,7 +99,9 @@ fn check_oidc(layers: &mut ConfigBuilder) {
             "set tls.dir, too: only a cluster with TLS has users".to_owned(),
         );
     }
+    // Without `oidc.keys_url`, the node finds the keys through the URL of the issuer.
     let (name, url) = keys_url.map_or(("oidc.issuer", issuer), |url| ("oidc.keys_url", url));
+    // `secure_endpoint` accepts https, and plain http only for this machine.
     if secure_endpoint(&url).is_none() {
         conflict(
             layers,
@@ -103,6 +111,8 @@ fn check_oidc(layers: &mut ConfigBuilder) {
     }
 }
 
+/// Checks that no two listeners use the same port of an address, and that no advertised address is
+/// a wildcard such as `0.0.0.0`.
 fn check_addresses(layers: &mut ConfigBuilder) {
     let config = &layers.config;
     let http_listen = config.http_listen.map(|address| ("http_listen", address));

@@ -218,6 +218,8 @@ fn edits_max(name: &str) -> usize {
     (name.len() / 4).max(1)
 }
 
+/// Returns the error for a variable with the prefix `QUIPU_` that belongs to no key. The error has
+/// a hint: a similar name, or that Kubernetes has probably set the variable.
 fn unknown_variable(name: &str) -> ConfigError {
     let known: Vec<_> = KEYS.iter().map(Key::variable).chain([FILE_VARIABLE.to_owned()]).collect();
     let suggestion = if is_service_link(name) {

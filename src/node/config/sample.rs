@@ -30,6 +30,8 @@ pub fn sample() -> String {
     text
 }
 
+/// Returns the TOML comment above a key, wrapped at `WIDTH`: its description, its default if that
+/// is derived, and the allowed values.
 fn comment(key: &Key) -> String {
     let derived = match key.fallback {
         DefaultValue::Derived(words, _) => format!(" Default: {words}."),

@@ -83,7 +83,16 @@ pub struct ServerConfig {
 }
 
 impl ServerConfig {
-    /// Returns a placeholder whose fields the setters overwrite.
+    /// Returns the value from which `load` starts. It is not a valid configuration: use `default`
+    /// for that.
+    ///
+    /// `load` overwrites each field that has a key in `table.rs`: first with the default of the
+    /// key, then from the file, the environment and the flags. `check::complete` derives
+    /// `advertise`, `peer_advertise` and `shards` if they are still empty or 0. So most values here
+    /// are only placeholders.
+    ///
+    /// A field that no key sets keeps its value from here. That is why `discovery_time` and
+    /// `retention_interval` have real values.
     pub(super) fn blank() -> Self {
         let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Self {
@@ -114,6 +123,8 @@ impl ServerConfig {
             storage: storage::Config::default(),
             raft: raft::Config::default(),
             limits: api::Limits::default(),
+            // Both keys default to true. The fields are false here, so that a test can see that the
+            // keys set them.
             kafka: kafka::Config { is_enabled: false, ..kafka::Config::default() },
             is_web_enabled: false,
         }

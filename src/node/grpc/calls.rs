@@ -534,10 +534,12 @@ struct Responses<A> {
 impl<A> Stream for Responses<A> {
     type Item = Result<A, Status>;
 
+    /// Returns the next response, or an error as soon as the client may no longer make the call.
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
         let Self { messages, refused, span, method, counters } = &mut *self;
         let _entered = span.enter();
         if let Some(Poll::Ready(error)) = refused.as_mut().map(|refused| refused.poll_unpin(cx)) {
+            // A future must not be polled again after it has resolved.
             *refused = None;
             counters.count(*method, Some(&error));
             return Poll::Ready(Some(Err(error.into())));

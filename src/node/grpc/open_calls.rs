@@ -138,6 +138,8 @@ fn share(request: &Request<Body>) -> Option<Share> {
 }
 
 impl Descriptors {
+    /// Indexes the descriptors that are compiled into the program: those of Quipu, of the health
+    /// service, of the details of errors, and of reflection itself.
     pub(crate) fn new() -> Self {
         let sets = [
             FILE_DESCRIPTORS,
@@ -156,6 +158,8 @@ impl Descriptors {
         all
     }
 
+    /// Indexes an encoded `FileDescriptorProto` by its file name, and by the full name of each
+    /// message, enum and service in it.
     fn add(&mut self, encoded: &Bytes) {
         let file =
             FileNames::decode(encoded.clone()).expect("the descriptors are those of the build");
@@ -267,6 +271,8 @@ impl http_body::Body for Reflection {
     type Data = Bytes;
     type Error = Status;
 
+    /// Answers the requests one at a time, and reads the next request only after the frames of the
+    /// last response were taken. Ends with the gRPC status in the trailers.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -282,6 +288,7 @@ impl http_body::Body for Reflection {
                     continue;
                 }
                 Some(Err(status)) => status,
+                // The client has no more requests.
                 None => Status::ok(""),
             };
             let mut trailers = HeaderMap::new();

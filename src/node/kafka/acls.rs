@@ -236,9 +236,12 @@ pub(super) async fn create(client: Client, request: CreateAclsRequest) -> Create
     CreateAclsResponse { results, ..CreateAclsResponse::default() }
 }
 
+/// Adds the permissions that an ACL stands for to its user. Changes nothing if the user has them
+/// from the same ACL already.
 async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refusal> {
     check_admin(client).await?;
     let (name, grant) = translate(creation).map_err(|text| Refusal::new(INVALID_REQUEST, text))?;
+    // Each permission remembers its ACL, so that DescribeAcls can show the ACL as it was created.
     let acl = Some(KafkaAcl {
         resource_type: creation.resource_type.into(),
         operation: creation.operation.into(),
@@ -262,6 +265,7 @@ async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refus
         }
         Ok(())
     };
+    // `add` makes the change. The request is what the audit log shows.
     edit_user(client, AlterUserRequest { name, grant, ..Default::default() }, add).await
 }
 
@@ -408,6 +412,7 @@ pub(super) fn group_operations(client: &Client, name: &str) -> i32 {
 
 /// Returns the field `authorized_operations` for the cluster.
 pub(super) fn cluster_operations(client: &Client) -> i32 {
+    // `Monitor` and `Admin` apply to the whole cluster, so the name is empty.
     bits(true, &[IDEMPOTENT_WRITE])
         | bits(client.has(Permission::Monitor, ""), &[DESCRIBE, DESCRIBE_CONFIGS])
         | bits(client.has(Permission::Admin, ""), &[CREATE, ALTER, CLUSTER_ACTION, ALTER_CONFIGS])

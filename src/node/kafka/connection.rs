@@ -424,7 +424,9 @@ pub(super) async fn dispatch(
             gather::fetch(client, request, head).await
         }),
         Api::ListOffsets => answer(head, client, content, offsets::list),
-        Api::OffsetForLeaderEpoch => answer(head, client, content, offsets::validate),
+        Api::OffsetForLeaderEpoch => {
+            answer(head, client, content, offsets::offset_for_leader_epoch)
+        }
         Api::Metadata => answer(head, client, content, async move |client, request| {
             metadata::describe(client, request, head.version).await
         }),

@@ -175,6 +175,8 @@ fn code_of_field(field: &str) -> i16 {
     }
 }
 
+/// Returns the Kafka code for the reason of an error. The code decides whether a client retries. So
+/// a temporary failure gets a retriable code, even if the name of that code fits badly.
 fn code_of(reason: Reason) -> i16 {
     match reason {
         Reason::UnknownTopic | Reason::UnknownPartition => UNKNOWN_TOPIC_OR_PARTITION,

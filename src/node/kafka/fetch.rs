@@ -266,6 +266,9 @@ pub(super) fn fetch_code(context: &Context, error: &Error) -> i16 {
     }
 }
 
+/// Reads up to `bytes_left` bytes of one partition from the replica on this node, without waiting
+/// for new records. Returns only the offsets of the log if no bytes are left, if the client is sent
+/// to a follower, or if the records have not arrived from the bucket yet.
 async fn read_one(
     context: &Context,
     target: PartitionRef,
@@ -273,7 +276,7 @@ async fn read_one(
     bytes_left: usize,
 ) -> Result<Fetched, Error> {
     let (handle, is_leader) = replica(context, target, wanted)?;
-    // An offset below 0 is below every log start.
+    // A negative offset becomes one that no log has, so the read fails as out of range.
     let offset = u64::try_from(wanted.offset).unwrap_or(u64::MAX);
     let status = handle.status();
     let nothing = Fetched {
@@ -288,7 +291,8 @@ async fn read_one(
         return Ok(nothing);
     }
     if wanted.offset >= 0 && offset > status.high_watermark {
-        // Another leader may have more records. The client would begin again elsewhere.
+        // At "out of range", the client resets its offset. But a newer leader may have more
+        // records, so a quorum must first confirm that this replica still leads.
         handle.read_index().await?;
     }
     let found =
@@ -305,6 +309,8 @@ async fn read_one(
         return Err(context.not_leader(target.log));
     }
     if let Some(log_start) = found.as_ref().err().and_then(Error::log_start) {
+        // The offset is below the log start: the records in between were deleted before the client
+        // read them.
         add(&context.counters().records_missed, log_start - offset);
     }
     found
@@ -375,6 +381,9 @@ async fn wait_for_partition(
     Ok(())
 }
 
+/// Returns the response for a partition with an error. If another node leads the partition, names
+/// that leader and adds its address to `endpoints`, so that the client needs no Metadata request
+/// (KIP-951).
 fn failed(
     context: &Context,
     wanted: &WantedPartition,
@@ -443,12 +452,17 @@ impl Conversion<'_> {
         })
     }
 
+    /// Converts the stored batches of a partition to Kafka's format, from the offset of the client
+    /// up to `end_offset`, as far as the size limits allow. The result counts as memory of the read
+    /// buffer until it is dropped. Returns no records if that buffer has no room.
     async fn convert(
         &mut self,
         wanted: &WantedPartition,
         batches: Vec<Entry>,
         end_offset: u64,
     ) -> Result<Bytes, Error> {
+        // The first partition with records returns at least one, so that the client can always
+        // continue.
         let needs_one = self.is_empty;
         let needed = if needs_one { first_batch_bytes(&batches) } else { 0 };
         let bytes_max = wanted.bytes_max.max(needed).min(self.bytes_left);
@@ -463,6 +477,7 @@ impl Conversion<'_> {
             buffer.try_reserve(bytes_max)
         };
         let Some(mut space) = space else {
+            // The remaining partitions get no bytes either.
             self.bytes_left = 0;
             return Ok(Bytes::new());
         };

@@ -40,7 +40,10 @@ pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) ->
             Ok(response) => Ok(Some(vec![response])),
             Err(error) => {
                 // This node answers instead, and tells the client to find the coordinator again.
-                tracing::debug!(%error, "the coordinator does not answer the request of a Kafka client");
+                tracing::debug!(
+                    %error,
+                    "the coordinator does not answer the request of a Kafka client"
+                );
                 here.await
             }
         }
@@ -162,7 +165,8 @@ impl Server {
         let response = tokio::select! {
             response = answering => response.map_err(|_| malformed())?,
             () = disconnect.cancelled() => {
-                let text = "the token is no longer valid, or the node needs the memory of the response";
+                let text = "the token is no longer valid, \
+                            or the node needs the memory of the response";
                 return Err(AccessError::InvalidToken(text.to_owned()).into());
             }
         };

@@ -68,16 +68,23 @@ pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head)
     FetchResponse { throttle_time_ms, ..response }
 }
 
+/// Reads the partitions of a request on this node, and asks other leaders for the partitions that
+/// this node must forward. If there are fewer than `min_bytes`, waits for the first leader that has
+/// more.
 async fn gather(client: Client, request: FetchRequest, head: Head) -> FetchResponse {
+    // A client that cannot choose its node may send any partition here. A client with a rack may
+    // ask a follower for an offset that the follower lacks.
     let may_need_others = client.is_anywhere() || !request.rack_id.is_empty();
     let parts = if may_need_others { split(&client, &request).await } else { Vec::new() };
     if parts.iter().all(|part| part.leader.is_none()) {
+        // This node answers alone. With `true`, the records may wait for memory.
         return fetch::fetch(client, request, true).await;
     }
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let wait_until = Instant::now() + wait.min(WAIT_MAX);
     let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0);
     let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
+    // The leaders are asked concurrently, so each gets an equal share of the size limit.
     let mut found = read_all(&client, head, &parts, bytes_max / parts.len()).await;
     let wait = wait_until.saturating_duration_since(Instant::now());
     let is_over = wait.is_zero() || found.iter().any(needs_action);
@@ -87,6 +94,7 @@ async fn gather(client: Client, request: FetchRequest, head: Head) -> FetchRespo
         let read = async |(n, part)| (n, read(&client, head, part, limits).await);
         let mut waits: FuturesUnordered<_> = parts.iter().enumerate().map(read).collect();
         if let Some((n, mut first)) = waits.next().await {
+            // A read on this node has counted the memory of its records already.
             if parts[n].leader.is_some() {
                 let buffer = client.server.context.read_buffer();
                 hold(&client, buffer.try_reserve(bytes_of(&first)), &mut first);

@@ -64,6 +64,8 @@ pub(super) struct Admission {
 }
 
 impl Admission {
+    /// Creates the state of a new connection, which is not logged in yet, and adds the connection
+    /// to the list of clients.
     pub(super) fn new(server: &Server, stream: &Stream) -> Self {
         // Only a connection that has ended has no address.
         let address = tls::tcp(stream).peer_addr().unwrap_or(SocketAddr::from(([0; 4], 0)));
@@ -71,6 +73,7 @@ impl Admission {
             access: server.access.clone(),
             address: address.ip().to_canonical(),
             connection: server.bindings.next_connection(),
+            // The right variant of a `Stream` is TLS.
             is_encrypted: matches!(stream, Either::Right(_)),
             certificate: ClientCertificate::of(stream).map(Arc::new),
             login: watch::Sender::new(None),

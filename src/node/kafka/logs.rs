@@ -79,6 +79,7 @@ async fn delete_before(
     if offset < ALL {
         return Err(Error::field(topic::BEFORE_OFFSET, "at least 0, or -1"));
     }
+    // The empty topic id means that only the name selects the topic.
     let target = context.target(topic, "", request.partition).await?;
     let ends = vec![(OffsetSpec::Latest, target)];
     let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
@@ -123,6 +124,8 @@ pub(super) async fn describe_dirs(
     DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() }
 }
 
+/// Describes the data directory of this node: its free space, and the size of each requested
+/// replica that the client may see. A request without a list of topics selects all replicas.
 fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLogDirsResult {
     let node = client.server.context.node();
     let state = node.state();
@@ -159,6 +162,8 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
     let dir = node.dir();
     let free_bytes = dir.free_bytes();
     let root = dir.root().display();
+    // Nodes with the same address are one broker for the client, and their directories can have the
+    // same path. The id of the node tells them apart.
     let log_dir = if node.shares_address() {
         format!("node {}: {root}", node.id())
     } else {

@@ -195,6 +195,8 @@ pub(super) async fn describe_page(
     DescribeTopicPartitionsResponse { throttle_time_ms: 0, topics: topics.collect(), next_cursor }
 }
 
+/// Converts a topic of a Metadata response for DescribeTopicPartitions, and keeps only the
+/// partitions in `range`.
 fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
     let partitions =
         topic.partitions.into_iter().filter(|partition| range.contains(&partition.partition_index));
@@ -205,7 +207,7 @@ fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
         leader_epoch: partition.leader_epoch,
         replica_nodes: partition.replica_nodes,
         isr_nodes: partition.isr_nodes,
-        // Java fails at null.
+        // Quipu has no such lists. They are empty, because the Java client fails at null.
         eligible_leader_replicas: Some(Vec::new()),
         last_known_elr: Some(Vec::new()),
         offline_replicas: partition.offline_replicas,
@@ -308,7 +310,10 @@ async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> Hash
                 }
                 Err(error) => {
                     // The client gets an error code. Kafka has no field for the text.
-                    tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
+                    tracing::debug!(
+                        %error,
+                        "cannot create the topic that a Kafka client has named"
+                    );
                     if error.effect() != Effect::Final {
                         refused.insert(name, LEADER_NOT_AVAILABLE);
                     }
@@ -343,6 +348,8 @@ fn missing(
     MetadataResponseTopic { error_code, name, topic_id, ..MetadataResponseTopic::default() }
 }
 
+/// Describes an existing topic with all its partitions. Only the nodes in `live` are named as
+/// leaders.
 fn shown(
     context: &Context,
     topic: &Topic,
@@ -361,6 +368,8 @@ fn shown(
     }
 }
 
+/// Describes the leader and the replicas of a partition. The partition has no leader (-1) if the
+/// node of its leader is not in `live`.
 fn shown_partition(
     context: &Context,
     (log, partition): (LogId, &Partition),
@@ -371,6 +380,8 @@ fn shown_partition(
     let leader = context.node().leader_of(log).filter(|leader| live.contains(&leader.node));
     let health = context.node().health_of(log, partition);
     let replicas = || partition.replicas.iter().map(|id| ReplicaId(*id).node());
+    // Raft has no in-sync replica set. A replica is shown as in sync if it runs and is not behind.
+    // A replica that is only behind is neither in sync nor offline.
     let in_sync = replicas().filter(|node| health.unavailable(*node).is_none());
     let id = |node| ids.get(node);
     let is_offline = |node: &NodeId| {

@@ -1,4 +1,4 @@
-//! ListOffsets: the start and the end of partitions, and offsets by time.
+//! ListOffsets and OffsetForLeaderEpoch: the start and the end of partitions, and offsets by time.
 
 use quipu_protocol::proto::access::Permission;
 
@@ -52,9 +52,9 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
 /// Serves an OffsetForLeaderEpoch request: where the records of an epoch end. After a change of
 /// leader, consumers go back to this offset if they have read further.
 ///
-/// The new leader has all committed records, so what a consumer has read is valid up to the end of
-/// the log.
-pub(super) async fn validate(
+/// Consumers read only committed records, and a new leader has all of them. So no consumer has to
+/// go back, and the answer for every leader epoch is the current end of the log.
+pub(super) async fn offset_for_leader_epoch(
     client: Client,
     mut request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
@@ -66,6 +66,8 @@ pub(super) async fn validate(
         let one = async |OffsetForLeaderPartition { partition, leader_epoch, .. }| {
             let number = partition_of(partition);
             match find_offset(&client, &topic, number, OffsetSpec::Latest, LATEST).await {
+                // The high watermark stops at an open transaction, but ListOffsets can have given
+                // the consumer an offset after it. That offset must not look truncated.
                 Ok(Found { acknowledged_end: end_offset, .. }) => {
                     EpochEndOffset { error_code: NONE, partition, leader_epoch, end_offset }
                 }
@@ -82,6 +84,8 @@ pub(super) async fn validate(
     OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
 }
 
+/// Answers ListOffsets for one partition. The `timestamp` of the request is a time in milliseconds,
+/// or one of the special negative values.
 async fn find(
     client: &Client,
     topic: &str,
@@ -93,6 +97,8 @@ async fn find(
     let spec = match timestamp {
         LATEST | LATEST_TIMESTAMP => OffsetSpec::Latest,
         EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
+        // The log has an index only for the time of storing. That time gives the offset at which
+        // `find_offset` begins to search the timestamps of the producers.
         0.. => OffsetSpec::Time(timestamp.saturating_sub(CLOCK_LEAD_MS).max(0)),
         _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
     };
@@ -128,10 +134,14 @@ struct Found {
     offset: i64,
     time_ms: i64,
     leader_epoch: i32,
-    /// The end of the partition, including open transactions.
+    /// The offset after the last record that a quorum has stored. Unlike the high watermark, it
+    /// does not stop at the first open transaction.
     acknowledged_end: i64,
 }
 
+/// Looks up `spec` at the leader of a partition. `requested` is the timestamp in the request of the
+/// client. If it is a time or `LATEST_TIMESTAMP`, the look-up only gives the range of offsets, and
+/// a search in the records gives the result.
 async fn find_offset(
     client: &Client,
     topic: &str,
@@ -142,6 +152,7 @@ async fn find_offset(
     let context = &client.server.context;
     client.may_describe(Permission::Read, topic).await?;
     let call = client.call(TIMEOUT_MS);
+    // The empty topic id means that only the name selects the topic.
     let target = context.target(topic, "", partition).await?;
     if spec == OffsetSpec::Earliest
         && let Route::Local(handle) = context.route(target.log, None)
@@ -165,6 +176,7 @@ async fn find_offset(
     let start = match requested {
         LATEST_TIMESTAMP => found.log_start_offset,
         0.. => found.offset.max(found.log_start_offset),
+        // The start and the end of the log need no search, and have no time.
         _ => return Ok(result(found.offset as i64, -1)),
     };
     let search = Search {

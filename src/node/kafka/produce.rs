@@ -95,6 +95,8 @@ impl From<i16> for Failure {
 }
 
 impl Failure {
+    /// Converts an error. If one record has too many headers, names that record, so that the client
+    /// can send the other records again.
     fn of(context: &Context, error: &Error) -> Self {
         let text = Some(error.to_string());
         let code = error::code(context, error);
@@ -173,6 +175,8 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
     }
 }
 
+/// Converts a Kafka batch to Quipu's format, and submits it to the leader of its partition. Does
+/// not wait until the batch is stored: the result has a method `outcome` for that.
 async fn submit_batch(
     client: &Client,
     topic: &str,
@@ -183,9 +187,11 @@ async fn submit_batch(
 ) -> Result<Box<Submitted>, Failure> {
     let context = &client.server.context;
     let failed = |error: Error| Failure::of(context, &error);
+    // The empty topic id means that only the name selects the topic.
     let target = context.target(topic, "", partition_of(partition)).await.map_err(failed)?;
     let times = RecordSettings::of(context, target.topic_id).times;
     let converted = convert(context, topic, target, records, times).await.map_err(failed)?;
+    // A compacted topic accepts only records with a key.
     if converted.lacks_keys() {
         return Err(Failure::without_keys(context, converted.records.batch).await);
     }

@@ -38,6 +38,7 @@ pub(super) async fn elect_leaders(
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
     let context = &client.server.context;
+    // `Admin` applies to the whole cluster, so there is no name of a topic or group to check.
     let allowed = client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error));
     if allowed.is_err() && request.topics.is_none() {
         return ElectLeadersResponse {
@@ -45,6 +46,8 @@ pub(super) async fn elect_leaders(
             ..Default::default()
         };
     }
+    // The partitions and their preferred leaders are looked up in the metadata of this node, which
+    // may lack a change that the client has just made through another node.
     context.try_catch_up().await;
     let are_named = request.topics.is_some();
     let mut wanted = Vec::new();
@@ -83,6 +86,8 @@ pub(super) async fn elect_leaders(
     ElectLeadersResponse { topics, ..Default::default() }
 }
 
+/// Transfers the leadership of a partition to its preferred node, and waits until that node leads.
+/// `kind` is the type of the election. An unclean election is always refused.
 async fn elect(
     client: &Client,
     topic: &str,
@@ -94,6 +99,8 @@ async fn elect(
     let state = context.node().state();
     let (log, partition) = find(&state, topic, index)?;
     let leader = context.node().live_leader_of(log).map(|leader| leader.node);
+    // As in Kafka, the first replica is the preferred leader. While the partition moves, that is
+    // the first of its new replicas.
     let preferred = ReplicaId(partition.desired_replicas()[0]).node();
     match kind {
         UNCLEAN if leader.is_none() => {
@@ -125,11 +132,13 @@ async fn elect(
         .map_err(|error| Refusal { code: PREFERRED_LEADER_NOT_AVAILABLE, ..client.refusal(&error) })
 }
 
-/// Serves an AlterPartitionReassignments request. The replicas move after the response.
+/// Serves an AlterPartitionReassignments request: records the new replicas of each partition in the
+/// metadata. The replicas move after the response.
 pub(super) async fn move_partitions(
     client: Client,
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
+    // `Admin` applies to the whole cluster, so there is no name of a topic or group to check.
     let allowed = client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error));
     let (error_code, error_message) = Refusal::fields(&allowed);
     let mut response =
@@ -137,7 +146,13 @@ pub(super) async fn move_partitions(
     if allowed.is_err() {
         return response;
     }
+    // `move_partition` looks in the metadata of this node, which may lack a topic or a move that
+    // the client has just created through another node. A failure to catch up is harmless, because
+    // `cluster::move_partition` needs the newest metadata before it changes anything.
     client.server.context.try_catch_up().await;
+    // The moves are recorded one after the other. Each only waits for the metadata, and not for the
+    // copying of records. If the request names a partition twice, the later entry sees the earlier
+    // move.
     for topic in request.topics {
         let mut partitions = Vec::new();
         for wanted in topic.partitions {
@@ -150,6 +165,8 @@ pub(super) async fn move_partitions(
     response
 }
 
+/// Starts to move a partition to the brokers in `wanted`. Without a list of brokers, cancels the
+/// current move.
 async fn move_partition(
     client: &Client,
     topic: &str,
@@ -164,7 +181,7 @@ async fn move_partition(
         None if partition.target_replicas.is_empty() => {
             return Err(Refusal::new(NO_REASSIGNMENT_IN_PROGRESS, "the partition is not moving"));
         }
-        // The client cancels the move.
+        // The client cancels the move, so the current replicas become the target again.
         None => partition.replicas.iter().map(|id| ReplicaId(*id).node().0).collect(),
     };
     let request = MovePartitionRequest {

@@ -69,6 +69,8 @@ pub(super) async fn describe_producers(
     DescribeProducersResponse { throttle_time_ms: 0, topics }
 }
 
+/// Returns the producers that the leader of a partition knows. Forwards the question to the leader
+/// only if the client cannot choose its node.
 async fn producers_of(
     client: &Client,
     topic: &str,
@@ -76,10 +78,12 @@ async fn producers_of(
     head: Head,
 ) -> Result<PartitionProducers, Error> {
     let context = &client.server.context;
-    // Flink asks with the login of its producer.
+    // Kafka requires the permission to read. Here, the permission to write is enough as well,
+    // because Flink asks with the login of its producer.
     if !client.has(Permission::Write, topic) {
         client.may(Permission::Read, topic).await?;
     }
+    // The empty topic id means that only the name selects the topic.
     let log = context.target(topic, "", partition_of(index)).await?.log;
     match context.route(log, None) {
         Route::Local(handle) => {
@@ -152,6 +156,8 @@ pub(super) async fn list_moves(
     ListPartitionReassignmentsResponse { topics, ..Default::default() }
 }
 
+/// Describes a partition that is moving. As in Kafka, `replicas` has both the old and the new
+/// brokers.
 fn shown_move(partition: &Partition, partition_index: i32) -> Reassignment {
     let nodes = |replicas: &[u64]| -> BTreeSet<_> {
         replicas.iter().map(|id| broker_id(ReplicaId(*id).node())).collect()

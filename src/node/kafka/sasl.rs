@@ -3,7 +3,7 @@
 //! | mechanism | messages of the client | source |
 //! |---|---|---|
 //! | PLAIN | the name of a user, and a token as the password | RFC 4616 |
-//! | SCRAM-SHA-256, SCRAM-SHA-512 | the name of a user; then a proof that the client has a token | RFC 5802 |
+//! | SCRAM-SHA-256, SCRAM-SHA-512 | the name of a user; then a proof of a token | RFC 5802 |
 //! | OAUTHBEARER | a token | RFC 7628 |
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};

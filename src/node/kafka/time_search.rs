@@ -68,6 +68,9 @@ impl TimeIndex {
         if offset < range.end { Some(*range) } else { None }
     }
 
+    /// Remembers that no record in `offsets` has a timestamp after `latest_ms`. Merges adjacent
+    /// reads into one range to save memory, but only `READS_PER_RANGE` of them, because a search
+    /// may have to read a whole range again.
     fn add(&self, log: LogKey, offsets: Range<u64>, latest_ms: i64) {
         let mut all = self.lock();
         if all.count >= RANGES_MAX {
@@ -141,6 +144,12 @@ impl Search<'_> {
         (self.target.log, self.leader_epoch)
     }
 
+    /// Reads the offsets of the search in order, up to the first record whose timestamp is at least
+    /// `time_ms`. Skips the ranges that are known to be older, and remembers new ranges.
+    ///
+    /// # Errors
+    /// `Error::Overloaded` shortly before the deadline, so that the client gets a response in time.
+    /// Also those of a fetch.
     async fn scan(&self, time_ms: i64) -> Result<Scanned, Error> {
         let index = &self.client.server.time_index;
         let mut latest = None;
@@ -161,6 +170,7 @@ impl Search<'_> {
             let (scanned, end) = self.read(offset, time_ms).await?;
             let Scanned::Earlier(latest_of_read) = scanned else { return Ok(scanned) };
             if known.is_none() {
+                // `i64::MIN` marks a range without records, which every search can skip.
                 index.add(self.key(), offset..end, latest_of_read.unwrap_or(i64::MIN));
             }
             latest = latest.max(latest_of_read);

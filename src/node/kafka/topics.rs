@@ -56,6 +56,8 @@ pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> Crea
     CreateTopicsResponse { topics, ..CreateTopicsResponse::default() }
 }
 
+/// Creates a topic, or only checks the request if `validate_only` is true. Returns the id, the
+/// numbers of partitions and replicas, and the configuration, with the defaults filled in.
 async fn create_one(
     client: &Client,
     topic: CreatableTopic,
@@ -72,6 +74,8 @@ async fn create_one(
     };
     let mut assignments = topic.assignments;
     assignments.sort_by_key(|assignment| assignment.partition_index);
+    // A request has either the two numbers, or the brokers of each partition. `count_of` has turned
+    // -1 into 0.
     if let Some(first) = assignments.first() {
         if (create.partition_count, create.replication_factor) != (0, 0) {
             return Err(Error::field(
@@ -88,6 +92,7 @@ async fn create_one(
             }
         }
         create.partition_count = assignments.len() as u32;
+        // An empty list of brokers must not become 0, which would select the default.
         create.replication_factor = first.broker_ids.len().max(1) as u32;
     }
     let chosen =
@@ -102,6 +107,7 @@ async fn create_one(
         client.change(create, |create| topic::create_on(context, create, chosen, call)).await?;
 
     let state = context.node().state();
+    // With `validate_only`, no topic exists, so the response has no configuration.
     let topic_id = Uuid::try_parse(&created.topic.unwrap_or_default().id).unwrap_or_default();
     let configs =
         state.topic(topic_id.into()).map(|topic| of_topic(topic, &context.limits().topic_defaults));
@@ -161,6 +167,8 @@ pub(super) async fn add_partitions(
     CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() }
 }
 
+/// Adds partitions until the topic has `topic.count` of them, on the brokers that the client has
+/// chosen, if any. With `validate_only`, only checks the permission and the placement.
 async fn add_to_topic(
     client: &Client,
     topic: CreatePartitionsTopic,

@@ -2,7 +2,7 @@
 //!
 //! | request | effect |
 //! |---|---|
-//! | InitProducerId | begins a new epoch of the transactional id, and ends the transaction of the former client |
+//! | InitProducerId | begins a new epoch of the transactional id; ends its open transaction |
 //! | AddPartitionsToTxn | begins the transaction, also in these partitions |
 //! | AddOffsetsToTxn | begins the transaction if it has offsets only |
 //! | TxnOffsetCommit | holds offsets until the end |

@@ -166,6 +166,8 @@ pub(super) async fn alter_quotas(
     AlterClientQuotasResponse { throttle_time_ms: 0, entries }
 }
 
+/// Sets or removes the limits on the write rate and the read rate of one user. The user's other
+/// limits stay as they are. With `validate_only`, only checks the values.
 async fn alter_quota(
     client: &Client,
     changes: &QuotaChanges,
@@ -189,6 +191,7 @@ async fn alter_quota(
         if !change.remove && (change.value.is_nan() || change.value < 1.0) {
             return Err(Refusal::new(INVALID_REQUEST, "a rate must be positive"));
         }
+        // A rate of 0 means no limit. A field that stays `None` is not changed.
         let rate = Some(if change.remove { 0 } else { change.value as u64 });
         match change.key.as_str() {
             WRITE_RATE => quota.write_bytes_per_second = rate,
@@ -207,12 +210,14 @@ async fn alter_quota(
     }
     let quota = Some(quota);
     if validate_only {
+        // The change is applied to an empty quota, only to check the values.
         return changed_quota(None, quota).map(drop).map_err(|error| client.refusal(&error));
     }
     let change = |user: &mut User| {
         user.quota = changed_quota(user.quota, quota)?;
         Ok(())
     };
+    // `change` makes the change. The request is what the audit log shows.
     edit_user(client, AlterUserRequest { name, quota, ..Default::default() }, change).await
 }
 

@@ -103,6 +103,8 @@ impl ForwardStream {
     }
 }
 
+/// Runs the stream until it ends. Then fails each request that was sent and has no response, with
+/// the final status of the stream.
 async fn run(
     channel: Channel,
     queue: mpsc::Receiver<(ProduceRequest, Unsent)>,
@@ -110,6 +112,7 @@ async fn run(
 ) {
     let waiting: Waiting = Arc::new(Mutex::new(Some(HashMap::new())));
     let end = exchange(channel, queue, &waiting, trace).await;
+    // `take` leaves `None`, so that no further request can begin to wait.
     let left = waiting.lock().expect("no thread panics with the lock").take();
     for response in left.into_iter().flat_map(HashMap::into_values) {
         // The send fails only if the caller no longer waits.
@@ -149,6 +152,7 @@ async fn exchange(
     }
 }
 
+/// Passes a response to the caller that waits for the request with the same number.
 fn complete(waiting: &Waiting, response: ProduceStreamResponse) {
     let mut waiting = waiting.lock().expect("no thread panics with the lock");
     let waiter = waiting.as_mut().and_then(|waiting| waiting.remove(&response.request_id));

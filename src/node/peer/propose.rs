@@ -102,6 +102,12 @@ impl Proposer {
         timeout_at(deadline, self.node.wait_for_state(index)).await.is_ok()
     }
 
+    /// Sends a command to the leader of the metadata. Without a command, only asks for the
+    /// committed index.
+    ///
+    /// Retries with a backoff until `deadline`, but only after `NoLeader`, when nothing was
+    /// changed. A command with an unknown outcome is not repeated, because it could be applied
+    /// twice.
     pub(super) async fn retry_until_leader(
         &self,
         deadline: Instant,
@@ -152,6 +158,8 @@ impl Proposer {
         }
     }
 
+    /// Makes one attempt to send a command to another node. Without a command, only asks for the
+    /// committed index.
     async fn run_remote(
         &self,
         leader: NodeId,
@@ -161,6 +169,7 @@ impl Proposer {
         let channel = self.channels.get(leader, &address).map_err(|_| ProposeError::NoLeader)?;
         let request = ProposeRequest {
             cluster_id: Some(self.node.cluster().into()),
+            // An empty payload asks for the committed index.
             command: command.map(Command::to_payload).unwrap_or_default(),
             hops: 1,
         };
@@ -178,6 +187,8 @@ fn unless_read(command: Option<&Command>) -> ProposeError {
     if command.is_some() { ProposeError::Unknown } else { ProposeError::NoLeader }
 }
 
+/// Decodes the response of a peer: the reverse of `response`. `command` is what was sent, or `None`
+/// for a read.
 pub(super) fn outcome(
     response: ProposeResponse,
     command: Option<&Command>,

@@ -280,6 +280,11 @@ impl PeerServer {
         })
     }
 
+    /// Tells a starting node the identity of this node, its cluster and its peers. Also works
+    /// before this node has a cluster.
+    ///
+    /// `is_running` and `is_removed` are about the caller: another process runs with its node id,
+    /// or its data directory belongs to a removed node.
     fn get_identity(&self, request: GetIdentityRequest) -> GetIdentityResponse {
         let GetIdentityRequest { node: from, process, directory_id } = request;
         let runs_already = self
@@ -305,6 +310,9 @@ impl PeerServer {
         }
     }
 
+    /// Stores the bootstrap record of a new cluster, which makes this node a member. A node that
+    /// has a cluster already keeps it. Returns the record that this node has afterwards, which can
+    /// differ from the one in the request.
     async fn bootstrap_cluster(
         &self,
         request: BootstrapClusterRequest,
@@ -315,6 +323,8 @@ impl PeerServer {
             .and_then(bootstrap_from)
             .ok_or_else(|| Status::invalid_argument("invalid bootstrap record"))?;
         let identity = self.bootstrap.identity();
+        // The record names the data directory of each initial node. A node with another directory
+        // lacks the votes and the entries of the named one, and must not take its place.
         let is_meant = cluster.has_initial_node(identity.node_id(), identity.directory);
         if !is_meant && self.bootstrap.bootstrap().is_none() {
             return Err(Status::failed_precondition("the record names another directory"));
@@ -327,6 +337,8 @@ impl PeerServer {
         Ok(BootstrapClusterResponse { bootstrap: Some(bootstrap_message(&kept)) })
     }
 
+    /// Serves a command for the metadata that another node has sent. An empty command only asks for
+    /// the committed index. `is_encrypted` is true if the call has arrived over TLS.
     async fn propose(
         &self,
         request: ProposeRequest,
@@ -353,6 +365,8 @@ impl PeerServer {
             .map_err(|error| Status::internal(error.to_string()))
     }
 
+    /// Records that another node is alive, with the reports about that node and its replicas.
+    /// Refuses a second process with the same node id, and a sender whose incarnation is outdated.
     fn heartbeat(
         &self,
         heartbeat: HeartbeatRequest,
@@ -362,6 +376,7 @@ impl PeerServer {
         if !is_encrypted {
             self.check_unencrypted(&node, NodeId(heartbeat.node))?;
         }
+        // The data directory of this node, not that of the sender, is older than the cluster knows.
         if node.outdated() == Some(Outdated::Directory) {
             return Err(Status::unavailable("the node has to join the cluster again"));
         }
@@ -372,6 +387,9 @@ impl PeerServer {
         }
         let directory = heartbeat.directory_id;
         check_incarnation(&node, from, heartbeat.incarnation, directory)?;
+        // Nodes remember how far the journal of each peer has come, so that they notice a directory
+        // that was restored from an older copy. `advance` returns true when it is time to store
+        // that position.
         if let Some(directory) = directory
             && node.directories().advance(directory, process, journal_sequence)
         {
@@ -379,6 +397,8 @@ impl PeerServer {
             let node = node.clone();
             drop(spawn_blocking(move || node.directories().record()));
         }
+        // `is_new` is true until a heartbeat with all reports has arrived from this incarnation.
+        // Other heartbeats have only the changed reports, so the response then asks for all.
         let is_new =
             node.liveness().on_heartbeat(from, heartbeat.incarnation, heartbeat.is_complete);
         let replica_slots =
@@ -408,6 +428,9 @@ impl PeerServer {
         Ok(HeartbeatResponse { request_complete: is_new && !heartbeat.is_complete })
     }
 
+    /// Returns the Raft state and the offsets of this node's replica of a log. `exists` is false in
+    /// the response if the node has no replica. The `membership_index` of the response is synced to
+    /// disk.
     async fn describe_replica(
         &self,
         request: DescribeReplicaRequest,
@@ -430,7 +453,7 @@ impl PeerServer {
             None => return Err(Status::unavailable("the node is overloaded or stopping")),
         };
         if node.is_disk_hanging(node.id()) {
-            // Each call would block a thread.
+            // The sync below would block one more thread for each call.
             return Err(Status::unavailable("the disk of the node hangs"));
         }
         // DURABILITY: a restarted replica uses the membership in its journal. Replicas that left
@@ -460,6 +483,8 @@ impl PeerServer {
         })
     }
 
+    /// Returns committed records of this node's replica, about `COPY_BYTES` at a time. Another
+    /// replica needs them for the compacted part of its log, and continues at `next_offset`.
     async fn copy_records(
         &self,
         request: CopyRecordsRequest,
@@ -469,6 +494,7 @@ impl PeerServer {
         let handle = node
             .replica(log)
             .ok_or_else(|| Status::not_found("the node has no replica of the log"))?;
+        // The copy counts towards the rate limit on the data for new replicas.
         let rate = &node.partition_shards().counters().copy_rate;
         while rate.is_exceeded(Instant::now().into_std()) {
             tokio::time::sleep(COPY_PAUSE).await;
@@ -489,6 +515,9 @@ impl PeerServer {
         })
     }
 
+    /// Asks this node's replica of a partition to pass its leadership to another replica. The
+    /// response only says whether the transfer has begun. The caller has to watch for the new
+    /// leader.
     async fn transfer_leadership(
         &self,
         request: TransferLeadershipRequest,

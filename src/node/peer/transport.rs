@@ -155,13 +155,19 @@ impl Transport {
         sender.try_send(frame).is_ok()
     }
 
+    /// Starts the task that sends frames to a node, and returns its queue. The task opens the
+    /// stream again after each failure, with a backoff. It ends when the queue is closed or the
+    /// transport is dropped.
     fn open(&self, to: NodeId, pool: PoolKind) -> mpsc::Sender<Frame> {
         let (sender, frames) = mpsc::channel(QUEUE_FRAMES_MAX);
+        // The transport owns the queue. With a strong reference, the task would keep both alive.
         let inner = Arc::downgrade(&self.inner);
         let mut arrivals = self.inner.arrivals.clone();
         let stream = async move {
             let frames = Arc::new(Mutex::new(frames));
             let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+            // The address at which the last stream broke. If that address then refuses a
+            // connection, the process of the node has ended.
             let mut closed = None;
             while !lock(&frames).is_closed() {
                 let Some(inner) = inner.upgrade() else { return };
@@ -174,12 +180,15 @@ impl Transport {
                 if matches!(end, End::Broken { .. }) && state.has_sent() {
                     backoff.reset();
                 }
+                // `arrivals` changes when another node opens a stream to this node, and ends the
+                // pause early.
                 match timeout(backoff.next_pause(), arrivals.changed()).await {
                     // If a node returns, the others need its votes soon.
                     Ok(Ok(())) => {
                         backoff.reset();
                         tokio::time::sleep(backoff.next_pause()).await;
                     }
+                    // The sender of `arrivals` is gone, so this node has stopped.
                     Ok(Err(_)) => return,
                     Err(_) => {}
                 }

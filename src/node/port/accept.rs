@@ -191,6 +191,8 @@ enum Decision {
 impl Connected for TcpConnection {
     type ConnectInfo = Connection;
 
+    /// Returns the state that tonic adds to the extensions of each request on this connection. A
+    /// refused connection has its error in `admission`, so that each call fails with it.
     fn connect_info(&self) -> Connection {
         let admission = match &self.decision {
             Decision::Admitted { .. } => Ok(()),
@@ -251,6 +253,8 @@ impl TcpConnection {
 }
 
 impl AsyncRead for TcpConnection {
+    /// Reads from the client, unless the connection has to end or the client uses too much memory.
+    /// Counts the requests and the bytes of bodies that have arrived.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -270,6 +274,8 @@ impl AsyncRead for TcpConnection {
         if self.disconnected.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+        // Back-pressure: the node reads nothing while the client uses too much memory. `silence`
+        // measures how long the client sends nothing, and this wait must not count for it.
         if self.client.poll_room(cx).is_pending() {
             self.silence.end();
             return Poll::Pending;
@@ -305,6 +311,8 @@ impl AsyncWrite for TcpConnection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // The switch to the congestion control BBR happens here, because the calls that request it
+        // have no access to the socket.
         if self.is_long_distance.load(Ordering::Relaxed) {
             self.is_long_distance.store(false, Ordering::Relaxed);
             #[expect(clippy::let_underscore_must_use, reason = "not every kernel has BBR")]
@@ -343,6 +351,8 @@ struct Acceptor {
 }
 
 impl Acceptor {
+    /// Accepts connections until the future is dropped. After an error such as too many open files,
+    /// pauses instead of failing again at once.
     async fn run(&self, listener: &TcpListener) {
         loop {
             match listener.accept().await {
@@ -497,7 +507,12 @@ impl Acceptor {
         if self.tls.is_some()
             && let Some(count) = self.log.count()
         {
-            tracing::warn!(address = %from, port = ?self.kind, count, "a TLS handshake failed: {error}");
+            tracing::warn!(
+                address = %from,
+                port = ?self.kind,
+                count,
+                "a TLS handshake failed: {error}"
+            );
         }
     }
 }
@@ -601,6 +616,11 @@ impl ConnectionLimiter {
         self.memory.open(CancellationToken::new(), !self.needs_token)
     }
 
+    /// Counts a new connection, and returns the permit that keeps it counted. At a limit, closes a
+    /// connection without a valid token to make room.
+    ///
+    /// # Errors
+    /// The node or the address is at its limit, and no connection can be closed.
     fn take(
         self: &Arc<Self>,
         address: IpAddr,
@@ -614,6 +634,8 @@ impl ConnectionLimiter {
         let mut open = self.lock();
         let of_address = open.by_address.get(&address).copied().unwrap_or(0);
         let free = self.max.saturating_sub(open.by_number.len());
+        // An address that has as many connections as are still free has its half. This is also true
+        // for every address when the node is full.
         if of_address >= free {
             if !open.make_room(address) {
                 return Err(match free {

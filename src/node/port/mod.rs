@@ -199,6 +199,9 @@ impl Ports {
         self.serve(Listener::Peers, listener, self.peers.clone(), stops)
     }
 
+    /// Returns the future that accepts the connections of a port and serves HTTP on them. After
+    /// `stops` becomes true, it accepts no more connections, and ends when the open ones have
+    /// closed.
     fn serve(
         &self,
         port: Listener,
@@ -213,6 +216,7 @@ impl Ports {
             Listener::Peers => Arc::default(),
         };
         let tls = self.tls.clone();
+        // gRPC always uses HTTP/2, so a port accepts HTTP/1.1 only if it also serves plain HTTP.
         let http1 = service.web.is_some();
         let others = match port {
             Listener::Clients => OtherProtocols { http1, kafka: self.kafka.clone() },
@@ -223,7 +227,8 @@ impl Ports {
             let connections =
                 accept::incoming(listener, port, tls, &limits, known_clients, others, stopping);
             let server = server_builder(port, http1, &limits);
-            // Usually, the stream of connections ends earlier.
+            // The server shuts down when the stream of connections ends, which is usually earlier.
+            // The delay gives connections that were just accepted time for their first bytes.
             let stopped = stopped(stops).then(|()| sleep(FIRST_BYTES_TIME));
             let served = server.serve_with_incoming_shutdown(service, connections, stopped);
             if let Err(error) = served.await {
@@ -417,6 +422,8 @@ impl Service<Request<Body>> for PortService {
         Poll::Ready(Ok(()))
     }
 
+    /// Answers a request, and counts its memory for the client: an unusually large header until the
+    /// response begins, the body until it is read, and the response until it is sent.
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // The calls that the node makes for an HTTP client pass here, too. Only the client's own
         // request has `unread`.

@@ -247,7 +247,11 @@ async fn create_cluster(
     initial_nodes.sort_by_key(|node| node.node);
     let cluster = ClusterBootstrap { id: Uuid::new_v4().into(), initial_nodes };
     let cluster = bootstrap.join_cluster(&cluster)?;
-    tracing::info!(cluster = %cluster.id.uuid(), nodes = cluster.initial_nodes.len(), "created the cluster");
+    tracing::info!(
+        cluster = %cluster.id.uuid(),
+        nodes = cluster.initial_nodes.len(),
+        "created the cluster"
+    );
     for (_, address) in seeds.iter().filter(|(node, _)| *node != identity.node_id()) {
         if let Err(error) = peer::send_bootstrap(bootstrap.channels(), address, &cluster).await {
             // The seed will query this node soon.

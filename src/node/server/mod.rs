@@ -322,6 +322,8 @@ struct Prepared {
 }
 
 impl Prepared {
+    /// Loads the TLS files, opens the data directory, and records this start in the identity of the
+    /// node. A new directory gets a new identity.
     async fn open(config: &ServerConfig, fs: Arc<dyn Fs>) -> Result<Self, ServeError> {
         let tls = NodeTls::open(&config.tls, &config.advertise)?.map(Arc::new);
         let root = config.data_dir.clone();
@@ -403,6 +405,9 @@ async fn join_or_bootstrap(
     Ok(registration)
 }
 
+/// Starts the Raft groups of a node that has joined its cluster, in two pools of shards: one for
+/// the metadata, and one for the partitions. Also returns the transport that sends their frames to
+/// other nodes.
 async fn start_node(
     config: &ServerConfig,
     opened: &Prepared,
@@ -420,6 +425,7 @@ async fn start_node(
         Arc::new(move |error: &storage::Error| runner.end_node(error.to_string()));
     let has_several_workers = tokio::runtime::Handle::current().metrics().num_workers() > 1;
     let clock = AgreedClock::default();
+    // The node does not know yet how far its wall clock differs from those of the other nodes.
     clock.set_ahead_ms(None);
     let pool = |kind: PoolKind, shards: usize| ShardPoolConfig {
         cluster,
@@ -431,10 +437,12 @@ async fn start_node(
         inline_execution: has_several_workers && kind == PoolKind::Partitions,
         readers: CATCH_UP_THREADS,
         clock: clock.clone(),
+        // The seed determines the election timeouts, which must differ between nodes.
         seed: node.0 ^ uuid::Uuid::new_v4().as_u64_pair().0,
         send: transport.sender(kind),
         on_fatal: on_fatal.clone(),
     };
+    // The metadata is a single Raft group, so one shard is enough.
     let metadata = pool(PoolKind::Metadata, 1);
     let partitions = pool(PoolKind::Partitions, config.shards);
     let append_budget = AppendBudget::new(config.append_buffer_bytes);

@@ -84,6 +84,8 @@ pub(super) async fn answer(
     serve(port, client, threads, head, body).await.unwrap_or_else(|status| fail(&status))
 }
 
+/// Converts a Connect request to a unary gRPC call, makes the call, and returns its response in the
+/// encoding of the request. The caller turns an error into the JSON of the Connect protocol.
 async fn serve(
     port: Port,
     client: Client,
@@ -106,6 +108,7 @@ async fn serve(
         return Err(Status::unimplemented("requests cannot be compressed"));
     }
     if let Some(timeout) = head.headers.get(TIMEOUT).and_then(|ms| ms.to_str().ok()?.parse().ok()) {
+        // In `grpc-timeout`, the unit `m` is milliseconds.
         let timeout = format!("{}m", TIMEOUT_MAX.min(timeout));
         let timeout = HeaderValue::try_from(timeout).expect("digits are valid");
         head.headers.insert("grpc-timeout", timeout);
@@ -118,8 +121,11 @@ async fn serve(
         };
         let client = client.clone();
         let threads = threads.clone();
+        // `call::encoded` awaits this future only after it has checked the token. So the node does
+        // not collect the body of a client without a valid token.
         let message = async move {
             let (content, _held) = receive(body, &client, JSON_BYTES_MAX).await?;
+            // A binary message needs no conversion, and so no other thread.
             let converted_bytes = if encoding == Encoding::Json { content.len() } else { 0 };
             Ok(threads.convert(converted_bytes, move || encoding.encode(&input, content)).await??)
         };
@@ -136,6 +142,7 @@ async fn serve(
     let bytes = response.remaining();
     let content = match encoding {
         Encoding::Json => {
+            // The response counts as memory of the client while it waits for a thread.
             let mut waiting = client.share();
             waiting.set_roughly(bytes);
             let to_json = move || {

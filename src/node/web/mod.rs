@@ -160,8 +160,11 @@ impl Web {
         if is_head { response.map(|_| Body::empty()) } else { response }
     }
 
+    /// Routes a request by its path: to a call, to the records of a topic, to a probe, to the
+    /// metrics, or else to a file of the console. Refuses requests of other websites first.
     async fn serve(self, port: Port, from: Source, request: Request<Body>) -> Response<Body> {
         let is_read = request.method() == Method::GET;
+        // Other methods are not redirected. Their calls fail because TLS is missing.
         if from.lacks_tls && is_read {
             return redirect_to_tls(&request);
         }
@@ -196,6 +199,8 @@ impl Web {
     }
 }
 
+/// Returns a redirect to the same URL with `https`. The port stays the same, because it serves
+/// both.
 fn redirect_to_tls(request: &Request<Body>) -> Response<Body> {
     let host = request
         .headers()

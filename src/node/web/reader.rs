@@ -135,6 +135,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    /// Returns true if a record contains the text and matches the filter, as far as these are set.
     fn wants(&self, record: &StoredRecord) -> Result<bool, Error> {
         if let Some(text) = &self.text {
             let headers = record.headers.iter().filter_map(|header| header.value.as_ref());
@@ -282,6 +283,8 @@ impl Reader {
         }
     }
 
+    /// Handles a message of the `Consume` stream. Records are only kept in `unwritten`, so that
+    /// `next` can convert them in chunks, on another thread if they are large.
     fn take(&mut self, message: ConsumeResponse) {
         match message.message {
             Some(Message::Data(data)) => {
@@ -291,12 +294,14 @@ impl Reader {
                 self.unwritten = Some(Unwritten { partition, records, bytes, next_offset });
             }
             Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset })) => {
-                // Without a group, this is the partition.
+                // The stream has no group, so the id of an assignment is the number of its
+                // partition.
                 let partition = assignment_id as u32;
                 self.put_gap(partition, from_offset, to_offset);
                 self.advance(partition, to_offset);
                 self.check_ends();
             }
+            // The topic has got new partitions, which become part of the position.
             Some(Message::Assigned(added)) if self.selection.follows => {
                 for Assignment { partition, next_offset, .. } in added.assignments {
                     self.advance(partition, next_offset);
@@ -378,7 +383,11 @@ impl Reader {
     /// Names records that were deleted. Those before the newest ones do not matter.
     fn put_gap(&mut self, partition: u32, from_offset: u64, to_offset: u64) {
         if self.newest.is_none() {
-            let gap = json!({ "partition": partition, "from_offset": from_offset, "to_offset": to_offset });
+            let gap = json!({
+                "partition": partition,
+                "from_offset": from_offset,
+                "to_offset": to_offset,
+            });
             self.out.extend(self.selection.format.event("gap", &gap));
         }
     }

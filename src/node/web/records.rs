@@ -139,9 +139,12 @@ enum Start {
 }
 
 impl Start {
+    /// Reads the start from the header `Last-Event-ID`, or else from the parameter `from` or
+    /// `last`. Without any of them, the response begins with the `NEWEST` newest records.
     fn of(query: &Query, header: &HeaderMap) -> Result<Self, Error> {
         if let Some(id) = header.get(LAST_EVENT_ID) {
-            // A browser that lost its connection sends the same address again.
+            // A browser that lost its connection sends the same URL again, so the header must
+            // override the query string.
             let position = id.to_str().ok().and_then(|id| id.parse().ok()).map(Self::Next);
             return position.ok_or_else(|| Error::field(LAST_EVENT_ID, "a position"));
         }

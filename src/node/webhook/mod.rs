@@ -78,8 +78,11 @@ pub(crate) async fn send_queues(context: Context, connector: Connector) {
     std::future::pending::<()>().await;
 }
 
+/// Returns the queues whose webhooks this node has to call now. Each queue gets the concurrency of
+/// its webhook, as far as the limit of the node allows.
 fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
     let mut own = Vec::new();
+    // A queue lacks the URL if its webhook belongs to another cluster.
     for queue in
         state.groups().iter().filter(|queue| !queue.is_paused && !queue.lacks_webhook_url())
     {

@@ -103,7 +103,10 @@ enum Outcome {
 }
 
 impl Sender {
+    /// Leases, delivers and settles one record at a time, until the sender stops or the node closes
+    /// `account` to free memory. `number` counts the slots of the queue from 0.
     async fn run_slot(&self, number: usize, slot: &Slot, account: &Client) {
+        // The previous sender of the queue holds the slot until its last request has ended.
         let Some(_slot) = self.session.ending.run_until_cancelled(slot.lock()).await else {
             return;
         };
@@ -140,6 +143,7 @@ impl Sender {
                 .run_until_cancelled(self.deliver(delivery, &mut connection))
                 .await;
             memory.set(0);
+            // The node has closed the account, which has cancelled the request.
             let outcome = outcome.unwrap_or_else(|| {
                 self.stop_for(BACKOFF_MIN);
                 Outcome::Postponed("the node is short of memory".to_owned(), Duration::ZERO)
@@ -172,6 +176,8 @@ impl Sender {
         None
     }
 
+    /// Sends one record to the endpoint as a signed request, and counts the outcome. `connection`
+    /// keeps the HTTP connection of the slot for the next request.
     async fn deliver(&self, delivery: Delivery, connection: &mut Option<Connection>) -> Outcome {
         // While the slot waited for this record, the queue can have been paused or changed, or the
         // endpoint can have requested a pause.
@@ -179,11 +185,13 @@ impl Sender {
         if !self.is_current() || !self.pause_left().is_zero() {
             return unsent;
         }
+        // The receipt says which delivery of the record this is, counted from 1.
         let number = Receipt::parse(&delivery.receipt).map_or(1, |receipt| receipt.id.delivery);
         let deadline = Instant::now() + self.timeout();
         let queue = self.assignment.queue;
         let endpoint = self.endpoint.clone();
         let secrets = self.assignment.webhook.secrets.clone();
+        // The signature covers the whole body, so a large record needs another thread.
         let request = self.context.compute(delivery.encoded_len(), move |_| {
             Ok(request::build(&endpoint, queue, &secrets, delivery, now_ms() / 1_000))
         });

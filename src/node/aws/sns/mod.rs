@@ -111,6 +111,8 @@ pub(super) async fn execute(
     }
 }
 
+/// Returns the HTTP status and the error code that SNS has for a kind of fault. Most kinds have the
+/// same name as in SQS.
 fn error_code(kind: FaultKind) -> (StatusCode, String) {
     let code = match kind {
         FaultKind::NotFound => return (StatusCode::NOT_FOUND, "NotFound".to_owned()),

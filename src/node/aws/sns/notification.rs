@@ -52,6 +52,8 @@ struct Texts {
 }
 
 impl Notification {
+    /// Checks the subject, and converts the notification to a message of SQS. Of a structured
+    /// message, only the text for queues is kept.
     fn into_message(self) -> Result<NewMessage, Fault> {
         if self
             .subject
@@ -87,6 +89,7 @@ pub(super) async fn publish(caller: &Caller, request: Publish) -> Result<Sent, F
     sent.pop().expect("each message has an outcome")
 }
 
+/// Serves `PublishBatch`. The response lists each entry by its id, as successful or as failed.
 pub(super) async fn publish_batch(
     caller: &Caller,
     request: Batch<Notification>,
@@ -102,6 +105,8 @@ pub(super) async fn publish_batch(
     Ok(response)
 }
 
+/// Stores notifications in the topic with this ARN, and returns the outcome of each, in the same
+/// order. The outer error fails the whole request.
 async fn publish_all(
     caller: &Caller,
     arn: &str,
@@ -116,6 +121,8 @@ async fn publish_all(
         notifications.into_iter().map(Notification::into_message).collect::<Result<_, _>>()?;
     let mut state = caller.metadata();
     if topics::find(&state, arn).is_err() {
+        // The topic may be new, and the metadata on this node stale. The permission comes first, so
+        // that the error does not tell a stranger whether the topic exists.
         topics::may_describe(caller, arn).await?;
         state = newest(caller).await?;
     }

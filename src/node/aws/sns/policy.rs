@@ -66,8 +66,11 @@ fn any_of(field: &str, rules: &[Value]) -> Translated {
     join(rules.iter().map(|rule| test(field, rule)), " OR ")
 }
 
+/// Translates one rule about a field, such as `"eu"` or `{"prefix": "eu"}`, into a condition of a
+/// filter.
 fn test(field: &str, rule: &Value) -> Translated {
     match operator(rule) {
+        // A rule without an operator is a value that the field must equal.
         None => Ok(format!("{field} = {}", literal(rule)?)),
         Some(("exists", Value::Bool(true))) => Ok(format!("{field} IS JSON SCALAR")),
         Some(("exists", Value::Bool(false))) => Ok(format!("{field} {IS_MISSING}")),

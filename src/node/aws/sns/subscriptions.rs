@@ -56,6 +56,10 @@ fn is_active(subscription: &Subscription) -> bool {
     subscription.ends.is_none() && attribute(subscription, TOPIC_ARN).is_some()
 }
 
+/// Serves `Subscribe`: adds the topic to the queue whose ARN is the endpoint, and returns the ARN
+/// of the subscription. The queue gets only the messages that are published afterwards.
+///
+/// The request is idempotent: it changes nothing if the subscription exists with these attributes.
 pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Value, Fault> {
     let Subscribe { topic_arn, protocol, endpoint, mut attributes } = request;
     if protocol != "sqs" {
@@ -111,12 +115,16 @@ pub(super) async fn unsubscribe(caller: &Caller, request: Named) -> Result<Nothi
     Ok(Nothing {})
 }
 
+/// Serves `ListSubscriptions` and `ListSubscriptionsByTopic`: returns one page of the subscriptions
+/// of the queues that the client may see.
 pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
     if let Some(arn) = &request.topic_arn {
         topics::may_describe(caller, arn).await?;
     }
     let state = newest(caller).await?;
     let topic = request.topic_arn.map(|arn| topics::find(&state, &arn)).transpose()?;
+    // The token is `QUEUE/TOPIC` of the first subscription of the page. It is empty for the first
+    // page.
     let first = request.next_token.split_once('/').unwrap_or_default();
     let view = caller.view();
     let listed = subscribers(&state, first.0).filter(|(queue, subscription)| {

@@ -150,6 +150,7 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
         // The topic is gone, or another client has created it again and needs its subscriptions.
         return Ok(Nothing {});
     }
+    // The empty name makes `subscribers` begin with the first queue.
     let queues = subscribers(&state, "").filter(|(_, subscription)| subscription.topic == topic);
     for group in queues.map(|(queue, _)| queue.name.clone()).collect::<Vec<_>>() {
         let request = api::UnsubscribeRequest { group, topic: topic.clone(), force: false };
@@ -175,10 +176,13 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
     Ok(page("Topics", names.map(|name| (name.to_owned(), json!({"TopicArn": caller.arn(name)})))))
 }
 
+/// Serves `GetTopicAttributes`: returns the attributes of a topic, with its number of
+/// subscriptions.
 pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
     may_describe(caller, &request.arn).await?;
     let state = newest(caller).await?;
     let topic = find(&state, &request.arn)?;
+    // The empty name makes `subscribers` begin with the first queue.
     let count = subscribers(&state, "")
         .filter(|(_, subscription)| subscription.topic == topic.name)
         .count();
@@ -213,12 +217,16 @@ fn shown(topic: &Topic) -> Attributes {
     attributes
 }
 
+/// Serves `SetTopicAttributes`: stores one attribute in the configuration of the topic. An empty
+/// value removes the attribute.
 pub(super) async fn set_attribute(
     caller: &Caller,
     request: SetAttribute,
 ) -> Result<Nothing, Fault> {
     let SetAttribute { arn, attribute_name, mut attribute_value } = request;
     may_describe(caller, &arn).await?;
+    // A deleted topic stays until its queues have finished its messages. `alter` would change such
+    // a topic, but `find` refuses it.
     find(&*newest(caller).await?, &arn)?;
     check(&attribute_name, &mut attribute_value, arn.ends_with(FIFO))?;
     let key = format!("{PREFIX}{attribute_name}");

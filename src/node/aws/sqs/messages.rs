@@ -87,6 +87,8 @@ pub(super) struct Received {
     messages: Vec<Message>,
 }
 
+/// Serves `ReceiveMessage`: leases messages for the visibility timeout, and waits if there are none
+/// (long polling). The attributes of the queue are the defaults for both times.
 pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<Received, Fault> {
     let name = name_in(&request.queue_url)?;
     let state = caller.metadata();
@@ -123,6 +125,7 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
     }
     let now_ms = now_ms();
     let state = caller.metadata();
+    // `source` is set for a dead letter, and names the queue in which the message has failed.
     let message = |(source, delivery): (Option<String>, api::Delivery)| {
         let topic = state.topic_named(&delivery.topic).map(|topic| topic.id.uuid());
         let id = message_id(topic.unwrap_or_default(), delivery.partition, delivery.offset);

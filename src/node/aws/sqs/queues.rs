@@ -210,6 +210,8 @@ pub(super) struct QueueUrls {
     next_token: String,
 }
 
+/// Serves `ListQueues`: returns the URLs of the queues in one page of groups. Groups that are no
+/// queues are left out, so a page can be short or empty although more pages follow.
 pub(super) async fn list(caller: &Caller, request: ListQueues) -> Result<QueueUrls, Fault> {
     let request = api::ListGroupsRequest {
         prefix: request.queue_name_prefix,
@@ -240,6 +242,8 @@ pub(super) struct QueueAttributes {
     attributes: BTreeMap<String, String>,
 }
 
+/// Serves `GetQueueAttributes`. Counts the messages only if the client selects one of the counts,
+/// because counting needs the leaders of the partitions.
 pub(super) async fn attributes(
     caller: &Caller,
     request: GetAttributes,
@@ -252,6 +256,7 @@ pub(super) async fn attributes(
     let mut attributes = if COUNTS.into_iter().any(is_selected) {
         count(caller, name).await?
     } else {
+        // The call fails if the queue is missing, or if the client may not see the queue.
         describe(caller, name).await?;
         BTreeMap::new()
     };
@@ -317,6 +322,11 @@ pub(super) struct SetAttributes {
     attributes: BTreeMap<String, String>,
 }
 
+/// Serves `SetQueueAttributes`. The attributes are stored in the configuration of the topic. A
+/// `RedrivePolicy` also changes the maximum number of attempts of the group.
+///
+/// These are separate calls, so the permissions for later calls are checked before the first
+/// change.
 pub(super) async fn set_attributes(
     caller: &Caller,
     request: SetAttributes,
@@ -333,7 +343,8 @@ pub(super) async fn set_attributes(
     });
     if let Some(group) = &group {
         caller.check(group).await?;
-        // Only a policy changes the group.
+        // `group` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is the
+        // target of the new policy, or `None` if the request removes the policy.
         if dead_letter_queue != Settings(caller.metadata().topic_named(name)).dead_letter_queue() {
             let topic = api::AlterTopicRequest {
                 name: name.to_owned(),
@@ -341,6 +352,8 @@ pub(super) async fn set_attributes(
                 reset: reset.clone(),
             };
             caller.check(&topic).await?;
+            // The existing dead letters must stay in the old dead-letter queue. `hand_over` finds
+            // that queue in the old policy, so it runs before the policy changes.
             super::dead_letters::hand_over(caller, name).await?;
         }
     }

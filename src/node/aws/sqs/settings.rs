@@ -150,6 +150,7 @@ impl Changes {
     }
 }
 
+/// Checks the name and the value of an attribute that a client sets, other than `RedrivePolicy`.
 fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
     if let Some(number) = NUMBERS.iter().find(|number| number.name == name) {
         let allowed = &number.allowed;
@@ -169,6 +170,7 @@ fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
     match FIFO.iter().find(|(other, _)| *other == name) {
         Some((_, allowed)) if is_fifo && allowed.contains(&value) => Ok(()),
         Some((_, allowed)) if is_fifo => Err(Fault::attribute(name, value, &allowed.join(" or "))),
+        // A standard queue accepts an attribute of FIFO queues if the attribute is switched off.
         Some(_) if value == "false" => Ok(()),
         Some(_) => Err(Fault::attribute(name, value, "a queue whose name ends in .fifo")),
         None => Err(unknown(name)),

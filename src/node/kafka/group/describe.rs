@@ -290,9 +290,12 @@ pub(in crate::kafka) async fn describe_consumers(
     ConsumerGroupDescribeResponse { throttle_time_ms: 0, groups }
 }
 
+/// Describes a group whose partitions the server assigns. The hosts of the members are empty unless
+/// `shows_addresses` is true.
 fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> ConsumerGroup {
     let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let member = |member: &Member| {
+        // A member has its `assignment` now, and its `target_assignment` after the rebalance.
         let target =
             group.assignments.iter().filter(|assigned| final_owner(assigned) == Some(member.id));
         ConsumerGroupMember {
@@ -317,6 +320,7 @@ fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> Consum
             member_type: CONSUMER_MEMBER,
         }
     };
+    // A rebalance runs as long as a member still has to release a partition.
     let is_reconciling = group.assignments.iter().any(Assignment::is_revoked);
     ConsumerGroup {
         group_state: if is_reconciling { "Reconciling" } else { kind_of(group).1 }.to_owned(),

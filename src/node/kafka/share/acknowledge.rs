@@ -6,7 +6,7 @@
 //! | Release | Nack, with the usual backoff |
 //! | Reject | Nack that makes a dead letter |
 //! | Renew | Extend |
-//! | the client closes its session | Release for all its records, because a bad record often ends its program |
+//! | the client closes its session | Release for all: a bad record often ends its program |
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;

@@ -84,6 +84,10 @@ pub(in crate::kafka) async fn fetch(
     }
 }
 
+/// Updates the share session of a request, stores its acknowledgements, and leases new records. The
+/// request that closes the session returns all remaining records to the queue.
+///
+/// An error refuses the whole request. The errors of single partitions are in the response.
 async fn serve(
     client: &Client,
     group: &str,
@@ -111,13 +115,15 @@ async fn serve(
             Response::default()
         }
     };
-    // Both reach the log of a partition together, and need only one sync.
+    // The acknowledgements and the new leases run concurrently, so that they reach the log of a
+    // partition together, and need only one sync.
     let (settled, mut response) = join(settle_all(client, &session, decided), fetching).await;
     for (id, result) in settled {
         let partition = response.partitions.entry(id).or_default();
         (partition.acknowledge_error_code, partition.acknowledge_error_message) =
             Refusal::fields(&result);
     }
+    // This comes after the acknowledgements, so that acknowledged records are not delivered again.
     if epoch == CLOSE {
         release_all(client, &session).await;
     }

@@ -123,6 +123,11 @@ pub(in crate::kafka) async fn heartbeat(
     }
 }
 
+/// Lets a member join, stay in or leave a share group, depending on the epoch in the request. A
+/// share group is a queue: a join creates the queue if necessary, and the topics of the member are
+/// added to the queue.
+///
+/// Each member is assigned all partitions of its topics, because the queue leases single records.
 async fn serve_heartbeat(
     client: &Client,
     request: &ShareGroupHeartbeatRequest,
@@ -153,6 +158,7 @@ async fn serve_heartbeat(
             _ => refusal,
         })?,
     };
+    // The heartbeat fails if another cluster has taken over the queue.
     check_cluster(context, &queue).map_err(|error| client.group_refusal(&error))?;
     let state = context.node().state();
     let mut assigned = Vec::new();
@@ -162,6 +168,7 @@ async fn serve_heartbeat(
     }
     if assigned != member.assigned || *member_epoch == JOIN {
         member.assigned = assigned;
+        // After an overflow, the epoch skips `JOIN` and `LEAVE`.
         member.epoch = member.epoch.checked_add(1).unwrap_or(1);
     }
     member.expires_at = Instant::now() + Duration::from_millis(SESSION_TIMEOUT.of(&queue));
@@ -171,6 +178,8 @@ async fn serve_heartbeat(
         heartbeat_interval_ms: HEARTBEAT_INTERVAL.of(&queue) as i32,
         ..Default::default()
     };
+    // The response has the assignment only if the client lacks the current epoch, or has sent its
+    // topics.
     if member.epoch != *member_epoch || request.subscribed_topic_names.is_some() {
         let topics = member.assigned.iter().map(|(topic_id, count)| TopicPartitions {
             topic_id: *topic_id,
@@ -182,6 +191,8 @@ async fn serve_heartbeat(
     Ok(response)
 }
 
+/// Checks that a heartbeat has its required fields. Also limits the number and the length of its
+/// texts, because the coordinator keeps them in memory.
 fn check_request(request: &ShareGroupHeartbeatRequest, client_id: &str) -> Result<(), Refusal> {
     let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
     if request.member_id.is_empty() {
@@ -253,16 +264,20 @@ pub(in crate::kafka) async fn describe(
     ShareGroupDescribeResponse { throttle_time_ms: 0, groups }
 }
 
+/// Describes a share group with the members that this node knows as the coordinator.
 async fn describe_group(client: &Client, name: &str) -> Result<ShareGroup, Refusal> {
     client.may_describe(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
     check_coordinator(client)?;
+    // The call only checks that the queue exists.
     queue::find(client, name).await?;
     let state = client.server.context.node().state();
     let all = &client.server.shares.members;
+    // A client that may only describe the group does not see the hosts of the members.
     let shows_addresses = client.has(Permission::Group, name);
     let known = all.lock().get(name).cloned().unwrap_or_default();
     let members: Vec<_> =
         known.into_iter().map(|(id, member)| shown(&state, id, member, shows_addresses)).collect();
+    // Only the members have epochs here, so the highest one stands for the epoch of the group.
     let epoch = members.iter().map(|member| member.member_epoch).max().unwrap_or(0);
     Ok(ShareGroup {
         group_state: all.state_of(name).to_owned(),
@@ -274,6 +289,8 @@ async fn describe_group(client: &Client, name: &str) -> Result<ShareGroup, Refus
     })
 }
 
+/// Describes a member with all partitions of its topics. Leaves deleted topics out of the
+/// assignment. The host is empty unless `shows_address` is true.
 fn shown(
     state: &State,
     member_id: String,

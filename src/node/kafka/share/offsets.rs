@@ -49,6 +49,8 @@ pub(in crate::kafka) async fn describe_offsets(
     DescribeShareGroupOffsetsResponse { throttle_time_ms: 0, groups }
 }
 
+/// Returns the offsets of a queue in the `wanted` partitions. `None` selects all partitions of all
+/// topics that the queue reads.
 async fn offsets_of_group(
     client: &Client,
     name: &str,
@@ -136,6 +138,7 @@ async fn check_change(client: &Client, name: &str) -> Result<(), Refusal> {
 /// Returns the id of a topic that the client may read.
 async fn readable_id(client: &Client, topic: &str) -> Result<Uuid, Refusal> {
     client.may(Permission::Read, topic).await.map_err(|error| client.refusal(&error))?;
+    // The empty topic id means that only the name selects the topic.
     let found =
         client.server.context.lookup(topic, "").await.map_err(|error| client.refusal(&error))?;
     Ok(found.topic().id.uuid())

@@ -159,7 +159,11 @@ impl Coordinator {
             call_to_leaders(),
         );
         if let Err(error) = held.await {
-            tracing::info!(%error, group = name, "a partition does not answer; its next leader knows the group");
+            tracing::info!(
+                %error,
+                group = name,
+                "a partition does not answer; its next leader knows the group"
+            );
         }
     }
 

@@ -101,6 +101,7 @@ struct Member {
 }
 
 impl Member {
+    /// Creates a member without an assignment, whose session begins at `now`.
     fn new(joining: Joining, now: Instant) -> Self {
         let protocols = joining.protocols.into_iter();
         Self {
@@ -141,6 +142,8 @@ impl Member {
         }
     }
 
+    /// Returns the SyncGroup response for the member. It has the assignment only if there is no
+    /// error.
     fn synced(
         &self,
         error_code: i16,
