@@ -25,7 +25,12 @@ pub(crate) async fn work_until(address: String, message_bytes: usize, end: Insta
         call(stream, "SendMessageBatch", &send).await;
         let received = call(stream, "ReceiveMessage", &receive).await;
         let Some(messages) = received["Messages"].as_array() else { continue };
-        let entry = |(id, message): (usize, &Value)| json!({"Id": id.to_string(), "ReceiptHandle": message["ReceiptHandle"]});
+        let entry = |(id, message): (usize, &Value)| {
+            json!({
+                "Id": id.to_string(),
+                "ReceiptHandle": message["ReceiptHandle"],
+            })
+        };
         let entries = Vec::from_iter(messages.iter().enumerate().map(entry));
         let deleted =
             call(stream, "DeleteMessageBatch", &json!({"QueueUrl": QUEUE, "Entries": entries}))

@@ -26,8 +26,8 @@ const BACKUP_TIME_MAX_MS: i64 = 100_000;
 /// The shortest time limit of a call that waits for the bucket. A listing of all objects can take
 /// minutes.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10 * 60);
-const WAYS_OUT: &str = "put lost objects back, choose another --time, leave topics out with --exclude, or accept the losses with \
-    --partial";
+const WAYS_OUT: &str = "put lost objects back, choose another --time, leave topics out with \
+    --exclude, or accept the losses with --partial";
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -58,7 +58,12 @@ struct SetArgs {
     #[arg(required_unless_present_any = ["history", "off"])]
     url: Option<String>,
     /// How far back restores reach; deleted records stay in the bucket so long [default: 3days]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "off")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = humantime::parse_duration,
+        conflicts_with = "off"
+    )]
     history: Option<Duration>,
     /// End the uploads. The records in the bucket stay readable. Name the URL again to continue
     #[arg(long, conflicts_with = "url")]
@@ -80,7 +85,12 @@ struct RestoreArgs {
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
     /// Leave these topics out, as names or patterns
-    #[arg(long, value_name = "TOPIC", value_delimiter = ',', conflicts_with_all = ["wait", "cancel"])]
+    #[arg(
+        long,
+        value_name = "TOPIC",
+        value_delimiter = ',',
+        conflicts_with_all = ["wait", "cancel"]
+    )]
     exclude: Vec<String>,
     /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that
     /// all topics have]
@@ -147,10 +157,12 @@ If the restore cannot bring something back, it names the loss and stops. Put the
 choose another --time, or accept the losses with --partial.
 
 Examples:
-  quipu backup restore s3://acme/prod                      in a new cluster, after the old one is lost
+  quipu backup restore s3://acme/prod                      in a new cluster, \
+                                                           after the old one is lost
   quipu backup restore --topics orders --time 2h           a topic that was deleted since
   quipu backup restore --topics orders --time 2h --rename 'old.*'
-  quipu backup restore s3://acme/prod --copy               a drill, which changes nothing in the bucket
+  quipu backup restore s3://acme/prod --copy               a drill, which changes \
+                                                           nothing in the bucket
 
 JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running, losses, notes} for --wait;
 {was_running} for --cancel";
@@ -244,14 +256,19 @@ async fn verify(url: String, client: &Client, output: &mut Output) -> anyhow::Re
         vec![format!("read {} with {}", count(total.objects, "object"), bytes(total.bytes))];
     lines.extend(total.damaged.iter().cloned());
     lines.extend(total.losses.iter().map(|loss| format!("problem: {loss}")));
-    lines.push(match (total.losses.is_empty(), total.damaged.is_empty()) {
-        (true, true) => "the backup is restorable",
-        (true, false) => "the backup is restorable, because other objects replace the damaged ones",
-        (false, _) => {
-            "the backup is damaged; the cluster of the bucket uploads again what its disks have, so verify again in a few \
-             minutes, and see `quipu doctor` for the rest"
+    lines.push(
+        match (total.losses.is_empty(), total.damaged.is_empty()) {
+            (true, true) => "the backup is restorable",
+            (true, false) => {
+                "the backup is restorable, because other objects replace the damaged ones"
+            }
+            (false, _) => {
+                "the backup is damaged; the cluster of the bucket uploads again what its disks \
+             have, so verify again in a few minutes, and see `quipu doctor` for the rest"
+            }
         }
-    }.to_owned());
+        .to_owned(),
+    );
     output.result(&ApiMessage::of(&total), &lines.join("\n"))?;
     Ok(if total.losses.is_empty() { ExitStatus::Good } else { ExitStatus::Bad })
 }
@@ -345,7 +362,8 @@ async fn run_restore(
     }
     if !plan.losses.is_empty() && !args.partial {
         anyhow::bail!(
-            "the restore to {} would be incomplete, so nothing was changed:{}\nhint: a new backup is complete after about a minute; otherwise, {WAYS_OUT}",
+            "the restore to {} would be incomplete, so nothing was changed:{}\n\
+             hint: a new backup is complete after about a minute; otherwise, {WAYS_OUT}",
             time(plan.time_ms),
             differences(&plan.losses, &[])
         );
@@ -432,8 +450,10 @@ async fn follow(client: &Client) -> anyhow::Result<Option<RestoreReport>> {
         if !restore.losses.is_empty() && !restore.is_partial {
             bar.finish_and_clear();
             anyhow::bail!(
-                "the restore to {} has stopped, because it would be incomplete:{}\nhint: {WAYS_OUT}; the restore continues by \
-                 itself when the objects are back, a new `quipu backup restore` replaces it, and `quipu backup restore --cancel` gives it up",
+                "the restore to {} has stopped, because it would be incomplete:{}\n\
+                 hint: {WAYS_OUT}; the restore continues by itself when the objects are back, \
+                 a new `quipu backup restore` replaces it, and `quipu backup restore --cancel` \
+                 gives it up",
                 time(restore.time_ms),
                 differences(&restore.losses, &[])
             );

@@ -40,7 +40,11 @@ const DEFAULT_SERVER: &str = "127.0.0.1:7401";
 /// The options of all commands that call a cluster. They are hidden, because the help of each
 /// command would repeat them. Only `quipu --help` shows them, by [`Args::help`].
 #[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Connection options, for all commands", about = None, long_about = None)]
+#[command(
+    next_help_heading = "Connection options, for all commands",
+    about = None,
+    long_about = None
+)]
 pub(super) struct Args {
     /// Addresses of the cluster's nodes; with several, one of them may be down
     /// [default: 127.0.0.1:7401] [env: QUIPU_SERVER]

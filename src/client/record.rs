@@ -53,7 +53,8 @@ pub struct Header {
 /// # use std::time::{Duration, SystemTime};
 /// let (name, value) = deliver_at(SystemTime::now() + Duration::from_secs(60));
 /// let headers = [(name, value.as_bytes())];
-/// let reminder = ProducerRecord { value: Some(b"tea"), headers: &headers, ..ProducerRecord::default() };
+/// let reminder =
+///     ProducerRecord { value: Some(b"tea"), headers: &headers, ..ProducerRecord::default() };
 /// ```
 pub fn deliver_at(time: SystemTime) -> (&'static str, String) {
     (DELIVER_AT, unix_ms(time).to_string())

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::support::Cluster;
 
-const HEADER: &str = "Authorization: AWS4-HMAC-SHA256 Credential=shop/20261223/eu-1/sqs/aws4_request, \
+const HEADER: &str = "Authorization: AWS4-HMAC-SHA256 \
+    Credential=shop/20261223/eu-1/sqs/aws4_request, \
     SignedHeaders=host;x-amz-date, Signature=00\r\nHost: queues:7401\r\n";
 
 async fn ask(address: SocketAddr, operation: &str, body: &Value) -> Response {
@@ -39,8 +40,12 @@ fn url(queue: &str) -> String {
 
 /// Receives messages without a wait.
 async fn receive(address: SocketAddr, queue: &str, count: u32) -> Vec<Value> {
-    let wanted = json!({"QueueUrl": url(queue), "MaxNumberOfMessages": count, "AttributeNames": ["All"],
-        "MessageAttributeNames": ["All"]});
+    let wanted = json!({
+        "QueueUrl": url(queue),
+        "MaxNumberOfMessages": count,
+        "AttributeNames": ["All"],
+        "MessageAttributeNames": ["All"],
+    });
     match call(address, "ReceiveMessage", wanted).await["Messages"].take() {
         Value::Array(messages) => messages,
         _ => Vec::new(),
@@ -55,7 +60,11 @@ fn bodies(messages: &[Value]) -> Vec<&str> {
 async fn a_worker_gets_the_message_as_it_was_sent_until_it_deletes_it() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;
-    let create = json!({"QueueName": "jobs", "Attributes": {"VisibilityTimeout": "60"}, "tags": {"team": "a b"}});
+    let create = json!({
+        "QueueName": "jobs",
+        "Attributes": {"VisibilityTimeout": "60"},
+        "tags": {"team": "a b"},
+    });
     assert_eq!(call(address, "CreateQueue", create.clone()).await["QueueUrl"], url("jobs"));
     call(address, "CreateQueue", create).await;
     let queue = json!({"QueueUrl": url("jobs")});
@@ -65,7 +74,11 @@ async fn a_worker_gets_the_message_as_it_was_sent_until_it_deletes_it() {
     let attributes = json!({
         "timestamp": {"DataType": "Number", "StringValue": "1493147359900"},
     });
-    let message = json!({"QueueUrl": url("jobs"), "MessageBody": "a\u{1}b \"c\"", "MessageAttributes": attributes});
+    let message = json!({
+        "QueueUrl": url("jobs"),
+        "MessageBody": "a\u{1}b \"c\"",
+        "MessageAttributes": attributes,
+    });
     let sent = call(address, "SendMessage", message).await;
     assert_eq!(sent["MD5OfMessageAttributes"], "235c5c510d26fb653d073faed50ae77c");
     let found = receive(address, "jobs", 10).await;
@@ -89,7 +102,10 @@ async fn a_worker_gets_the_message_as_it_was_sent_until_it_deletes_it() {
     assert_eq!(found["ApproximateNumberOfMessagesNotVisible"], "1");
     assert_eq!((&found["VisibilityTimeout"], &found["DelaySeconds"]), (&json!("60"), &json!("0")));
     assert_eq!(found["QueueArn"], "arn:aws:sqs:eu-1:000000000000:jobs");
-    let entries = json!([{"Id": "a", "ReceiptHandle": again[0]["ReceiptHandle"]}, {"Id": "b", "ReceiptHandle": "x"}]);
+    let entries = json!([
+        {"Id": "a", "ReceiptHandle": again[0]["ReceiptHandle"]},
+        {"Id": "b", "ReceiptHandle": "x"},
+    ]);
     let deleted =
         call(address, "DeleteMessageBatch", json!({"QueueUrl": url("jobs"), "Entries": entries}))
             .await;
@@ -201,7 +217,13 @@ async fn a_fifo_queue_stores_a_message_once_and_keeps_the_order_of_each_group() 
     let entries: Vec<Value> = ["a1", "b1", "a2", "a1"]
         .iter()
         .enumerate()
-        .map(|(n, body)| json!({"Id": n.to_string(), "MessageBody": body, "MessageGroupId": body[..1]}))
+        .map(|(n, body)| {
+            json!({
+                "Id": n.to_string(),
+                "MessageBody": body,
+                "MessageGroupId": body[..1],
+            })
+        })
         .collect();
     let batch = json!({"QueueUrl": url("steps.fifo"), "Entries": entries});
     let sent = call(address, "SendMessageBatch", batch.clone()).await["Successful"].take();

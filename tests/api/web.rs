@@ -123,7 +123,12 @@ async fn prepare(address: SocketAddr, mode: &str) {
     if post(address, "/quipu.v1.TopicService/CreateTopic", topic.to_string()).await.status == 200 {
         assert_eq!(post(address, "/topics/name", "value").await.status, 200);
     }
-    let group = json!({"name": "name", "topics": ["name"], "mode": mode, "start": {"boundary": "LOG_BOUNDARY_EARLIEST"}});
+    let group = json!({
+        "name": "name",
+        "topics": ["name"],
+        "mode": mode,
+        "start": {"boundary": "LOG_BOUNDARY_EARLIEST"},
+    });
     let created = post(address, "/quipu.v1.GroupService/CreateGroup", group.to_string()).await;
     assert!(matches!(created.status, 200 | 409), "{created:?}");
 }

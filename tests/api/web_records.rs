@@ -58,8 +58,8 @@ async fn a_record_is_stored_and_read() {
     assert!(append_time.as_str().unwrap().ends_with('Z'), "{append_time}");
     let headers = json!([{ "name": "a", "value": "1" }, { "name": "b", "value": "ä =" }]);
     let first = json!({
-        "topic": "t", "partition": partition, "offset": 0, "append_time": null, "event_time_ms": null,
-        "key": "c-410", "value": "{\"order\":7}", "headers": headers
+        "topic": "t", "partition": partition, "offset": 0, "append_time": null,
+        "event_time_ms": null, "key": "c-410", "value": "{\"order\":7}", "headers": headers
     });
     assert_eq!(lines[0], first);
     assert_eq!(lines[1]["value"], json!({ "hex": "ff00" }));

@@ -7,7 +7,7 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `QUIPU_SEED` | seed of the first run | 1 |
-//! | `QUIPU_CHAOS_SECONDS` | duration of the faults in a run | 25, 600 at night, or 300 with a bucket |
+//! | `QUIPU_CHAOS_SECONDS` | duration of faults in a run | 25, 600 at night, 300 with a bucket |
 //! | `QUIPU_CHAOS_RUNS` | number of runs at night, with backups, or with a bucket | 48, 1, or 3 |
 //! | `QUIPU_CHAOS_FAULTS` | comma-separated names of faults | all |
 //! | `QUIPU_CHAOS_SERVER` | path of the server program | the program of this build |

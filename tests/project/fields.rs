@@ -26,8 +26,9 @@ fn no_field_changes_its_number_or_type() {
     fs::write(&path, found.iter().flat_map(|line| [line, "\n"]).collect::<String>()).unwrap();
     assert!(
         found == known,
-        "before: {:#?}\nnow: {:#?}\nA number must keep its type and its meaning. A new field of a command or a \
-         checkpoint needs a level: see src/docs/internals/storage-format.md. Then copy {} to tests/project.",
+        "before: {:#?}\nnow: {:#?}\nA number must keep its type and its meaning. A new field of a \
+         command or a checkpoint needs a level: see src/docs/internals/storage-format.md. \
+         Then copy {} to tests/project.",
         Vec::from_iter(known.difference(&found)),
         Vec::from_iter(found.difference(&known)),
         path.display(),

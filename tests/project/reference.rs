@@ -189,7 +189,8 @@ fn describe_call(method: &MethodDescriptor) -> String {
             name => Some(format!("`--{name}`")),
         });
     format!(
-        "### {}\n\n{}\n\n* Request: {}{}\n* Response: {}{}\n* Permissions: {}\n* Safe to repeat: {}\n\n",
+        "### {}\n\n{}\n\n* Request: {}{}\n* Response: {}{}\n\
+         * Permissions: {}\n* Safe to repeat: {}\n\n",
         method.name(),
         comment(&method.parent_file(), method.path()),
         stream(method.is_client_streaming()),

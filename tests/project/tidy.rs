@@ -173,3 +173,25 @@ fn an_error_at_the_debug_level_has_a_comment_that_says_why() {
     }
     expect_none(&breaches);
 }
+
+/// The formatter wraps neither comments nor strings, and it skips an expression that has a line
+/// which it cannot shorten.
+#[test]
+fn no_line_is_wider_than_the_limit_of_the_formatter() {
+    const COLUMNS_MAX: usize = 100;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut paths = ["benches", "proto", "src", "tests"].map(|name| root.join(name)).to_vec();
+    let mut breaches = Vec::new();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() && !path.ends_with("target") {
+            paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|ending| ending == "rs" || ending == "proto") {
+            for (n, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {
+                if line.chars().count() > COLUMNS_MAX {
+                    breaches.push(format!("{}:{}: wrap this line", path.display(), n + 1));
+                }
+            }
+        }
+    }
+    expect_none(&breaches);
+}

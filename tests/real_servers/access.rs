@@ -56,7 +56,6 @@ fn one(needs: &[Permission], request: &impl Message) -> Rows {
 
 /// Returns the requests of a method. They change nothing that others need. A new method needs a row
 /// here.
-#[rustfmt::skip]
 fn rows(method: Method, ids: &Ids) -> Rows {
     let t = || "t".to_owned();
     let g = || "g".to_owned();
@@ -68,125 +67,303 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DescribeCluster => one(&[], &api::DescribeClusterRequest {}),
         Method::DescribeNode => one(&[], &api::DescribeNodeRequest {}),
         Method::FindProblems => one(&[], &api::FindProblemsRequest {}),
-        Method::GetMetrics => one(&[], &api::GetMetricsRequest { names: vec!["quipu_node_ready".to_owned()], ..Default::default() }),
+        Method::GetMetrics => one(
+            &[],
+            &api::GetMetricsRequest {
+                names: vec!["quipu_node_ready".to_owned()],
+                ..Default::default()
+            },
+        ),
         Method::ListClients => one(&[Admin], &api::ListClientsRequest::default()),
-        Method::GetTopology => one(&[DESCRIBE], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() }),
+        Method::GetTopology => {
+            one(&[DESCRIBE], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() })
+        }
         Method::DrainNode => one(&[Admin], &api::DrainNodeRequest { node_id: 99 }),
         Method::ResumeNode => one(&[Admin], &api::ResumeNodeRequest { node_id: 99 }),
-        Method::MovePartition => one(&[Admin], &api::MovePartitionRequest { topic: t(), ..Default::default() }),
-        Method::TransferLeadership => one(&[Admin], &api::TransferLeadershipRequest { topic: t(), partition: 99, ..Default::default() }),
-        Method::RemoveNode => one(&[Admin], &api::RemoveNodeRequest { node_id: 99, ..Default::default() }),
-        Method::RecoverMetadata => one(&[Admin], &api::RecoverMetadataRequest { node_id: 99, validate_only: true }),
-        Method::Rebalance => one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() }),
+        Method::MovePartition => {
+            one(&[Admin], &api::MovePartitionRequest { topic: t(), ..Default::default() })
+        }
+        Method::TransferLeadership => one(
+            &[Admin],
+            &api::TransferLeadershipRequest { topic: t(), partition: 99, ..Default::default() },
+        ),
+        Method::RemoveNode => {
+            one(&[Admin], &api::RemoveNodeRequest { node_id: 99, ..Default::default() })
+        }
+        Method::RecoverMetadata => {
+            one(&[Admin], &api::RecoverMetadataRequest { node_id: 99, validate_only: true })
+        }
+        Method::Rebalance => {
+            one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() })
+        }
         Method::FinalizeUpgrade => one(&[Admin], &api::FinalizeUpgradeRequest {}),
         Method::VerifyBucket => one(&[Admin], &api::VerifyBucketRequest::default()),
         Method::SetBucket => one(&[Admin], &api::SetBucketRequest::default()),
-        Method::DescribeBucket => [one(&[], &api::DescribeBucketRequest::default()), one(&[Admin], &api::DescribeBucketRequest { with_details: true })].concat(),
+        Method::DescribeBucket => [
+            one(&[], &api::DescribeBucketRequest::default()),
+            one(&[Admin], &api::DescribeBucketRequest { with_details: true }),
+        ]
+        .concat(),
         Method::Restore => one(&[Admin], &api::RestoreRequest::default()),
         Method::CancelRestore => one(&[Admin], &api::CancelRestoreRequest {}),
-        Method::CreateTopic => one(&[Manage], &api::CreateTopicRequest { name: t(), ..Default::default() }),
-        Method::DescribeTopic => one(&[DESCRIBE], &api::DescribeTopicRequest { name: t(), ..Default::default() }),
+        Method::CreateTopic => {
+            one(&[Manage], &api::CreateTopicRequest { name: t(), ..Default::default() })
+        }
+        Method::DescribeTopic => {
+            one(&[DESCRIBE], &api::DescribeTopicRequest { name: t(), ..Default::default() })
+        }
         Method::ListTopics => one(&[], &api::ListTopicsRequest::default()),
-        Method::AlterTopic => one(&[Manage], &api::AlterTopicRequest { name: t(), ..Default::default() }),
-        Method::AddPartitions => one(&[Manage], &api::AddPartitionsRequest { name: t(), partition_count: 1 }),
+        Method::AlterTopic => {
+            one(&[Manage], &api::AlterTopicRequest { name: t(), ..Default::default() })
+        }
+        Method::AddPartitions => {
+            one(&[Manage], &api::AddPartitionsRequest { name: t(), partition_count: 1 })
+        }
         Method::DeleteTopic => one(&[Manage], &api::DeleteTopicRequest { name: t(), id: no_id() }),
         Method::DeleteAllRecords => one(&[Manage], &api::DeleteAllRecordsRequest { name: t() }),
-        Method::DeleteRecords => one(&[Manage], &api::DeleteRecordsRequest { name: t(), ..Default::default() }),
-        Method::DescribeCopy => one(&[DESCRIBE], &api::DescribeCopyRequest { topic: t(), partition: 0 }),
-        Method::RecoverPartition => one(&[Admin], &api::RecoverPartitionRequest { topic: t(), validate_only: true, ..Default::default() }),
+        Method::DeleteRecords => {
+            one(&[Manage], &api::DeleteRecordsRequest { name: t(), ..Default::default() })
+        }
+        Method::DescribeCopy => {
+            one(&[DESCRIBE], &api::DescribeCopyRequest { topic: t(), partition: 0 })
+        }
+        Method::RecoverPartition => one(
+            &[Admin],
+            &api::RecoverPartitionRequest { topic: t(), validate_only: true, ..Default::default() },
+        ),
         Method::Produce => {
             let request = api::ProduceRequest { topic: t(), ..Default::default() };
-            let of_transaction = api::ProduceRequest { transaction: vec![1].into(), ..request.clone() };
-            vec![(vec![Write], request.encode_to_vec()), (vec![Admin], of_transaction.encode_to_vec())]
+            let of_transaction =
+                api::ProduceRequest { transaction: vec![1].into(), ..request.clone() };
+            vec![
+                (vec![Write], request.encode_to_vec()),
+                (vec![Admin], of_transaction.encode_to_vec()),
+            ]
         }
-        Method::ProduceStream => one(&[Write], &api::ProduceStreamRequest {
-            produce: Some(api::ProduceRequest { topic: t(), partition: Some(0), ..Default::default() }),
-            ..Default::default()
-        }),
+        Method::ProduceStream => one(
+            &[Write],
+            &api::ProduceStreamRequest {
+                produce: Some(api::ProduceRequest {
+                    topic: t(),
+                    partition: Some(0),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+        ),
         Method::Fetch => one(&[Read], &api::FetchRequest { topic: t(), ..Default::default() }),
         Method::Consume => {
             let assign = api::ConsumeAssign { topic: t(), start: earliest(), ..Default::default() };
             let join = api::ConsumeJoin { group: g(), ..Default::default() };
             let request = |message| api::ConsumeRequest { message: Some(message) }.encode_to_vec();
-            vec![(vec![Read], request(Consume::Assign(assign))), (vec![Group, Read], request(Consume::Join(join)))]
+            vec![
+                (vec![Read], request(Consume::Assign(assign))),
+                (vec![Group, Read], request(Consume::Join(join))),
+            ]
         }
-        Method::ListOffsets => one(&[DESCRIBE], &api::ListOffsetsRequest { topic: t(), spec: earliest(), ..Default::default() }),
-        Method::InitProducer => one(&[Write], &api::InitProducerRequest { topic: t(), ..Default::default() }),
+        Method::ListOffsets => one(
+            &[DESCRIBE],
+            &api::ListOffsetsRequest { topic: t(), spec: earliest(), ..Default::default() },
+        ),
+        Method::InitProducer => {
+            one(&[Write], &api::InitProducerRequest { topic: t(), ..Default::default() })
+        }
         Method::CreateGroup => {
-            let request = api::CreateGroupRequest { name: g(), topics: vec![t(), "t*".to_owned()], ..Default::default() };
-            [one(&[Group, Read], &request), one(&[Admin], &api::CreateGroupRequest { webhook: Some(api::Webhook::default()), ..request })].concat()
+            let request = api::CreateGroupRequest {
+                name: g(),
+                topics: vec![t(), "t*".to_owned()],
+                ..Default::default()
+            };
+            [
+                one(&[Group, Read], &request),
+                one(
+                    &[Admin],
+                    &api::CreateGroupRequest { webhook: Some(api::Webhook::default()), ..request },
+                ),
+            ]
+            .concat()
         }
-        Method::DescribeGroup => one(&[DESCRIBE], &api::DescribeGroupRequest { group: g(), ..Default::default() }),
+        Method::DescribeGroup => {
+            one(&[DESCRIBE], &api::DescribeGroupRequest { group: g(), ..Default::default() })
+        }
         Method::ListGroups => one(&[], &api::ListGroupsRequest::default()),
         Method::AlterGroup => {
-            let request = api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
-            [one(&[Group], &request), one(&[Admin], &api::AlterGroupRequest { webhook: Some(api::Webhook::default()), ..request })].concat()
+            let request =
+                api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
+            [
+                one(&[Group], &request),
+                one(
+                    &[Admin],
+                    &api::AlterGroupRequest { webhook: Some(api::Webhook::default()), ..request },
+                ),
+            ]
+            .concat()
         }
-        Method::Subscribe => one(&[Group, Read], &api::SubscribeRequest { group: "g-unknown".to_owned(), topic: t(), ..Default::default() }),
-        Method::Unsubscribe => one(&[Group], &api::UnsubscribeRequest { group: "g-unknown".to_owned(), topic: t(), force: false }),
-        Method::TraceRecord => one(&[Read, Manage], &api::TraceRecordRequest { topic: t(), ..Default::default() }),
-        Method::DeleteGroup => one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false }),
-        Method::CommitOffsets => one(&[Group, Read], &api::CommitOffsetsRequest { group: g(), ..Default::default() }),
-        Method::FetchOffsets => one(&[DESCRIBE], &api::FetchOffsetsRequest { group: g(), ..Default::default() }),
-        Method::ResetOffsets => one(&[Group, Read], &api::ResetOffsetsRequest { group: g(), target: earliest(), validate_only: true, ..Default::default() }),
-        Method::Receive => one(&[Group, Read], &api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
+        Method::Subscribe => one(
+            &[Group, Read],
+            &api::SubscribeRequest {
+                group: "g-unknown".to_owned(),
+                topic: t(),
+                ..Default::default()
+            },
+        ),
+        Method::Unsubscribe => one(
+            &[Group],
+            &api::UnsubscribeRequest { group: "g-unknown".to_owned(), topic: t(), force: false },
+        ),
+        Method::TraceRecord => {
+            one(&[Read, Manage], &api::TraceRecordRequest { topic: t(), ..Default::default() })
+        }
+        Method::DeleteGroup => {
+            one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false })
+        }
+        Method::CommitOffsets => {
+            one(&[Group, Read], &api::CommitOffsetsRequest { group: g(), ..Default::default() })
+        }
+        Method::FetchOffsets => {
+            one(&[DESCRIBE], &api::FetchOffsetsRequest { group: g(), ..Default::default() })
+        }
+        Method::ResetOffsets => one(
+            &[Group, Read],
+            &api::ResetOffsetsRequest {
+                group: g(),
+                target: earliest(),
+                validate_only: true,
+                ..Default::default()
+            },
+        ),
+        Method::Receive => one(
+            &[Group, Read],
+            &api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() },
+        ),
         Method::Ack => one(&[Group], &api::AckRequest { receipts: receipts() }),
-        Method::Nack => one(&[Group], &api::NackRequest { receipts: receipts(), ..Default::default() }),
-        Method::Extend => one(&[Group], &api::ExtendRequest { receipts: receipts(), ..Default::default() }),
+        Method::Nack => {
+            one(&[Group], &api::NackRequest { receipts: receipts(), ..Default::default() })
+        }
+        Method::Extend => {
+            one(&[Group], &api::ExtendRequest { receipts: receipts(), ..Default::default() })
+        }
         Method::Work => [
-            Call::Receive(api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
+            Call::Receive(api::ReceiveRequest {
+                group: g(),
+                wait_ms: Some(1),
+                ..Default::default()
+            }),
             Call::Ack(api::AckRequest { receipts: receipts() }),
             Call::Nack(api::NackRequest { receipts: receipts(), ..Default::default() }),
             Call::Extend(api::ExtendRequest { receipts: receipts(), ..Default::default() }),
-        ].map(|call| {
-            let needs: &[_] = if matches!(call, Call::Receive(_)) { &[Group, Read] } else { &[Group] };
+        ]
+        .map(|call| {
+            let needs: &[_] =
+                if matches!(call, Call::Receive(_)) { &[Group, Read] } else { &[Group] };
             one(needs, &api::WorkRequest { request_id: 1, call: Some(call) })
-        }).concat(),
-        Method::ListFailedRecords => one(&[Group, Read], &api::ListFailedRecordsRequest { filter: filter(), ..Default::default() }),
-        Method::RedriveRecords => one(&[Group], &api::RedriveRecordsRequest { filter: filter(), ..Default::default() }),
-        Method::DropRecords => one(&[Group], &api::DropRecordsRequest { filter: filter(), ..Default::default() }),
+        })
+        .concat(),
+        Method::ListFailedRecords => one(
+            &[Group, Read],
+            &api::ListFailedRecordsRequest { filter: filter(), ..Default::default() },
+        ),
+        Method::RedriveRecords => {
+            one(&[Group], &api::RedriveRecordsRequest { filter: filter(), ..Default::default() })
+        }
+        Method::DropRecords => {
+            one(&[Group], &api::DropRecordsRequest { filter: filter(), ..Default::default() })
+        }
         Method::CreateLink => one(&[Admin], &api::CreateLinkRequest::default()),
         Method::ListLinks => one(&[], &api::ListLinksRequest::default()),
-        Method::DescribeLink => one(&[Monitor], &api::DescribeLinkRequest { name: "l".to_owned(), ..Default::default() }),
-        Method::AlterLink => one(&[Admin], &api::AlterLinkRequest { name: "l".to_owned(), ..Default::default() }),
-        Method::PromoteLink => one(&[Admin], &api::PromoteLinkRequest { name: "l".to_owned(), ..Default::default() }),
-        Method::DeleteLink => one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false }),
-        Method::DescribeOrigin => {
-            let another = api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
-            let secrets = api::DescribeOriginRequest { with_webhooks: true, ..Default::default() };
-            [one(&[Monitor], &api::DescribeOriginRequest::default()), one(&[Monitor, Group], &another), one(&[Admin], &secrets)].concat()
+        Method::DescribeLink => one(
+            &[Monitor],
+            &api::DescribeLinkRequest { name: "l".to_owned(), ..Default::default() },
+        ),
+        Method::AlterLink => {
+            one(&[Admin], &api::AlterLinkRequest { name: "l".to_owned(), ..Default::default() })
         }
-        Method::HandOver => one(&[Manage, Group], &api::HandOverRequest {
-            topics: vec![api::MovingTopic { topic_id: ids.topic.clone(), ..Default::default() }],
-            cluster_id: "x".to_owned(),
-            ..Default::default()
-        }),
-        Method::KeepRecords => one(&[Read, Group], &api::KeepRecordsRequest { topics: vec!["t*".to_owned()], cluster_id: "x".to_owned(), ..Default::default() }),
-        Method::ReportCopies => one(&[Read, Group], &api::ReportCopiesRequest {
-            copies: vec![api::CopyProgress { topic_id: ids.topic.clone(), ..Default::default() }],
-            cluster_id: "x".to_owned(),
-            ..Default::default()
-        }),
-        Method::Pull => one(&[Read], &api::PullRequest { topic: t(), topic_id: ids.topic.clone(), ..Default::default() }),
+        Method::PromoteLink => {
+            one(&[Admin], &api::PromoteLinkRequest { name: "l".to_owned(), ..Default::default() })
+        }
+        Method::DeleteLink => {
+            one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false })
+        }
+        Method::DescribeOrigin => {
+            let another =
+                api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
+            let secrets = api::DescribeOriginRequest { with_webhooks: true, ..Default::default() };
+            [
+                one(&[Monitor], &api::DescribeOriginRequest::default()),
+                one(&[Monitor, Group], &another),
+                one(&[Admin], &secrets),
+            ]
+            .concat()
+        }
+        Method::HandOver => one(
+            &[Manage, Group],
+            &api::HandOverRequest {
+                topics: vec![api::MovingTopic {
+                    topic_id: ids.topic.clone(),
+                    ..Default::default()
+                }],
+                cluster_id: "x".to_owned(),
+                ..Default::default()
+            },
+        ),
+        Method::KeepRecords => one(
+            &[Read, Group],
+            &api::KeepRecordsRequest {
+                topics: vec!["t*".to_owned()],
+                cluster_id: "x".to_owned(),
+                ..Default::default()
+            },
+        ),
+        Method::ReportCopies => one(
+            &[Read, Group],
+            &api::ReportCopiesRequest {
+                copies: vec![api::CopyProgress {
+                    topic_id: ids.topic.clone(),
+                    ..Default::default()
+                }],
+                cluster_id: "x".to_owned(),
+                ..Default::default()
+            },
+        ),
+        Method::Pull => one(
+            &[Read],
+            &api::PullRequest { topic: t(), topic_id: ids.topic.clone(), ..Default::default() },
+        ),
         Method::Write => {
             let produce = api::ProduceRequest { topic: t(), ..Default::default() };
             let commit = api::CommitOffsetsRequest { group: g(), ..Default::default() };
             let ack = api::AckRequest { receipts: receipts() };
             [
                 one(&[Write], &api::WriteRequest { records: vec![produce], ..Default::default() }),
-                one(&[Group, Read], &api::WriteRequest { offsets: vec![commit], ..Default::default() }),
+                one(
+                    &[Group, Read],
+                    &api::WriteRequest { offsets: vec![commit], ..Default::default() },
+                ),
                 one(&[Group], &api::WriteRequest { acks: vec![ack], ..Default::default() }),
             ]
             .concat()
         }
         Method::ListTransactions => one(&[], &api::ListTransactionsRequest::default()),
-        Method::AbortTransaction => one(&[Admin], &api::AbortTransactionRequest { id: "x".to_owned() }),
+        Method::AbortTransaction => {
+            one(&[Admin], &api::AbortTransactionRequest { id: "x".to_owned() })
+        }
         Method::CreateUser => one(&[Admin], &api::CreateUserRequest::default()),
         Method::ListUsers => one(&[], &api::ListUsersRequest::default()),
-        Method::AlterUser => one(&[Admin], &api::AlterUserRequest { name: "nobody".to_owned(), ..Default::default() }),
+        Method::AlterUser => one(
+            &[Admin],
+            &api::AlterUserRequest { name: "nobody".to_owned(), ..Default::default() },
+        ),
         Method::DeleteUser => one(&[Admin], &api::DeleteUserRequest { name: "nobody".to_owned() }),
         // Clients cannot make these calls.
-        Method::ApplyCommands | Method::CheckBucket | Method::UploadTail | Method::FindRecords | Method::ListOpen | Method::GetGroupOffsets | Method::GetMeasurements | Method::ServeKafka | Method::GetTransactionalIds => vec![],
+        Method::ApplyCommands
+        | Method::CheckBucket
+        | Method::UploadTail
+        | Method::FindRecords
+        | Method::ListOpen
+        | Method::GetGroupOffsets
+        | Method::GetMeasurements
+        | Method::ServeKafka
+        | Method::GetTransactionalIds => vec![],
     }
 }
 
@@ -748,8 +925,8 @@ async fn no_operation_of_sqs_or_sns_works_for_another_team_or_after_the_loss_of_
     let entry =
         json!({"Id": "a", "MessageBody": "x", "ReceiptHandle": receipt, "VisibilityTimeout": 1});
     let mut sqs_fields = json!({
-        "QueueName": "t", "QueueUrl": "/t", "SourceArn": queue, "Entries": [entry], "Attributes": {"DelaySeconds": "1"},
-        "Tags": {"a": "b"}, "TagKeys": ["a"],
+        "QueueName": "t", "QueueUrl": "/t", "SourceArn": queue, "Entries": [entry],
+        "Attributes": {"DelaySeconds": "1"}, "Tags": {"a": "b"}, "TagKeys": ["a"],
     });
     sqs_fields.as_object_mut().unwrap().extend(entry.as_object().unwrap().clone());
 

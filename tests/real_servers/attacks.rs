@@ -324,7 +324,8 @@ impl Attack {
                 let lines = header.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
                 let lines = lines.collect::<Vec<_>>().concat();
                 let head = format!(
-                    "{method} {path} HTTP/1.1\r\nhost: quipu\r\n{lines}content-length: {length}\r\n\r\n"
+                    "{method} {path} HTTP/1.1\r\nhost: quipu\r\n\
+                     {lines}content-length: {length}\r\n\r\n"
                 );
                 [Vec::new(), [head.as_bytes(), body].concat().repeat(in_a_row)]
             }

@@ -46,7 +46,13 @@ impl Key {
 
     fn published(&self) -> Value {
         let (x, y) = self.pair.public_key_raw()[1..].split_at(32);
-        json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)})
+        json!({
+            "kty": "EC",
+            "crv": "P-256",
+            "kid": self.id,
+            "x": URL_SAFE_NO_PAD.encode(x),
+            "y": URL_SAFE_NO_PAD.encode(y),
+        })
     }
 }
 

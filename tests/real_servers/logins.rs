@@ -292,7 +292,8 @@ async fn a_revoked_certificate_ends_its_streams() {
     let reading = tokio::spawn(end_of(company.open_stream(&Client::new(config).unwrap()).await));
     company
         .run(
-            "printf '[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\ndefault_crl_days=1' >ca.conf
+            "printf '[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\n\
+            default_md=sha256\ndefault_crl_days=1' >ca.conf
             touch index && echo 01 >number
             authority() { openssl ca -config ca.conf -cert company.crt -keyfile company.key \
              \"$@\"; }

@@ -265,9 +265,11 @@ pub(crate) async fn run_moto(service: &str, accepted: &str) {
     let tls = TlsConfig::default();
     let (nodes, _) = start(&tls).await;
     let run = r#"
-        export PYTHONPATH="$SOURCES:." TEST_SERVER_MODE=true TEST_SERVER_MODE_ENDPOINT="$AWS_ENDPOINT_URL"
+        export PYTHONPATH="$SOURCES:."
+        export TEST_SERVER_MODE=true TEST_SERVER_MODE_ENDPOINT="$AWS_ENDPOINT_URL"
         unset AWS_ENDPOINT_URL
-        bin/python -m pytest -p moto_reset -p no:cacheprovider --color=no --quiet --timeout 60 "tests/test_$1"
+        bin/python -m pytest -p moto_reset -p no:cacheprovider --color=no --quiet --timeout 60 \
+            "tests/test_$1"
     "#;
     let mut tests = programs::script(name, run);
     prepare(tests.arg(service), &nodes, &tls);

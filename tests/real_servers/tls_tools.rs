@@ -18,15 +18,17 @@ struct Check {
 /// `call METHOD CURL_OPTIONS…` sends an empty message with curl.
 const FUNCTIONS: &str = r#"
     call() {
-        printf '\0\0\0\0\0' | curl --silent --show-error --include --header 'content-type: application/grpc' \
-            --header 'te: trailers' --data-binary @- "${@:2}/quipu.v1.$1" | tr -d '\0'
+        printf '\0\0\0\0\0' | curl --silent --show-error --include \
+            --header 'content-type: application/grpc' --header 'te: trailers' \
+            --data-binary @- "${@:2}/quipu.v1.$1" | tr -d '\0'
     }
 "#;
 
 const CHECKS: [Check; 16] = [
     Check {
         // Java does not send a name without a dot.
-        command: "openssl s_client -noservername -CAfile tls/ca.crt -verify_hostname localhost -connect $CLIENTS",
+        command: "openssl s_client -noservername -CAfile tls/ca.crt -verify_hostname localhost \
+                  -connect $CLIENTS",
         expected: "Verification: OK",
     },
     Check {
@@ -34,7 +36,8 @@ const CHECKS: [Check; 16] = [
         expected: "alert protocol version",
     },
     Check {
-        command: "openssl s_client -alpn h2 -CAfile tls/ca.crt -verify_ip 127.0.0.1 -connect $CLIENTS",
+        command: "openssl s_client -alpn h2 -CAfile tls/ca.crt -verify_ip 127.0.0.1 \
+                  -connect $CLIENTS",
         expected: "Verification: OK",
     },
     Check {
@@ -52,7 +55,8 @@ const CHECKS: [Check; 16] = [
         expected: "HTTP/2",
     },
     Check {
-        command: "curl --cacert tls/ca.crt --write-out 'HTTP/%{http_version}' https://localhost:$PORT",
+        command: "curl --cacert tls/ca.crt --write-out 'HTTP/%{http_version}' \
+                  https://localhost:$PORT",
         expected: "HTTP/2",
     },
     Check {
@@ -79,7 +83,8 @@ const CHECKS: [Check; 16] = [
         expected: "this call needs a token",
     },
     Check {
-        command: "grpcurl -cacert tls/ca.crt -H \"$SHOP\" $CLIENTS quipu.v1.TopicService/ListTopics",
+        command: "grpcurl -cacert tls/ca.crt -H \"$SHOP\" $CLIENTS \
+                  quipu.v1.TopicService/ListTopics",
         expected: "\"name\": \"orders\"",
     },
     Check {

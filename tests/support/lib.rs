@@ -1,16 +1,20 @@
 //! The code that the tests and benches of Quipu share.
 //!
-//! | A test needs | Use |
-//! |---|---|
-//! | nodes with simulated time, network and disks | the `Cluster` of `tests/simulated_servers`. Only that program has the simulation |
-//! | real processes that it can kill, suspend and upgrade | [`Cluster`], whose nodes are processes of the `quipu` program |
-//! | to look into a running node, or a setting without an option | [`Servers`], which run in the test's process |
-//! | to wait until something happens | [`wait_for`] |
-//! | to wait until all nodes know a change of the metadata | [`Cluster::settle`], [`Servers::settle`] |
-//! | producers, and a check that no record is lost | [`Load`] |
-//! | clients of all kinds for random faults, and their checks | [`workloads`] |
-//! | random numbers | [`Rng`] with [`seed`] |
-//! | a disk that fails | [`sim_fs`], [`image`], [`preload`] |
+//! What a test needs, and what it uses for that:
+//!
+//! * Nodes with simulated time, network and disks: the `Cluster` of `tests/simulated_servers`. Only
+//!   that program has the simulation.
+//! * Real processes that it can kill, suspend and upgrade: [`Cluster`], whose nodes are processes
+//!   of the `quipu` program.
+//! * To look into a running node, or a setting without an option: [`Servers`], which run in the
+//!   test's process.
+//! * To wait until something happens: [`wait_for`].
+//! * To wait until all nodes know a change of the metadata: [`Cluster::settle`],
+//!   [`Servers::settle`].
+//! * Producers, and a check that no record is lost: [`Load`].
+//! * Clients of all kinds for random faults, and their checks: [`workloads`].
+//! * Random numbers: [`Rng`] with [`seed`].
+//! * A disk that fails: [`sim_fs`], [`image`], [`preload`].
 //!
 //! `src/docs/internals/testing.md` explains the test suites and the rules for a new test.
 

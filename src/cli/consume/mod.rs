@@ -45,8 +45,14 @@ pub(super) struct Args {
     #[command(flatten)]
     filter: Filter,
     /// Print the last N records of the topic, then stop
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..),
-        conflicts_with_all = ["from", "until_end", "until", "key", "contains", "condition", "max_records", "group"])]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..),
+        conflicts_with_all = [
+            "from", "until_end", "until", "key", "contains", "condition", "max_records", "group",
+        ]
+    )]
     last: Option<u32>,
     /// Stop after N records
     #[arg(long, value_name = "N")]

@@ -24,7 +24,12 @@ pub(super) struct Subscribe {
     filter: Option<String>,
     /// Where to start in a topic that you add: earliest, latest, an offset, a time, an age, or
     /// group:OTHER
-    #[arg(long, value_name = "OFFSET", value_parser = parse_group_start, allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "OFFSET",
+        value_parser = parse_group_start,
+        allow_hyphen_values = true
+    )]
     from: Option<GroupStart>,
     #[command(flatten)]
     consent: Consent,

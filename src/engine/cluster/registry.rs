@@ -517,7 +517,11 @@ impl Registry {
             tracing::info!(%log, "deleting the log of a deleted topic");
             self.dir.delete_log(log)?;
         } else {
-            tracing::warn!(%log, replica = %here, "moving the log of an unknown topic to quarantine");
+            tracing::warn!(
+                %log,
+                replica = %here,
+                "moving the log of an unknown topic to quarantine"
+            );
             quarantine_replica(&self.dir, log)?;
         }
         Ok(())

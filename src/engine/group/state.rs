@@ -220,7 +220,11 @@ impl Groups {
             // already.
             let name = group.name.clone();
             if let Err(error) = self.create(&CreateGroup { group }, time_ms) {
-                tracing::warn!(group = name, %error, "a group of another cluster is not taken over");
+                tracing::warn!(
+                    group = name,
+                    %error,
+                    "a group of another cluster is not taken over"
+                );
             }
             return;
         };

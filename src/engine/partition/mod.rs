@@ -8,7 +8,7 @@
 //! | concept | modules | content |
 //! |---|---|---|
 //! | state | `state` | the replicated state, and [`State::apply`] |
-//! | producers | `producers` | epochs and last batches of producers, so that a retry is stored once |
+//! | producers | `producers` | epochs and last batches of producers, to store a retry once |
 //! | message ids | `message_ids` | ids of recent messages, so that each one is stored once |
 //! | groups | `groups` | the committed offset of each consumer group, and its queue if it has one |
 //! | queues | `queue/` | leases, retries and dead letters: chooses the records that a worker gets |
@@ -18,7 +18,7 @@
 //! | replica | `replica` | the state machine with its waiting requests |
 //! | handle | `handle` | the interface for the rest of the server |
 //! | readers | `fetch` | committed records, without those of aborted transactions |
-//! | compaction | `compaction` | removes the records that later ones with their keys have replaced |
+//! | compaction | `compaction` | removes records that later ones with the same key replace |
 //! | checkpoint | `checkpoint` | encoding of the state |
 //! | rejection | `error` | reasons for rejecting a batch or command |
 //!

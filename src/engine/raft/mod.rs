@@ -9,8 +9,8 @@
 //! | group | `group` | one replica of a group, driving the `raft` crate |
 //! | log view | `log_view` | the log as the `raft` crate sees it: terms, and the latest entries |
 //! | shard | `shard`, `peers` | many groups, stepped together |
-//! | input, outputs | `input`, `outputs` | events, and the resulting writes, messages, reads and responses |
-//! | state machine | `state_machine`, `waiting` | the interface of a state machine, and its waiting requests |
+//! | input, outputs | `input`, `outputs` | events; the writes, messages, reads and responses |
+//! | state machine | `state_machine`, `waiting` | its interface, and its waiting requests |
 //! | disk | `persist`, `recovery` | effects on a data directory; creating and opening replicas |
 //! | repair | `repair` | getting corrupt entries from other replicas |
 //! | shard pool | `host` | the shards of a node, each with its own thread |

@@ -132,7 +132,9 @@ impl EntryHeader {
 
     /// Returns the level to which the entry belongs, without its payload.
     pub fn level(&self) -> Level {
-        const { assert!(FLAGS == 0b1_1111 && FORMAT_MAX == 2, "give new flags and formats a level") };
+        const {
+            assert!(FLAGS == 0b1_1111 && FORMAT_MAX == 2, "give new flags and formats a level");
+        }
         match self.kind {
             Kind::Records
             | Kind::NoOp

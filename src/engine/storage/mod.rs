@@ -3,19 +3,19 @@
 //! It owns all files of a node's data directory. It knows nothing of Raft, clients or the meaning
 //! of payloads. Time is an argument.
 //!
-//! | concept | modules | content |
-//! |---|---|---|
-//! | entry | `entry` | a header of 80 bytes and an unchanged payload |
-//! | segment | `header`, `segment`, `segment_store`, `cursor`, `scan`, `buffered_read` | a checkpoint and the entries after it |
-//! | index | `index` | a sparse table of index, offset, append time and position |
-//! | log | `log`, `reader`, `repair`, `corruption`, `retention` | segments in order; one writer, many readers |
-//! | compaction | `compacted` | the latest records of their keys, before the first segment |
-//! | journal | `journal`, `records` | rarely changed data: votes, log starts, watermarks |
-//! | data directory | `dir`, `context`, `copies`, `spare_files` | all logs of a node |
-//! | threads | `sync`, `cleaner` | syncing; deleting files |
-//! | recovery | `open`, `segment_files`, `tail_scan`, `recovery` | opening a log after a restart |
-//! | inspection | `inspect` | examining files without opening them for use |
-//! | file system | [`fs`] | the operating system, or a simulated disk with faults |
+//! * Entry (`entry`): a header of 80 bytes and an unchanged payload.
+//! * Segment (`header`, `segment`, `segment_store`, `cursor`, `scan`, `buffered_read`): a
+//!   checkpoint and the entries after it.
+//! * Index (`index`): a sparse table of index, offset, append time and position.
+//! * Log (`log`, `reader`, `repair`, `corruption`, `retention`): segments in order; one writer,
+//!   many readers.
+//! * Compaction (`compacted`): the latest records of their keys, before the first segment.
+//! * Journal (`journal`, `records`): rarely changed data: votes, log starts, watermarks.
+//! * Data directory (`dir`, `context`, `copies`, `spare_files`): all logs of a node.
+//! * Threads (`sync`, `cleaner`): syncing; deleting files.
+//! * Recovery (`open`, `segment_files`, `tail_scan`, `recovery`): opening a log after a restart.
+//! * Inspection (`inspect`): examining files without opening them for use.
+//! * File system ([`fs`]): the operating system, or a simulated disk with faults.
 //!
 //! # The life of an append
 //! [`Log::append`] completes the headers and writes them with their payloads in one `pwritev`. The

@@ -13,8 +13,8 @@
 //! | first invalid data | valid entries after it | meaning | action |
 //! |---|---|---|---|
 //! | after the watermark | none | torn tail | truncate |
-//! | after the watermark | some, not known to be synced | torn tail, written out of order | truncate |
-//! | up to the watermark | some, up to or right after the watermark | corrupt middle | mark as faulty |
+//! | after the watermark | some, maybe not synced | torn tail, written out of order | truncate |
+//! | up to the watermark | some, up to or right after it | corrupt middle | mark as faulty |
 //! | up to the watermark | none | lost durable tail | mark as faulty |
 //!
 //! Only the last segment can have a torn tail: an older one was synced before its successor got its

@@ -98,7 +98,11 @@ impl Log {
         if n + 1 < segments.len() {
             segment.seal();
             if let Err(error) = segment.write_index() {
-                tracing::warn!(log = %self.id(), %error, "cannot write an index file; it will be rebuilt");
+                tracing::warn!(
+                    log = %self.id(),
+                    %error,
+                    "cannot write an index file; it will be rebuilt"
+                );
             }
         } else {
             self.tip = tip;

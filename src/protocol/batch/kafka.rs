@@ -329,7 +329,10 @@ fn compress_records(codec: u16, plain: &[u8]) -> Option<Vec<u8>> {
         #[cfg(feature = "zstd")]
         ZSTD => {
             // A new context takes longer than the compression of a small batch.
-            thread_local!(static COMPRESSOR: std::cell::RefCell<zstd::bulk::Compressor<'static>> = Default::default());
+            thread_local! {
+                static COMPRESSOR: std::cell::RefCell<zstd::bulk::Compressor<'static>> =
+                    Default::default();
+            }
             COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(plain)).ok()?
         }
         _ => return None,

@@ -1,7 +1,7 @@
 use super::Filter;
 
-const ORDER: &str = r#"{"total": 120, "id": 9007199254740993, "rate": 0.1, "gift": null, "paid": true,
-    "to": {"city": "Köln"}, "items": [{"sku": "a"}, {"sku": "b"}]}"#;
+const ORDER: &str = r#"{"total": 120, "id": 9007199254740993, "rate": 0.1, "gift": null,
+    "paid": true, "to": {"city": "Köln"}, "items": [{"sku": "a"}, {"sku": "b"}]}"#;
 
 fn matches(filter: &str, value: &str) -> bool {
     let headers = [

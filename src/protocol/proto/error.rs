@@ -54,7 +54,9 @@ pub struct Handling {
 }
 
 macro_rules! reasons {
-    ($($name:ident $code:ident $retry_after_ms:literal $cause:literal $remedy:literal $metadata:tt;)*) => {
+    ($(
+        $name:ident $code:ident $retry_after_ms:literal $cause:literal $remedy:literal $metadata:tt;
+    )*) => {
         impl Reason {
             /// All reasons that servers send, in the order of their numbers.
             pub const ALL: &'static [Self] = {
@@ -67,7 +69,11 @@ macro_rules! reasons {
                 match self {
                     $(Self::$name => Handling {
                         code: Code::$code,
-                        retry_after_ms: if $retry_after_ms == 0 { None } else { Some($retry_after_ms) },
+                        retry_after_ms: if $retry_after_ms == 0 {
+                            None
+                        } else {
+                            Some($retry_after_ms)
+                        },
                         cause: $cause,
                         remedy: $remedy,
                         metadata: &$metadata,

@@ -49,7 +49,10 @@ macro_rules! peer_methods {
 }
 
 macro_rules! methods {
-    ($($name:ident $path:literal $idempotency:ident $is_read_only:literal $(($request:ty) -> $response:ty)?;)*) => {
+    ($(
+        $name:ident $path:literal $idempotency:ident $is_read_only:literal
+        $(($request:ty) -> $response:ty)?;
+    )*) => {
         /// A call.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Method {

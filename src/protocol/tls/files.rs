@@ -1,13 +1,13 @@
 //! The files in the directory `tls.dir` of a node.
 //!
-//! | File | Content |
-//! |---|---|
-//! | `cluster.key` | the private keys of the cluster, the same on all nodes. The first one signs, all are trusted |
-//! | `ca.crt` | the certificates of these keys, for clients. Nodes do not read it |
-//! | `admin.token` | optional: a token that may do everything, also while the cluster has no majority |
-//! | `tls.crt`, `tls.key` | optional: the certificate for clients, from another authority |
-//! | `clients.crt` | optional: the authorities whose client certificates the node accepts |
-//! | `clients.crl` | optional: the revocation lists of these authorities |
+//! * `cluster.key`: the private keys of the cluster, the same on all nodes. The first one signs,
+//!   all are trusted.
+//! * `ca.crt`: the certificates of these keys, for clients. Nodes do not read it.
+//! * `admin.token` (optional): a token that may do everything, also while the cluster has no
+//!   majority.
+//! * `tls.crt`, `tls.key` (optional): the certificate for clients, from another authority.
+//! * `clients.crt` (optional): the authorities whose client certificates the node accepts.
+//! * `clients.crl` (optional): the revocation lists of these authorities.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};

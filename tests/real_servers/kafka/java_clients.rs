@@ -30,7 +30,8 @@ const BUILD: &str = r#"
     cp "$SOURCES"/* .
     test -e done || {
         mvn --quiet --batch-mode dependency:copy-dependencies -DoutputDirectory=libs
-        mvn --quiet --batch-mode dependency:copy -Dartifact=org.apache.kafka:kafka-clients:3.9.1 -DoutputDirectory=earlier
+        mvn --quiet --batch-mode dependency:copy \
+            -Dartifact=org.apache.kafka:kafka-clients:3.9.1 -DoutputDirectory=earlier
     }
     touch done
     javac -d classes -cp 'libs/*' ./*.java

@@ -135,14 +135,17 @@ types! {
     DescribeTransactions: DescribeTransactionsRequest, DescribeTransactionsResponse;
     ListTransactions: ListTransactionsRequest, ListTransactionsResponse;
     ConsumerGroupHeartbeat: ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse;
-    ListPartitionReassignments: ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse;
+    ListPartitionReassignments:
+        ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse;
     DescribeClientQuotas: DescribeClientQuotasRequest, DescribeClientQuotasResponse;
-    DescribeUserScramCredentials: DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse;
+    DescribeUserScramCredentials:
+        DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse;
     DescribeQuorum: DescribeQuorumRequest, DescribeQuorumResponse;
     DescribeProducers: DescribeProducersRequest, DescribeProducersResponse;
     ConsumerGroupDescribe: ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse;
     ElectLeaders: ElectLeadersRequest, ElectLeadersResponse;
-    AlterPartitionReassignments: AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse;
+    AlterPartitionReassignments:
+        AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse;
     AlterClientQuotas: AlterClientQuotasRequest, AlterClientQuotasResponse;
     AlterUserScramCredentials: AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse;
     ShareGroupHeartbeat: ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse;

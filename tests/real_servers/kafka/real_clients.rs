@@ -84,13 +84,16 @@ const JAVA: Program = Program {
     name: "java",
     protocol: "classic",
     build: "",
-    run: r"java -Xmx128m -XX:TieredStopAtLevel=1 -cp '../../kafka-java/libs/*:../../kafka-java/classes' Exchange",
+    run: "java -Xmx128m -XX:TieredStopAtLevel=1 \
+          -cp '../../kafka-java/libs/*:../../kafka-java/classes' Exchange",
     resets: &["earliest", "latest", "none"],
 };
 
 /// The last client before version 4.
 const EARLIER_JAVA: Program = Program {
-    run: r"java -Xmx128m -XX:TieredStopAtLevel=1 -cp '../../kafka-java/earlier/*:../../kafka-java/libs/*:../../kafka-java/classes' Exchange",
+    run: "java -Xmx128m -XX:TieredStopAtLevel=1 \
+          -cp '../../kafka-java/earlier/*:../../kafka-java/libs/*:../../kafka-java/classes' \
+          Exchange",
     ..JAVA
 };
 
@@ -458,7 +461,9 @@ async fn transform(worker: Program) {
                 }
             };
             tokio::select! {
-                _ = worker.run(&servers, &["transform", "source", "target"]) => panic!("it has stopped"),
+                _ = worker.run(&servers, &["transform", "source", "target"]) => {
+                    panic!("it has stopped")
+                }
                 () = check => println!("worker {share} has copied its share"),
             }
         }

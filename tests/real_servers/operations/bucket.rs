@@ -150,7 +150,8 @@ impl Values {
 /// Counts the records that kcat and curl read from the offset 0 and from a time.
 const COUNT: &str = r#"
 for from in beginning "s@$2"; do
-    kcat -b "$1" -C -t orders -o "$from" -e -q -X fetch.message.max.bytes=8000000 -f '%S\n' | grep -c '^100000$'
+    kcat -b "$1" -C -t orders -o "$from" -e -q -X fetch.message.max.bytes=8000000 -f '%S\n' |
+        grep -c '^100000$'
 done
 for from in 0 "$3"; do
     curl --silent --noproxy '*' "http://$1/topics/orders?from=$from" | grep -c '^{"topic"'

@@ -5,12 +5,12 @@
 //!
 //! One node wrote both directories of the archive, and was then killed. They have:
 //!
-//! | Name | Content |
-//! |---|---|
-//! | topic `ledger` | In both partitions: `paid` of a committed transaction, a record of an aborted transaction, and `later` |
-//! | group `audit` | Has committed `paid` in partition 0 of `ledger`, in that transaction |
-//! | topic `prices` | Compacted. 3,000 records, with the keys 0 to 2 in turn. Each value begins with its offset |
-//! | queue `jobs` | `done` is finished, `bad` is a dead letter, and `waiting` was never delivered |
+//! * Topic `ledger`. In both partitions: `paid` of a committed transaction, a record of an aborted
+//!   transaction, and `later`.
+//! * Group `audit`. Has committed `paid` in partition 0 of `ledger`, in that transaction.
+//! * Topic `prices`. Compacted. 3,000 records, with the keys 0 to 2 in turn. Each value begins with
+//!   its offset.
+//! * Queue `jobs`. `done` is finished, `bad` is a dead letter, and `waiting` was never delivered.
 
 use std::path::Path;
 

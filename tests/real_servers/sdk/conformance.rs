@@ -3,13 +3,13 @@
 //! Each client has a program. Its first argument has the addresses of the nodes, and the next ones
 //! its task:
 //!
-//! | Arguments | Task |
-//! |---|---|
-//! | `produce` | Stores each line `KEY:VALUE` of its input in the topic `orders`, and succeeds if all are stored |
-//! | `consume GROUP NAME SECONDS` | Prints `NAME PARTITION OFFSET VALUE` after the work on each record. Leaves after SIGTERM |
-//! | `follow` | Prints all records in the same form, without a group |
-//! | `transform GROUP TOPIC` | Copies each value to a topic, in a transaction with its offset |
-//! | `work QUEUE TOPIC` | Copies each value to a topic, in a transaction with its acknowledgement |
+//! * `produce` stores each line `KEY:VALUE` of its input in the topic `orders`, and succeeds if all
+//!   are stored.
+//! * `consume GROUP NAME SECONDS` prints `NAME PARTITION OFFSET VALUE` after the work on each
+//!   record. Leaves after SIGTERM.
+//! * `follow` prints all records in the same form, without a group.
+//! * `transform GROUP TOPIC` copies each value to a topic, in a transaction with its offset.
+//! * `work QUEUE TOPIC` copies each value to a topic, in a transaction with its acknowledgement.
 //!
 //! Only libraries have the last three tasks. All members of a group append to one file, so its
 //! lines have the order in which the records were processed.

@@ -17,7 +17,10 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 /// Defines a test for each program: its commands to build and to run, which find the project in
 /// `$ROOT`.
 macro_rules! conformance {
-    ($($(#[$attribute:meta])* $name:ident: is_library = $is_library:literal, $build:literal, $run:literal;)*) => {$(
+    ($(
+        $(#[$attribute:meta])*
+        $name:ident: is_library = $is_library:literal, $build:literal, $run:literal;
+    )*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         $(#[$attribute])*
         async fn $name() {
@@ -33,14 +36,18 @@ macro_rules! conformance {
 
 conformance! {
     the_python_library_conforms: is_library = true, "",
-        r#"PYTHONPATH=$ROOT/src/sdk/python exec python "$ROOT/tests/real_servers/sdk/driver.py" "$@""#;
+        r#"PYTHONPATH=$ROOT/src/sdk/python \
+            exec python "$ROOT/tests/real_servers/sdk/driver.py" "$@""#;
     the_python_library_conforms_with_asyncio: is_library = true, "",
-        r#"PYTHONPATH=$ROOT/src/sdk/python exec python "$ROOT/tests/real_servers/sdk/driver_async.py" "$@""#;
+        r#"PYTHONPATH=$ROOT/src/sdk/python \
+            exec python "$ROOT/tests/real_servers/sdk/driver_async.py" "$@""#;
     the_go_library_conforms: is_library = true,
-        r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" "$ROOT/tests/real_servers/sdk/driver.go""#,
+        r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
+            "$ROOT/tests/real_servers/sdk/driver.go""#,
         r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
     generated_python_conforms: is_library = false,
-        r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. "$ROOT"/proto/quipu/v1/*.proto"#,
+        r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
+            "$ROOT"/proto/quipu/v1/*.proto"#,
         r#"PYTHONPATH=. exec python "$ROOT/proto/examples/python/orders.py" "$@""#;
     generated_node_js_conforms: is_library = false, "",
         r#"exec node "$ROOT/proto/examples/node/orders.js" "$@""#;
@@ -59,7 +66,8 @@ conformance! {
             cp -r "$ROOT"/proto/examples/java/. .
             mvn --quiet --batch-mode compile dependency:copy-dependencies -Dprotos="$ROOT/proto"
         "#,
-        r#"exec java -XX:TieredStopAtLevel=1 -cp 'target/classes:target/dependency/*' orders.Orders "$@""#;
+        r#"exec java -XX:TieredStopAtLevel=1 \
+            -cp 'target/classes:target/dependency/*' orders.Orders "$@""#;
 }
 
 /// Runs the tests of a library against three nodes, which have TLS and users.

@@ -38,7 +38,8 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
     let go = r#"
         cp "$SOURCES/../sns/fan_out.go" .
         test -e go.mod || go mod init fanout
-        go get github.com/aws/aws-sdk-go-v2/{config@v1.33.26,service/sqs@v1.53.0,service/sns@v1.50.2}
+        go get \
+            github.com/aws/aws-sdk-go-v2/{config@v1.33.26,service/sqs@v1.53.0,service/sns@v1.50.2}
         go mod tidy
         go build -o fan_out .
     "#;
@@ -46,7 +47,8 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
     fan_out("sns-go", "./fan_out").await;
 
     let javascript = r#"
-        test -e done || npm install --prefix . --silent --no-fund --no-audit @aws-sdk/client-{sns@3.1183.0,sqs@3.1193.0}
+        test -e done || npm install --prefix . --silent --no-fund --no-audit \
+            @aws-sdk/client-{sns@3.1183.0,sqs@3.1193.0}
         touch done
         cp "$SOURCES/../sns/fan_out.mjs" .
     "#;

@@ -37,7 +37,10 @@ type ThreadMain = extern "C" fn(*mut c_void) -> *mut c_void;
 /// A body returns a `Result` with the error number. The body is an `unsafe` block, which may use
 /// the pointers among the arguments as the manual page of the function describes them.
 macro_rules! replace {
-    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty $(where ($condition:expr))? $body:block)*) => {$(
+    ($(
+        fn $name:ident($($arg:ident: $type:ty),* $(,)?) -> $result:ty
+        $(where ($condition:expr))? $body:block
+    )*) => {$(
         #[unsafe(no_mangle)]
         #[allow(unused_unsafe, clippy::redundant_closure_call, reason = "the bodies differ")]
         unsafe extern "C" fn $name($($arg: $type),*) -> $result {
@@ -54,7 +57,11 @@ macro_rules! replace {
             let real = real_function(&REAL, concat!(stringify!($name), "\0"));
             // SAFETY: the C function has this signature. Variadic integers are passed like other
             // integers.
-            unsafe { mem::transmute::<*mut c_void, unsafe extern "C" fn($($type),*) -> $result>(real)($($arg),*) }
+            unsafe {
+                mem::transmute::<*mut c_void, unsafe extern "C" fn($($type),*) -> $result>(real)(
+                    $($arg),*
+                )
+            }
         }
     )*};
 }
@@ -76,7 +83,12 @@ replace! {
     fn nanosleep(time: *const timespec, left: *mut timespec) -> c_int {
         sleep_until(now() + duration(*time))
     }
-    fn clock_nanosleep(clock: c_int, flags: c_int, time: *const timespec, left: *mut timespec) -> c_int {
+    fn clock_nanosleep(
+        clock: c_int,
+        flags: c_int,
+        time: *const timespec,
+        left: *mut timespec,
+    ) -> c_int {
         sleep_until(deadline(*time, flags == libc::TIMER_ABSTIME))
     }
     fn getrandom(bytes: *mut u8, count: usize, flags: c_uint) -> isize {
@@ -95,11 +107,20 @@ replace! {
         yield_now();
         Ok(0)
     }
-    fn pthread_create(handle: *mut pthread_t, settings: *const c_void, main: ThreadMain, argument: *mut c_void) -> c_int {
+    fn pthread_create(
+        handle: *mut pthread_t,
+        settings: *const c_void,
+        main: ThreadMain,
+        argument: *mut c_void,
+    ) -> c_int {
         with(|kernel, parent| {
             let thread = kernel.scheduler.add_thread(kernel.scheduler.process(parent));
             let start = Box::into_raw(Box::new(ThreadStart { thread, main, argument }));
-            assert_eq!(pthread_create(handle, settings, run_thread, start.cast()), 0, "too many threads");
+            assert_eq!(
+                pthread_create(handle, settings, run_thread, start.cast()),
+                0,
+                "too many threads"
+            );
             kernel.scheduler.start_thread(thread, *handle);
         });
         Ok(0)
@@ -125,7 +146,9 @@ replace! {
     }
     // Servers read further limits from /proc and /sys. Their data is on simulated disks, but
     // certificates are real files.
-    fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int where (describes_machine(path)) {
+    fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int
+        where (describes_machine(path))
+    {
         Err(libc::ENOENT)
     }
     // The result is a pointer, which is null after a failure.
@@ -144,7 +167,12 @@ replace! {
         with(|kernel, _| kernel.descriptors.watch(fd, watcher));
         Ok(0)
     }
-    fn epoll_wait(epoll: c_int, events: *mut epoll_event, count_max: c_int, timeout_ms: c_int) -> c_int {
+    fn epoll_wait(
+        epoll: c_int,
+        events: *mut epoll_event,
+        count_max: c_int,
+        timeout_ms: c_int,
+    ) -> c_int {
         let ready = poll(epoll, count_max as usize, u64::try_from(timeout_ms).ok());
         ptr::copy_nonoverlapping(ready.as_ptr(), events, ready.len());
         Ok(ready.len() as c_int)
@@ -170,17 +198,24 @@ replace! {
     fn socket(family: c_int, kind: c_int, protocol: c_int) -> c_int {
         if family == libc::AF_INET { Ok(open()) } else { Err(libc::EAFNOSUPPORT) }
     }
-    fn bind(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int where (fd >= FIRST_FD) {
+    fn bind(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int
+        where (fd >= FIRST_FD)
+    {
         with(|kernel, thread| {
-            let socket = kernel.network.listen(kernel.scheduler.host(thread), from_c(*address).port())?;
+            let socket =
+                kernel.network.listen(kernel.scheduler.host(thread), from_c(*address).port())?;
             kernel.descriptors.attach(fd, socket);
             Ok(0)
         })
     }
     fn listen(fd: c_int, backlog: c_int) -> c_int where (fd >= FIRST_FD) { Ok(0) }
-    fn accept4(fd: c_int, peer: *mut sockaddr_in, bytes: *mut socklen_t, flags: c_int) -> c_int where (fd >= FIRST_FD) {
+    fn accept4(fd: c_int, peer: *mut sockaddr_in, bytes: *mut socklen_t, flags: c_int) -> c_int
+        where (fd >= FIRST_FD)
+    {
         with(|kernel, thread| {
-            let Some(Socket::Listener(listener)) = kernel.descriptors.socket(fd) else { return Err(libc::EINVAL) };
+            let Some(Socket::Listener(listener)) = kernel.descriptors.socket(fd) else {
+                return Err(libc::EINVAL);
+            };
             let end = kernel.network.accept(listener)?;
             let accepted = kernel.descriptors.open(kernel.scheduler.process(thread));
             kernel.descriptors.attach(accepted, Socket::Stream(end));
@@ -188,32 +223,53 @@ replace! {
             Ok(accepted)
         })
     }
-    fn connect(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int where (fd >= FIRST_FD) {
+    fn connect(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int
+        where (fd >= FIRST_FD)
+    {
         with(|kernel, thread| {
             let end = kernel.network.connect(kernel.scheduler.host(thread), from_c(*address));
             kernel.descriptors.attach(fd, Socket::Stream(end));
         });
         Err(libc::EINPROGRESS)
     }
-    fn getsockname(fd: c_int, address: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int where (fd >= FIRST_FD) {
+    fn getsockname(fd: c_int, address: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int
+        where (fd >= FIRST_FD)
+    {
         let found = with(|kernel, _| Some(kernel.network.address(kernel.descriptors.socket(fd)?)));
         (*address, *bytes) = to_c(found.ok_or(libc::ENOTCONN)?);
         Ok(0)
     }
-    fn getpeername(fd: c_int, address: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int where (fd >= FIRST_FD) {
-        let found = with(|kernel, _| kernel.descriptors.stream(fd).map(|end| kernel.network.peer_address(end)));
+    fn getpeername(fd: c_int, address: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int
+        where (fd >= FIRST_FD)
+    {
+        let found = with(|kernel, _| {
+            kernel.descriptors.stream(fd).map(|end| kernel.network.peer_address(end))
+        });
         (*address, *bytes) = to_c(found?);
         Ok(0)
     }
-    fn setsockopt(fd: c_int, level: c_int, option: c_int, value: *const c_void, bytes: socklen_t) -> c_int
+    fn setsockopt(
+        fd: c_int,
+        level: c_int,
+        option: c_int,
+        value: *const c_void,
+        bytes: socklen_t,
+    ) -> c_int
         where (fd >= FIRST_FD) { Ok(0) }
-    fn getsockopt(fd: c_int, level: c_int, option: c_int, value: *mut c_int, bytes: *mut socklen_t) -> c_int
+    fn getsockopt(
+        fd: c_int,
+        level: c_int,
+        option: c_int,
+        value: *mut c_int,
+        bytes: *mut socklen_t,
+    ) -> c_int
         where (fd >= FIRST_FD)
     {
         if (level, option) != (libc::SOL_SOCKET, libc::SO_ERROR) {
             return Err(libc::ENOPROTOOPT);
         }
-        *value = with(|kernel, _| kernel.network.error(kernel.descriptors.stream(fd).ok()?)).unwrap_or(0);
+        *value = with(|kernel, _| kernel.network.error(kernel.descriptors.stream(fd).ok()?))
+            .unwrap_or(0);
         Ok(0)
     }
     fn shutdown(fd: c_int, how: c_int) -> c_int where (fd >= FIRST_FD) {
@@ -222,19 +278,25 @@ replace! {
     }
     fn recv(fd: c_int, bytes: *mut u8, count: usize, flags: c_int) -> isize where (fd >= FIRST_FD) {
         let is_peek = flags & libc::MSG_PEEK != 0;
-        let read = with(|kernel, _| kernel.network.read(kernel.descriptors.stream(fd)?, count, is_peek))?;
+        let read =
+            with(|kernel, _| kernel.network.read(kernel.descriptors.stream(fd)?, count, is_peek))?;
         ptr::copy_nonoverlapping(read.as_ptr(), bytes, read.len());
         Ok(read.len() as isize)
     }
-    fn send(fd: c_int, bytes: *const u8, count: usize, flags: c_int) -> isize where (fd >= FIRST_FD) {
+    fn send(fd: c_int, bytes: *const u8, count: usize, flags: c_int) -> isize
+        where (fd >= FIRST_FD)
+    {
         transmit(fd, slice::from_raw_parts(bytes, count).to_vec())
     }
     fn writev(fd: c_int, parts: *const iovec, count: c_int) -> isize where (fd >= FIRST_FD) {
         let parts = slice::from_raw_parts(parts, count as usize).iter();
-        let parts = parts.map(|part| slice::from_raw_parts(part.iov_base.cast::<u8>(), part.iov_len));
+        let parts =
+            parts.map(|part| slice::from_raw_parts(part.iov_base.cast::<u8>(), part.iov_len));
         transmit(fd, parts.collect::<Vec<_>>().concat())
     }
-    fn sendmsg(fd: c_int, message: *const libc::msghdr, flags: c_int) -> isize where (fd >= FIRST_FD) {
+    fn sendmsg(fd: c_int, message: *const libc::msghdr, flags: c_int) -> isize
+        where (fd >= FIRST_FD)
+    {
         Ok(writev(fd, (*message).msg_iov, (*message).msg_iovlen as c_int))
     }
     // tokio writes to an `eventfd` in order to wake its thread that polls.

@@ -69,9 +69,9 @@ use Fault::*;
 /// The faults that each cluster must survive. The compiler warns of a fault that is in no list.
 #[rustfmt::skip]
 pub const COMMON: &[Fault] = &[
-    Kill, Terminate, Suspend, BusyMachine, PowerCut, Isolate, PartialPartition, ClientPartition, SlowNetwork,
-    LateRequests, Resets, FullDisk, SlowDisk, HangingDisk, FailingDisk, ClockJump, LeaderTransfer, Drain,
-    TopicChurn,
+    Kill, Terminate, Suspend, BusyMachine, PowerCut, Isolate, PartialPartition, ClientPartition,
+    SlowNetwork, LateRequests, Resets, FullDisk, SlowDisk, HangingDisk, FailingDisk, ClockJump,
+    LeaderTransfer, Drain, TopicChurn,
 ];
 /// The faults that keep a change of the replicas pending.
 pub const DELAYS: &[Fault] = &[SlowDisk, HangingDisk, LateRequests, PartialPartition];

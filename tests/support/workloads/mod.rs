@@ -3,13 +3,15 @@
 //! The chaos tests run these clients against real processes, and `tests/simulated_servers` runs
 //! them in a simulation.
 //!
-//! | module | clients | must hold |
-//! |---|---|---|
-//! | [`clients`], [`checker`] | producers and readers of one topic | no record is lost, repeated, reordered or changed |
-//! | [`members`] | a consumer group on that topic | each partition has one owner, and no record is skipped |
-//! | [`workers`] | workers of queues | each record is finished, by one worker at a time |
-//! | `transfers` | transactions over gRPC and over Kafka's protocol | the sum never changes |
-//! | `tables` | writers of a compacted topic | each replica has the latest value of each key |
+//! The modules, with their clients and what must hold:
+//!
+//! * [`clients`], [`checker`]: producers and readers of one topic. No record is lost, repeated,
+//!   reordered or changed.
+//! * [`members`]: a consumer group on that topic. Each partition has one owner, and no record is
+//!   skipped.
+//! * [`workers`]: workers of queues. Each record is finished, by one worker at a time.
+//! * `transfers`: transactions over gRPC and over Kafka's protocol. The sum never changes.
+//! * `tables`: writers of a compacted topic. Each replica has the latest value of each key.
 
 pub mod checker;
 pub mod clients;

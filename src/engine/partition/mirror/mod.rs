@@ -21,7 +21,8 @@
 //!                  69.. checkpoint of the origin
 //! 0 u8 2, entry    1 [u8; 80] header                    81.. payload
 //!
-//! position: [u8; 16] log id   u64 index   u64 term   u64 end offset   i64 append time, ms   u32 chain
+//! position: [u8; 16] log id   u64 index   u64 term   u64 end offset
+//!           i64 append time, ms   u32 chain
 //! ```
 
 pub(super) mod origin;

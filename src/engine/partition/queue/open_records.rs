@@ -9,7 +9,8 @@
 //!
 //! ```text
 //! block    varint number of errors   then each one: varint length, text   then the records
-//! record   varint columns that differ from the previous record, a bit for each   zigzag varint differences
+//! record   varint columns that differ from the previous record, a bit for each
+//!          zigzag varint differences
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -650,7 +651,11 @@ mod tests {
                         prop_assert_eq!(restored.as_ref(), Some(&open));
                     }
                 }
-                let next = model.iter().map(|(offset, record)| (*offset, record.clone())).map(|entry| Next::of(&entry)).fold(Next::default(), Next::or);
+                let next = model
+                    .iter()
+                    .map(|(offset, record)| (*offset, record.clone()))
+                    .map(|entry| Next::of(&entry))
+                    .fold(Next::default(), Next::or);
                 prop_assert_eq!((open.first_due(), open.first_delayed()), (next.due, next.delayed));
                 prop_assert_eq!(open.len(), model.len());
                 let rest = model.range(100..).map(|(offset, record)| (*offset, record.clone()));

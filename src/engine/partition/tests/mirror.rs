@@ -152,7 +152,11 @@ proptest! {
         mirror.start(&CopyStart::before_records(log, base_offset, 0));
         if base_offset > 0 {
             let known = mirror.state.mirror().unwrap().state();
-            prop_assert_eq!(known, &origin.states[at], "a promotion needs the groups and producers");
+            prop_assert_eq!(
+                known,
+                &origin.states[at],
+                "a promotion needs the groups and producers"
+            );
         }
         let next_offset = origin.positions[last].tip.end_offset;
         if next_offset > base_offset {
@@ -174,7 +178,10 @@ proptest! {
     }
 
     #[test]
-    fn a_copy_continues_after_deleted_entries(proposals in vec(proposal(), 2..40), at in 1..39usize) {
+    fn a_copy_continues_after_deleted_entries(
+        proposals in vec(proposal(), 2..40),
+        at in 1..39usize,
+    ) {
         let origin = Origin::new(&proposals);
         let last = origin.entries.len();
         let at = at.min(last);

@@ -270,7 +270,12 @@ proptest! {
                 let offset = |group: &crate::partition::Group| {
                     group.position.as_ref().map(|position| position.offset)
                 };
-                prop_assert!(is_kafka || is_reset || offset(now) >= offset(was), "{:?} to {:?}", was, now);
+                prop_assert!(
+                    is_kafka || is_reset || offset(now) >= offset(was),
+                    "{:?} to {:?}",
+                    was,
+                    now
+                );
                 prop_assert!(now.generation >= was.generation, "{:?} to {:?}", was, now);
             }
         }

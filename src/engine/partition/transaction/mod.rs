@@ -6,7 +6,7 @@
 //! | command | effect |
 //! |---|---|
 //! | [`TransactionRef`] | the partition accepts the batches of a transaction |
-//! | [`HoldOffset`], [`HoldRecords`] | keeps a command for the case that the transaction is committed |
+//! | [`HoldOffset`], [`HoldRecords`] | keeps a command in case the transaction is committed |
 //! | [`EndTransaction`] | runs or drops these commands |
 //!
 //! Readers wait at the first record of an open transaction. If the transaction is aborted, they

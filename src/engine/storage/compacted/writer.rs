@@ -143,7 +143,11 @@ impl CompactedWriter {
         segment.seal();
         segment.publish_index(std::mem::take(&mut self.index));
         if let Err(error) = segment.write_index() {
-            tracing::warn!(log = %compaction.log, %error, "cannot write an index file; it will be rebuilt");
+            tracing::warn!(
+                log = %compaction.log,
+                %error,
+                "cannot write an index file; it will be rebuilt"
+            );
         }
         let file = CompactedFile { segment, extent, is_damaged: AtomicBool::new(false) };
         let (part, replaced) = self.part.with(Arc::new(file));

@@ -289,7 +289,8 @@ proptest! {
             };
             while next < batch.base_offset + u64::from(offset_count) {
                 let mut sent = BytesMut::new();
-                let after = to_kafka(&verified, place, Format::default(), next, bytes_max, &mut sent);
+                let after =
+                    to_kafka(&verified, place, Format::default(), next, bytes_max, &mut sent);
                 let (records, next_offset) = received(&sent);
                 prop_assert_eq!(after, next_offset);
                 found.extend(records);

@@ -170,12 +170,24 @@ proptest! {
     #[test]
     fn a_restore_has_each_transaction_as_a_whole_or_not_at_all(
         scripts in prop::collection::vec(
-            prop::collection::vec((prop::collection::vec((0..PARTITIONS, prop::bool::weighted(0.7)), 1..4), prop::bool::weighted(0.8)), 6),
+            prop::collection::vec(
+                (
+                    prop::collection::vec((0..PARTITIONS, prop::bool::weighted(0.7)), 1..4),
+                    prop::bool::weighted(0.8),
+                ),
+                6,
+            ),
             CLIENTS as usize,
         ),
         // The last client is slow, like one whose partition has no leader for a long time.
-        turns in prop::collection::vec(prop_oneof![20 => 0..CLIENTS as usize - 1, 1 => Just(CLIENTS as usize - 1)], 240),
-        skews in prop::collection::vec(prop_oneof![Just(0), Just(CLOCK_TOLERANCE_MS), 0..CLOCK_TOLERANCE_MS], PARTITIONS + 2),
+        turns in prop::collection::vec(
+            prop_oneof![20 => 0..CLIENTS as usize - 1, 1 => Just(CLIENTS as usize - 1)],
+            240,
+        ),
+        skews in prop::collection::vec(
+            prop_oneof![Just(0), Just(CLOCK_TOLERANCE_MS), 0..CLOCK_TOLERANCE_MS],
+            PARTITIONS + 2,
+        ),
     ) {
         let logs = run(&scripts, &turns, &skews);
         for time_ms in (0..240 * STEP_MS).step_by(3_100) {
@@ -183,15 +195,24 @@ proptest! {
             let counts = restored(&logs, &cuts);
             for ((producer_id, number), count) in &counts {
                 let (parts, commits) = &scripts[*producer_id as usize - 1][*number as usize - 1];
-                prop_assert!(*commits && parts.len() == *count, "{producer_id}/{number} at {time_ms}");
+                prop_assert!(
+                    *commits && parts.len() == *count,
+                    "{producer_id}/{number} at {time_ms}"
+                );
             }
-            for stored in logs[PARTITIONS..].iter().flatten().filter(|stored| stored.real_ms <= time_ms - CLOCK_TOLERANCE_MS) {
+            let latest_ms = time_ms - CLOCK_TOLERANCE_MS;
+            let entries = logs[PARTITIONS..].iter().flatten();
+            for stored in entries.filter(|stored| stored.real_ms <= latest_ms) {
                 let step = command_of(stored).and_then(|command| match command {
                     Command::Coordinate(coordinate) => coordinate.step,
                     _ => None,
                 });
                 let commits = matches!(step, Some(Step::Finish(Finish { is_committed: true, .. })));
-                prop_assert!(!commits || counts.contains_key(&stored.transaction), "{:?} is lost at {time_ms}", stored.transaction);
+                prop_assert!(
+                    !commits || counts.contains_key(&stored.transaction),
+                    "{:?} is lost at {time_ms}",
+                    stored.transaction
+                );
             }
         }
     }

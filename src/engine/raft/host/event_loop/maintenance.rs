@@ -203,7 +203,11 @@ impl<M: StateMachine> EventLoop<M> {
                         && let Err(error) = self.disk.note_diverged(group, commit)
                     {
                         self.disk.dir().check()?;
-                        tracing::error!(%group, %error, "cannot record that a replica has diverged");
+                        tracing::error!(
+                            %group,
+                            %error,
+                            "cannot record that a replica has diverged"
+                        );
                     }
                     continue;
                 }
