@@ -5,7 +5,8 @@
 #       --node-id 1 --data-dir /var/lib/quipu --seeds 1@127.0.0.1:7501 \
 #       --listen 0.0.0.0:7401 --http-listen 0.0.0.0:7601 --advertise localhost:7401 --tls-mode off
 #
-# This node has no TLS, so its ports are open on your machine only. compose.yaml has a cluster with TLS.
+# This node has no TLS, so its ports are open on your machine only. compose.yaml has a cluster with
+# TLS.
 #
 # Podman takes the same commands. It needs `--format docker` to keep the health check.
 #
@@ -24,7 +25,8 @@ COPY . .
 RUN CARGO_PROFILE_RELEASE_DEBUG=line-tables-only cargo build --release --locked --bin quipu \
     && ! ldd target/release/quipu 2>/dev/null | grep -q '=>' \
     && mkdir -p /root-fs/tmp /root-fs/var/lib/quipu /root-fs/etc/quipu/tls \
-    && install -D -m 644 /etc/ssl/certs/ca-certificates.crt /root-fs/etc/ssl/certs/ca-certificates.crt \
+    && install -D -m 644 /etc/ssl/certs/ca-certificates.crt \
+        /root-fs/etc/ssl/certs/ca-certificates.crt \
     && objcopy --only-keep-debug target/release/quipu /quipu.debug \
     && objcopy --strip-all --add-gnu-debuglink=/quipu.debug target/release/quipu /root-fs/quipu
 
@@ -38,8 +40,8 @@ VOLUME /var/lib/quipu
 EXPOSE 7401 7501 7601
 # After SIGTERM the node transfers its leaderships, for at most drain_timeout.
 STOPSIGNAL SIGTERM
-# The node answers requests. If `listen` has another port, set QUIPU_SERVER to 127.0.0.1:PORT. With TLS, set
-# QUIPU_CA and QUIPU_TOKEN.
+# The node answers requests. If `listen` has another port, set QUIPU_SERVER to 127.0.0.1:PORT. With
+# TLS, set QUIPU_CA and QUIPU_TOKEN.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=5m CMD ["/quipu", "node", "list"]
 ENTRYPOINT ["/quipu"]
 CMD ["serve"]

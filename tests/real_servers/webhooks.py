@@ -1,7 +1,9 @@
 """A webhook for tests: `webhooks.py PORT DIRECTORY SECRET [CERTIFICATE KEY]`.
 
-The path /NAME/... answers as the file NAME.mode says, by default with 200. The file NAME.log gets a line for each request.
+The path /NAME/... answers as the file NAME.mode says, by default with 200. The file NAME.log gets
+a line for each request.
 """
+
 import json
 import ssl
 import sys
@@ -23,14 +25,21 @@ class Handler(BaseHTTPRequestHandler):
         if len(body) < length:
             return  # The node was killed.
         name = Path(directory, self.path.split("/")[1])
-        mode = name.with_suffix(".mode").read_text() if name.with_suffix(".mode").exists() else "200"
+        mode = (
+            name.with_suffix(".mode").read_text() if name.with_suffix(".mode").exists() else "200"
+        )
         try:
             Webhook(secret).verify(body, dict(self.headers))
             is_signed = True
         except WebhookVerificationError:
             is_signed = False
         with name.with_suffix(".log").open("a") as log:
-            log.write(json.dumps({"signed": is_signed, "mode": mode, "body": json.loads(body), **self.headers}) + "\n")
+            log.write(
+                json.dumps(
+                    {"signed": is_signed, "mode": mode, "body": json.loads(body), **self.headers}
+                )
+                + "\n"
+            )
         if mode == "hang":
             time.sleep(600)
         self.send_response(200 if mode == "endless" else int(mode))

@@ -31,8 +31,8 @@ import org.apache.kafka.common.serialization.StringSerializer;
  * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
  * </pre>
  *
- * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. For a table, `lap 0` prints
- * the size of a replica.
+ * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. For a
+ * table, `lap 0` prints the size of a replica.
  */
 public class Clients {
     static String servers;
@@ -56,7 +56,8 @@ public class Clients {
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
         for (String line; (line = input.readLine()) != null; ) {
             long start = System.nanoTime();
-            long operations = lap.run(start, start + 1_000_000 * Long.parseLong(line.split(" ")[1]));
+            long operations =
+                    lap.run(start, start + 1_000_000 * Long.parseLong(line.split(" ")[1]));
             System.out.println(operations + " " + (System.nanoTime() - start));
         }
     }
@@ -66,7 +67,9 @@ public class Clients {
             while (admin.describeCluster().nodes().get().size() < 3) {
                 Thread.sleep(200);
             }
-            admin.createTopics(List.of(new NewTopic("load", partitions, (short) 3).configs(settings))).all().get();
+            admin.createTopics(
+                    List.of(new NewTopic("load", partitions, (short) 3).configs(settings)))
+                    .all().get();
         }
     }
 
@@ -75,7 +78,9 @@ public class Clients {
         return (start, end) -> {
             var threads = Executors.newCachedThreadPool();
             long count = 0;
-            for (var task : threads.invokeAll(laps.stream().map(lap -> (Callable<Long>) () -> lap.run(start, end)).toList())) {
+            for (var task : threads.invokeAll(laps.stream()
+                    .map(lap -> (Callable<Long>) () -> lap.run(start, end))
+                    .toList())) {
                 count += task.get();
             }
             threads.shutdown();
@@ -117,8 +122,9 @@ public class Clients {
     }
 
     /**
-     * Sends records that each have their number as their key. librdkafka would be unfair to Kafka here: it sends a request
-     * for each partition, and a broker serves the requests of a connection one after the other.
+     * Sends records that each have their number as their key. librdkafka would be unfair to Kafka
+     * here: it sends a request for each partition, and a broker serves the requests of a connection
+     * one after the other.
      */
     static Lap keys(int partitions, int producers, int recordBytes, int inFlight) throws Exception {
         createTopic(partitions, Map.of());
@@ -127,7 +133,8 @@ public class Clients {
         List<Lap> laps = new ArrayList<>();
         while (laps.size() < producers) {
             long firstKey = (long) laps.size() << 32;
-            var producer = new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
+            var producer =
+                    new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
             // If a later batch overtakes the first batch of a producer in a new partition, Kafka
             // refuses the first one for ever.
             for (int partition = 0; partition < partitions; partition++) {
@@ -141,7 +148,8 @@ public class Clients {
                     if (waiting.size() == inFlight / producers) {
                         waiting.remove().get();
                     }
-                    waiting.add(producer.send(new ProducerRecord<>("load", firstKey + count, value)));
+                    waiting.add(
+                            producer.send(new ProducerRecord<>("load", firstKey + count, value)));
                 }
                 while (!waiting.isEmpty()) {
                     waiting.remove().get();
@@ -163,8 +171,9 @@ public class Clients {
         try (var producer = producer("compression.type", "zstd")) {
             for (int n = 0; n < updates; n++) {
                 int key = random.nextInt(keys);
-                String value = "{\"account\":" + key + ",\"balance\":" + random.nextInt() + ",\"session\":\""
-                        + Long.toHexString(random.nextLong()) + "\",\"currency\":\"EUR\",\"state\":\"active\"}";
+                String value = "{\"account\":" + key + ",\"balance\":" + random.nextInt()
+                        + ",\"session\":\"" + Long.toHexString(random.nextLong())
+                        + "\",\"currency\":\"EUR\",\"state\":\"active\"}";
                 producer.send(new ProducerRecord<>("load", "account-" + key, value));
             }
             do {
@@ -178,14 +187,17 @@ public class Clients {
 
     static long size() throws Exception {
         try (Admin admin = Admin.create(config())) {
-            var directories = admin.describeLogDirs(List.of(1)).allDescriptions().get().get(1).values();
-            return directories.iterator().next().replicaInfos().get(new TopicPartition("load", 0)).size();
+            var directories =
+                    admin.describeLogDirs(List.of(1)).allDescriptions().get().get(1).values();
+            return directories.iterator().next().replicaInfos()
+                    .get(new TopicPartition("load", 0)).size();
         }
     }
 
     static boolean hasAtMost(int records) {
         List<TopicPartition> partitions = List.of(new TopicPartition("load", 0));
-        try (var consumer = new KafkaConsumer<>(config(), new StringDeserializer(), new StringDeserializer())) {
+        try (var consumer =
+                new KafkaConsumer<>(config(), new StringDeserializer(), new StringDeserializer())) {
             consumer.assign(partitions);
             consumer.seekToBeginning(partitions);
             long end = consumer.endOffsets(partitions).get(partitions.get(0));

@@ -36,7 +36,8 @@ func connect(servers string) (*grpc.ClientConn, error) {
 	// With these pings, the client leaves a frozen node after 12 seconds. Go allows no shorter
 	// interval.
 	pings := keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}
-	return grpc.NewClient("quipu:///cluster", grpc.WithResolvers(nodes), grpc.WithKeepaliveParams(pings),
+	return grpc.NewClient("quipu:///cluster",
+		grpc.WithResolvers(nodes), grpc.WithKeepaliveParams(pings),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
@@ -69,7 +70,9 @@ func produce(transactions pb.TransactionServiceClient) {
 	}
 }
 
-func consume(stop context.Context, client pb.LogServiceClient, join *pb.ConsumeJoin, work time.Duration) error {
+func consume(
+	stop context.Context, client pb.LogServiceClient, join *pb.ConsumeJoin, work time.Duration,
+) error {
 	stream, err := client.Consume(context.Background())
 	if err != nil {
 		return err
@@ -94,7 +97,9 @@ func consume(stop context.Context, client pb.LogServiceClient, join *pb.ConsumeJ
 				fmt.Printf("%s %d %d %s\n", join.ClientId, data.Partition, record.Offset, record.Value)
 			}
 			done := []*pb.AssignmentCommit{{AssignmentId: data.AssignmentId, NextOffset: data.NextOffset}}
-			stream.Send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Commit{Commit: &pb.ConsumeCommit{Offsets: done}}})
+			stream.Send(&pb.ConsumeRequest{
+				Message: &pb.ConsumeRequest_Commit{Commit: &pb.ConsumeCommit{Offsets: done}},
+			})
 		}
 	}
 }

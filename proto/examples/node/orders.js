@@ -8,11 +8,19 @@ const grpc = require("@grpc/grpc-js");
 const loader = require("@grpc/proto-loader");
 
 const [servers, task, group, name, seconds] = process.argv.slice(2);
-const options = { includeDirs: [path.join(__dirname, "../..")], keepCase: true, defaults: true, longs: String };
-const { v1 } = grpc.loadPackageDefinition(loader.loadSync("quipu/v1/transaction.proto", options)).quipu;
+const options = {
+  includeDirs: [path.join(__dirname, "../..")],
+  keepCase: true,
+  defaults: true,
+  longs: String,
+};
+const { v1 } = grpc.loadPackageDefinition(
+  loader.loadSync("quipu/v1/transaction.proto", options),
+).quipu;
 // With these pings, the client leaves a frozen node after 5 seconds.
 const pings = { "grpc.keepalive_time_ms": 3000, "grpc.keepalive_timeout_ms": 2000 };
-const connect = (Service) => new Service(`ipv4:${servers}`, grpc.credentials.createInsecure(), pings);
+const connect = (Service) =>
+  new Service(`ipv4:${servers}`, grpc.credentials.createInsecure(), pings);
 
 async function repeat(call) {
   for (;;) {
@@ -33,7 +41,11 @@ async function produce(transactions) {
   let number = 0;
   for await (const line of readline.createInterface({ input: process.stdin })) {
     const [key, value] = line.split(/:(.*)/, 2).map((text) => Buffer.from(text));
-    const request = { records: [{ topic: "orders", batch: { records: [{ key, value }] } }], writer, number: number++ };
+    const request = {
+      records: [{ topic: "orders", batch: { records: [{ key, value }] } }],
+      writer,
+      number: number++,
+    };
     await repeat(() => write(request, { deadline: Date.now() + 15_000 }));
   }
 }
@@ -59,7 +71,11 @@ async function consume(log, join, stop) {
 if (task === "produce") {
   produce(connect(v1.TransactionService));
 } else {
-  const [log, join, stop] = [connect(v1.LogService), { group, client_id: name }, new AbortController()];
+  const [log, join, stop] = [
+    connect(v1.LogService),
+    { group, client_id: name },
+    new AbortController(),
+  ];
   process.on("SIGTERM", () => stop.abort());
   repeat(() => consume(log, join, stop.signal));
 }

@@ -5,7 +5,8 @@ from quipu.v1 import log_pb2, log_pb2_grpc, transaction_pb2, transaction_pb2_grp
 
 # With these pings, the client leaves a frozen node after 5 seconds.
 PINGS = {"keepalive_time_ms": 3000, "keepalive_timeout_ms": 2000, "http2.ping_timeout_ms": 2000}
-channel = grpc.insecure_channel(f"ipv4:{sys.argv[1]}", [(f"grpc.{n}", ms) for n, ms in PINGS.items()])
+options = [(f"grpc.{n}", ms) for n, ms in PINGS.items()]
+channel = grpc.insecure_channel(f"ipv4:{sys.argv[1]}", options)
 
 def repeat(call):
     while True:
@@ -35,7 +36,8 @@ def consume(join, seconds, stop):
         elif response.HasField("data"):
             for record in data.records:
                 time.sleep(seconds)  # The work.
-                print(f"{join.client_id} {data.partition} {record.offset} {record.value.decode()}", flush=True)
+                line = f"{join.client_id} {data.partition} {record.offset} {record.value.decode()}"
+                print(line, flush=True)
             done = {"assignment_id": data.assignment_id, "next_offset": data.next_offset}
             requests.put(log_pb2.ConsumeRequest(commit={"offsets": [done]}))
 

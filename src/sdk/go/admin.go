@@ -27,7 +27,8 @@ type TopicConfig struct {
 // CreateTopic creates a topic. It returns [ErrAlreadyExists] if the topic exists.
 func (c *Client) CreateTopic(ctx context.Context, config TopicConfig) error {
 	if !isUint32(int64(config.Partitions)) || !isUint32(int64(config.Replicas)) {
-		return newError(ErrInvalidArgument, "cannot create %d partitions with %d replicas", config.Partitions, config.Replicas)
+		return newError(ErrInvalidArgument, "cannot create %d partitions with %d replicas",
+			config.Partitions, config.Replicas)
 	}
 	request := &pb.CreateTopicRequest{
 		Name:              config.Name,
@@ -35,7 +36,10 @@ func (c *Client) CreateTopic(ctx context.Context, config TopicConfig) error {
 		ReplicationFactor: uint32(config.Replicas),
 		Config:            config.Settings,
 	}
-	_, err := c.create(ctx, pb.TopicService_CreateTopic_FullMethodName, request, &pb.CreateTopicResponse{}, config.ExistOK)
+	_, err := c.create(
+		ctx, pb.TopicService_CreateTopic_FullMethodName, request, &pb.CreateTopicResponse{},
+		config.ExistOK,
+	)
 	// A user who may only use the topic runs the same program.
 	if config.ExistOK && errors.Is(err, ErrPermissionDenied) {
 		if _, missing := c.partitionCount(ctx, config.Name); missing == nil {
@@ -69,7 +73,8 @@ type GroupConfig struct {
 // topics.
 func (c *Client) CreateGroup(ctx context.Context, config GroupConfig) error {
 	if !isUint32(config.SessionTimeout.Milliseconds()) {
-		return newError(ErrInvalidArgument, "SessionTimeout must be 2s to 1h, not %v", config.SessionTimeout)
+		return newError(ErrInvalidArgument, "SessionTimeout must be 2s to 1h, not %v",
+			config.SessionTimeout)
 	}
 	request := &pb.CreateGroupRequest{
 		Name:             config.Name,
@@ -117,11 +122,16 @@ func (c *Client) CreateQueue(ctx context.Context, config QueueConfig) error {
 	return c.createGroup(ctx, request, config.Start, config.ExistOK)
 }
 
-func (c *Client) createGroup(ctx context.Context, request *pb.CreateGroupRequest, start Place, existOK bool) (err error) {
+func (c *Client) createGroup(
+	ctx context.Context, request *pb.CreateGroupRequest, start Place, existOK bool,
+) (err error) {
 	if request.Start, err = start.or(Earliest()); err != nil {
 		return err
 	}
-	isNew, err := c.create(ctx, pb.GroupService_CreateGroup_FullMethodName, request, &pb.CreateGroupResponse{}, existOK)
+	isNew, err := c.create(
+		ctx, pb.GroupService_CreateGroup_FullMethodName, request, &pb.CreateGroupResponse{},
+		existOK,
+	)
 	// A user who may only use the group runs the same program.
 	if existOK && errors.Is(err, ErrPermissionDenied) && c.checkGroup(ctx, request) == nil {
 		return nil
@@ -133,7 +143,9 @@ func (c *Client) createGroup(ctx context.Context, request *pb.CreateGroupRequest
 }
 
 // create makes a call that creates a topic or a group. It returns false if the name existed before.
-func (c *Client) create(ctx context.Context, method string, request, response any, existOK bool) (bool, error) {
+func (c *Client) create(
+	ctx context.Context, method string, request, response any, existOK bool,
+) (bool, error) {
 	// An attempt without a response may have created it.
 	noteUnknown := func(err error) { existOK = existOK || errors.Is(err, ErrOutcomeUnknown) }
 	err := c.invoke(ctx, call{isRepeatable: true, beforeRetry: noteUnknown}, method, request, response)
@@ -145,17 +157,21 @@ func (c *Client) create(ctx context.Context, method string, request, response an
 
 // checkGroup returns an error unless a group exists with the kind and the topics of a request.
 func (c *Client) checkGroup(ctx context.Context, wanted *pb.CreateGroupRequest) error {
-	described, err := pb.NewGroupServiceClient(c).DescribeGroup(ctx, &pb.DescribeGroupRequest{Group: wanted.Name})
+	described, err := pb.NewGroupServiceClient(c).DescribeGroup(ctx, &pb.DescribeGroupRequest{
+		Group: wanted.Name,
+	})
 	if err != nil {
 		return err
 	}
 	group := described.Group
 	if kindOf(group.Mode) != kindOf(wanted.Mode) {
-		return newError(ErrConflict, "%q exists and is a %s, not a %s", group.Name, kindOf(group.Mode), kindOf(wanted.Mode))
+		return newError(ErrConflict, "%q exists and is a %s, not a %s",
+			group.Name, kindOf(group.Mode), kindOf(wanted.Mode))
 	}
 	// Otherwise, the application would wait for records that never come, or commit foreign records.
 	if !slices.Equal(setOf(group.Topics), setOf(wanted.Topics)) {
-		return newError(ErrConflict, "%q exists and reads %q, not %q: name these topics, or use another group",
+		return newError(ErrConflict,
+			"%q exists and reads %q, not %q: name these topics, or use another group",
 			group.Name, group.Topics, wanted.Topics)
 	}
 	return nil

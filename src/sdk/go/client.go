@@ -134,12 +134,16 @@ func (c *Client) Close() error {
 }
 
 // Invoke makes a unary call of the API. It repeats the call after a failure, if that is safe.
-func (c *Client) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+func (c *Client) Invoke(
+	ctx context.Context, method string, request, response any, options ...grpc.CallOption,
+) error {
 	return c.invoke(ctx, call{options: options}, method, request, response)
 }
 
 // NewStream begins a streaming call of the API. The caller handles its failures.
-func (c *Client) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func (c *Client) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	ctx, err := c.withMetadata(ctx)
 	if err != nil {
 		return nil, err
@@ -164,7 +168,9 @@ type call struct {
 	options     []grpc.CallOption
 }
 
-func (c *Client) invoke(ctx context.Context, call call, method string, request, response any) error {
+func (c *Client) invoke(
+	ctx context.Context, call call, method string, request, response any,
+) error {
 	if call.what == "" {
 		call.what = method[strings.LastIndex(method, "/")+1:]
 	}
@@ -224,7 +230,9 @@ func (c *Client) giveUp(ctx context.Context, what string, last error, mayBeDone 
 var errClientClosed = newError(ErrClosed, "the client is closed")
 
 // attempt makes a unary call once.
-func (c *Client) attempt(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+func (c *Client) attempt(
+	ctx context.Context, method string, request, response any, options ...grpc.CallOption,
+) error {
 	if c.open.Err() != nil {
 		return errClientClosed
 	}
@@ -277,7 +285,11 @@ func (c *Client) withMetadata(ctx context.Context) (context.Context, error) {
 		err = errors.New("a token must be one word of ASCII characters")
 	}
 	if err != nil {
-		failure := &Error{Kind: ErrPermissionDenied, Message: "cannot get the token: " + err.Error(), cause: err}
+		failure := &Error{
+			Kind:    ErrPermissionDenied,
+			Message: "cannot get the token: " + err.Error(),
+			cause:   err,
+		}
 		if c.hasHadToken.Load() {
 			// The file or the issuer of the token is probably back soon.
 			failure.Kind = ErrUnavailable
@@ -310,7 +322,8 @@ func (c *Client) noteFailure(ctx context.Context, failed *node, cause error) err
 		after := slices.Index(c.nodes, failed) + 1
 		following := slices.Concat(c.nodes[after:], c.nodes[:after])
 		c.current = slices.MinFunc(following, func(a, b *node) int {
-			return int(max(a.avoidUntil.Sub(now), 0).Milliseconds() - max(b.avoidUntil.Sub(now), 0).Milliseconds())
+			return int(max(a.avoidUntil.Sub(now), 0).Milliseconds() -
+				max(b.avoidUntil.Sub(now), 0).Milliseconds())
 		})
 	}
 	return err
@@ -338,7 +351,9 @@ func (c *Client) start(group *sync.WaitGroup, run func()) error {
 }
 
 func (c *Client) partitionCount(ctx context.Context, topic string) (int, error) {
-	topology, err := pb.NewClusterServiceClient(c).GetTopology(ctx, &pb.GetTopologyRequest{Topics: []string{topic}})
+	topology, err := pb.NewClusterServiceClient(c).GetTopology(ctx, &pb.GetTopologyRequest{
+		Topics: []string{topic},
+	})
 	if err != nil {
 		return 0, err
 	}

@@ -89,7 +89,9 @@ func (f *fixture) fails(err, kind error, text string) {
 
 func (f *fixture) newTopic(partitions int, settings map[string]string) string {
 	name := "test-" + rand.Text()
-	f.must(f.client.CreateTopic(f.ctx, quipu.TopicConfig{Name: name, Partitions: partitions, Settings: settings}))
+	f.must(f.client.CreateTopic(f.ctx, quipu.TopicConfig{
+		Name: name, Partitions: partitions, Settings: settings,
+	}))
 	return name
 }
 
@@ -117,7 +119,9 @@ func (f *fixture) group() quipu.ConsumerConfig {
 }
 
 func (f *fixture) progress() *pb.GroupOffset {
-	found, err := pb.NewGroupServiceClient(f.client).FetchOffsets(f.ctx, &pb.FetchOffsetsRequest{Group: f.topic})
+	found, err := pb.NewGroupServiceClient(f.client).FetchOffsets(f.ctx, &pb.FetchOffsetsRequest{
+		Group: f.topic,
+	})
 	f.must(err)
 	return found.Offsets[0]
 }
@@ -154,14 +158,28 @@ func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
 	f.must(err)
 	f.must(listener.Close())
 	down := listener.Addr().String()
-	f.fails(errorOf(quipu.Connect(ctx, down, quipu.WithTimeout(time.Second))), quipu.ErrUnavailable, "cannot connect to "+down)
+	f.fails(errorOf(quipu.Connect(ctx, down, quipu.WithTimeout(time.Second))),
+		quipu.ErrUnavailable, "cannot connect to "+down)
 	f.fails(errorOf(quipu.Connect(ctx, "http://log-1")), quipu.ErrInvalidArgument, "HOST:PORT")
-	f.fails(errorOf(quipu.Connect(ctx, "", quipu.WithToken("quipu_wrong"))), quipu.ErrPermissionDenied, "token")
-	f.fails(client.CreateTopic(ctx, quipu.TopicConfig{Name: "a b"}), quipu.ErrInvalidArgument, "invalid name")
+	f.fails(errorOf(quipu.Connect(ctx, "", quipu.WithToken("quipu_wrong"))),
+		quipu.ErrPermissionDenied, "token")
+	f.fails(client.CreateTopic(ctx, quipu.TopicConfig{Name: "a b"}),
+		quipu.ErrInvalidArgument, "invalid name")
 	f.fails(client.CreateTopic(ctx, quipu.TopicConfig{Name: f.topic}), quipu.ErrAlreadyExists, f.topic)
 	f.fails(errorOf(client.Send(ctx, "missing", text(""))), quipu.ErrNotFound, "does not exist")
-	f.fails(errorOf(first(client.Replay(ctx, quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(-1)}))), quipu.ErrInvalidArgument, "-1")
-	f.fails(client.Work(ctx, quipu.WorkerConfig{Queue: "missing"}, func(context.Context, *quipu.Job) error { return nil }), quipu.ErrNotFound, "missing")
+	f.fails(
+		errorOf(first(client.Replay(ctx, quipu.ReaderConfig{
+			Topic: f.topic, Start: quipu.AtOffset(-1),
+		}))),
+		quipu.ErrInvalidArgument,
+		"-1",
+	)
+	f.fails(
+		client.Work(ctx, quipu.WorkerConfig{Queue: "missing"},
+			func(context.Context, *quipu.Job) error { return nil }),
+		quipu.ErrNotFound,
+		"missing",
+	)
 
 	f.must(client.CreateGroup(ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
 	other := quipu.ConsumerConfig{Group: f.topic, Topics: []string{f.newTopic(1, nil)}}
@@ -177,12 +195,17 @@ func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
 func TestARecordComesBackAsItWasSent(t *testing.T) {
 	f := setUp(t)
 	headers := quipu.Headers{{Name: "a", Value: []byte("1")}, {Name: "a", Value: []byte("2")}}
-	sent := []quipu.Record{{Key: []byte{}, Value: []byte{}, Headers: headers, EventTime: time.UnixMilli(5)}, {}}
+	sent := []quipu.Record{
+		{Key: []byte{}, Value: []byte{}, Headers: headers, EventTime: time.UnixMilli(5)},
+		{},
+	}
 	for i, record := range sent {
 		position, err := f.client.Send(f.ctx, f.topic, record)
 		f.must(err)
 		f.equal(position.Offset, int64(i))
-		found, err := first(f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(int64(i))}))
+		found, err := first(f.client.Replay(f.ctx, quipu.ReaderConfig{
+			Topic: f.topic, Start: quipu.AtOffset(int64(i)),
+		}))
 		f.must(err)
 		record.Topic, record.Offset, record.Time = f.topic, int64(i), found.Time
 		f.equal(found, record)
@@ -195,7 +218,9 @@ func TestKeysArePlacedAsTheNodePlacesThem(t *testing.T) {
 	for length := range 10 {
 		key := []byte("\xffany-length")[:length]
 		batch := &pb.RecordBatch{Records: []*pb.LogRecord{{Key: key}}}
-		stored, err := pb.NewLogServiceClient(f.client).Produce(f.ctx, &pb.ProduceRequest{Topic: topic, Batch: batch})
+		stored, err := pb.NewLogServiceClient(f.client).Produce(f.ctx, &pb.ProduceRequest{
+			Topic: topic, Batch: batch,
+		})
 		f.must(err)
 		position, err := f.client.Send(f.ctx, topic, quipu.Record{Key: key})
 		f.must(err)
@@ -242,7 +267,9 @@ func TestAFullBufferMakesSendWait(t *testing.T) {
 func TestConcurrentSendersKeepTheOrderOfTheirKeys(t *testing.T) {
 	f := setUp(t)
 	topic := f.newTopic(3, nil)
-	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic, BufferBytes: 10_000})
+	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{
+		Topic: topic, BufferBytes: 10_000,
+	})
 	f.must(err)
 	var senders sync.WaitGroup
 	for sender := range 8 {
@@ -301,7 +328,9 @@ func TestAConsumerReportsAGap(t *testing.T) {
 	f := setUp(t)
 	f.fill(10)
 	f.must(f.client.CreateGroup(f.ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
-	f.must(errorOf(pb.NewTopicServiceClient(f.client).DeleteRecords(f.ctx, &pb.DeleteRecordsRequest{Name: f.topic, BeforeOffset: 8})))
+	f.must(errorOf(pb.NewTopicServiceClient(f.client).DeleteRecords(f.ctx, &pb.DeleteRecordsRequest{
+		Name: f.topic, BeforeOffset: 8,
+	})))
 	var gaps []quipu.Gap
 	config := f.group()
 	config.OnGap = func(gap quipu.Gap) { gaps = append(gaps, gap) }
@@ -317,7 +346,10 @@ func TestAReplayHasAStartAndAnEnd(t *testing.T) {
 	time.Sleep(10 * time.Millisecond)
 	middle := quipu.AtTime(time.Now())
 	f.fill(2)
-	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(1), End: quipu.AtOffset(4)}), []string{"1", "2", "0"})
+	f.equal(
+		f.replay(quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(1), End: quipu.AtOffset(4)}),
+		[]string{"1", "2", "0"},
+	)
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: middle}), []string{"0", "1"})
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, End: middle}), []string{"0", "1", "2"})
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Offsets: map[int]int64{0: 4}}), []string{"1"})
@@ -396,7 +428,9 @@ func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
 		return ctx.Err()
 	}
 	f.inBackground(func(ctx context.Context) error {
-		return f.client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Concurrency: 3, Lease: 5 * time.Second}, handle)
+		return f.client.Work(ctx, quipu.WorkerConfig{
+			Queue: f.topic, Concurrency: 3, Lease: 5 * time.Second,
+		}, handle)
 	})
 	f.waitUntil(func() bool { return f.progress().Lag == 0 })
 	f.equal(f.progress().GetDeadLetters(), uint64(1))
@@ -410,7 +444,8 @@ func TestARequestGetsItsOwnReply(t *testing.T) {
 	replies := f.newTopic(3, nil)
 	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
 	f.inBackground(func(ctx context.Context) error {
-		return f.client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Concurrency: 4}, func(ctx context.Context, job *quipu.Job) error {
+		config := quipu.WorkerConfig{Queue: f.topic, Concurrency: 4}
+		return f.client.Work(ctx, config, func(ctx context.Context, job *quipu.Job) error {
 			if string(job.Value) == "ignored" {
 				return nil
 			}
@@ -429,7 +464,8 @@ func TestARequestGetsItsOwnReply(t *testing.T) {
 	requests.Wait()
 	short, cancel := context.WithTimeout(f.ctx, 5*time.Second)
 	defer cancel()
-	f.fails(errorOf(f.client.Request(short, f.topic, replies, text("ignored"))), quipu.ErrNoReply, f.topic)
+	f.fails(errorOf(f.client.Request(short, f.topic, replies, text("ignored"))),
+		quipu.ErrNoReply, f.topic)
 }
 
 func TestATransactionStoresAllOrNothingAndANumberOnce(t *testing.T) {
@@ -456,7 +492,9 @@ func TestATransformWhosePartitionMovesRepeatsNoResult(t *testing.T) {
 	f.must(f.client.CreateGroup(f.ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
 	isReset := false
 	f.inBackground(func(ctx context.Context) error {
-		return f.client.Transform(ctx, f.group(), func(ctx context.Context, record quipu.Record, tx *quipu.Tx) error {
+		return f.client.Transform(ctx, f.group(), func(
+			ctx context.Context, record quipu.Record, tx *quipu.Tx,
+		) error {
 			tx.Send(results, record)
 			if record.Offset != 10 || isReset {
 				return nil
@@ -464,7 +502,9 @@ func TestATransformWhosePartitionMovesRepeatsNoResult(t *testing.T) {
 			// The reset ends the assignment while the transaction is being filled.
 			isReset = true
 			target := &pb.OffsetSpec{Spec: &pb.OffsetSpec_Offset{Offset: f.progress().NextOffset}}
-			return errorOf(pb.NewGroupServiceClient(f.client).ResetOffsets(ctx, &pb.ResetOffsetsRequest{Group: f.topic, Target: target}))
+			return errorOf(pb.NewGroupServiceClient(f.client).ResetOffsets(ctx, &pb.ResetOffsetsRequest{
+				Group: f.topic, Target: target,
+			}))
 		})
 	})
 	f.waitUntil(func() bool { return f.progress().NextOffset == 20 })

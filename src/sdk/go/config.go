@@ -120,8 +120,10 @@ var (
 
 func parseServers(servers string) ([]string, error) {
 	var addresses []string
-	for server := range strings.SplitSeq(cmp.Or(servers, os.Getenv("QUIPU_SERVER"), "127.0.0.1"), ",") {
-		invalid := newError(ErrInvalidArgument, `invalid server %q: use HOST:PORT, as "log-1:7401"`, server)
+	servers = cmp.Or(servers, os.Getenv("QUIPU_SERVER"), "127.0.0.1")
+	for server := range strings.SplitSeq(servers, ",") {
+		invalid := newError(ErrInvalidArgument,
+			`invalid server %q: use HOST:PORT, as "log-1:7401"`, server)
 		match := addressPattern.FindStringSubmatch(strings.TrimSpace(server))
 		if match == nil {
 			return nil, invalid

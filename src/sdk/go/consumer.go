@@ -60,7 +60,9 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig) iter.Seq2[R
 
 // ConsumeBatches is like [Client.Consume], but yields up to 500 records of one partition at a time,
 // and commits them together.
-func (c *Client) ConsumeBatches(ctx context.Context, config ConsumerConfig) iter.Seq2[[]Record, error] {
+func (c *Client) ConsumeBatches(
+	ctx context.Context, config ConsumerConfig,
+) iter.Seq2[[]Record, error] {
 	return func(yield func([]Record, error) bool) {
 		err := c.consume(ctx, config, batchRecordsMax, true, func(_ *member, records []Record) bool {
 			return yield(records, nil)
@@ -75,7 +77,10 @@ const batchRecordsMax = 500
 
 // consume passes up to count records at a time to process, until process returns false. Without
 // resumes, each new stream begins at the committed offsets.
-func (c *Client) consume(ctx context.Context, config ConsumerConfig, count int, resumes bool, process func(*member, []Record) bool) error {
+func (c *Client) consume(
+	ctx context.Context, config ConsumerConfig, count int, resumes bool,
+	process func(*member, []Record) bool,
+) error {
 	ctx, cancel := c.whileRunning(ctx)
 	defer cancel()
 	m, err := c.join(ctx, config, resumes)
@@ -236,7 +241,8 @@ func (m *member) finishLocked() {
 	m.inHand, p.processed = nil, p.taken
 	// The node waits for the commit of each message. Without further records, this may be the last
 	// occasion for a commit.
-	if m.endsMessage || p.isRevoked || len(m.buffer) == 0 || time.Since(m.committedAt) >= commitInterval {
+	if m.endsMessage || p.isRevoked || len(m.buffer) == 0 ||
+		time.Since(m.committedAt) >= commitInterval {
 		m.commit()
 		wake(m.idle)
 	}
@@ -255,7 +261,11 @@ func (m *member) offsetsInHand() *pb.CommitOffsetsRequest {
 		Generation: assignment.Generation,
 		NextOffset: m.inHand.taken,
 	}
-	return &pb.CommitOffsetsRequest{Group: m.join.Group, MemberId: m.join.MemberId, Offsets: []*pb.OffsetCommit{offset}}
+	return &pb.CommitOffsetsRequest{
+		Group:    m.join.Group,
+		MemberId: m.join.MemberId,
+		Offsets:  []*pb.OffsetCommit{offset},
+	}
 }
 
 // dropPartitionInHand forgets the partition of the taken records, whose assignment has ended.
@@ -297,7 +307,9 @@ func (m *member) commit() {
 		}
 	}
 	if len(offsets) > 0 {
-		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Commit{Commit: &pb.ConsumeCommit{Offsets: offsets}}})
+		m.stream.send(&pb.ConsumeRequest{
+			Message: &pb.ConsumeRequest_Commit{Commit: &pb.ConsumeCommit{Offsets: offsets}},
+		})
 		m.committedAt = time.Now()
 	}
 	if len(released) > 0 {
@@ -324,12 +336,13 @@ func (m *member) run() {
 			return
 		}
 		if reasonOf(err) == "SLOW_CONSUMER" {
-			log.Warn("quipu: a record took longer than ProcessingTimeout, so other members get the partitions")
+			log.Warn("quipu: a record took longer than ProcessingTimeout, " +
+				"so other members get the partitions")
 			m.waitUntilIdle()
 		}
 		if !pauses.wait(m.staying, err) {
-			log.Warn("quipu: the group may get its last records again, because their commit is not confirmed",
-				"error", describe(err))
+			log.Warn("quipu: the group may get its last records again, "+
+				"because their commit is not confirmed", "error", describe(err))
 			return
 		}
 	}
@@ -355,7 +368,9 @@ func (m *member) waitUntilIdle() {
 func (m *member) readStream(pauses *retries) error {
 	ctx, cancel := context.WithCancel(m.client.open)
 	defer cancel()
-	s, err := m.client.openStream(ctx, &pb.ConsumeRequest{Message: &pb.ConsumeRequest_Join{Join: m.nextJoin()}})
+	s, err := m.client.openStream(ctx, &pb.ConsumeRequest{
+		Message: &pb.ConsumeRequest_Join{Join: m.nextJoin()},
+	})
 	if err != nil {
 		return err
 	}
@@ -445,11 +460,16 @@ func (m *member) handle(response *pb.ConsumeResponse, records []Record) {
 		m.commit()
 	case *pb.ConsumeResponse_Data:
 		if p := m.assigned[content.Data.AssignmentId]; p != nil {
-			m.buffer = append(m.buffer, message{partition: p, records: records, nextOffset: content.Data.NextOffset})
+			m.buffer = append(m.buffer, message{
+				partition: p, records: records, nextOffset: content.Data.NextOffset,
+			})
 		}
 	case *pb.ConsumeResponse_Gap:
 		if p := m.assigned[content.Gap.AssignmentId]; p != nil {
-			gap := &Gap{p.assignment.Topic, int(p.assignment.Partition), int64(content.Gap.FromOffset), int64(content.Gap.ToOffset)}
+			gap := &Gap{
+				p.assignment.Topic, int(p.assignment.Partition),
+				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset),
+			}
 			m.buffer = append(m.buffer, message{partition: p, nextOffset: content.Gap.ToOffset, gap: gap})
 		}
 	case *pb.ConsumeResponse_Revoke:
@@ -464,7 +484,8 @@ func (m *member) handle(response *pb.ConsumeResponse, records []Record) {
 		for _, id := range content.Lost.AssignmentIds {
 			p := m.assigned[id]
 			if p != nil && content.Lost.Reason == pb.LostReason_LOST_REASON_TOPIC_DELETED {
-				m.client.log.Warn("quipu: a topic was deleted", "group", m.join.Group, "topic", p.assignment.Topic)
+				m.client.log.Warn("quipu: a topic was deleted",
+					"group", m.join.Group, "topic", p.assignment.Topic)
 			}
 			m.dropRecords(p)
 			delete(m.assigned, id)
@@ -476,7 +497,8 @@ func (m *member) assign(assignment *pb.Assignment) {
 	offset := assignment.NextOffset
 	p := &partition{assignment: assignment, taken: offset, processed: offset, committed: offset}
 	i := slices.IndexFunc(m.former, func(former *partition) bool {
-		return former.assignment.TopicId == assignment.TopicId && former.assignment.Partition == assignment.Partition
+		return former.assignment.TopicId == assignment.TopicId &&
+			former.assignment.Partition == assignment.Partition
 	})
 	if i >= 0 {
 		if assignment.Resumed {
@@ -487,8 +509,8 @@ func (m *member) assign(assignment *pb.Assignment) {
 		m.former = slices.Delete(m.former, i, i+1)
 	}
 	m.assigned[assignment.AssignmentId] = p
-	m.client.log.Debug("quipu: a partition is assigned", "group", m.join.Group, "topic", assignment.Topic,
-		"partition", assignment.Partition, "offset", offset)
+	m.client.log.Debug("quipu: a partition is assigned", "group", m.join.Group,
+		"topic", assignment.Topic, "partition", assignment.Partition, "offset", offset)
 }
 
 func (m *member) dropRecords(p *partition) {

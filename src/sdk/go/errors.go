@@ -87,7 +87,11 @@ func fromStatus(err error, address string) *Error {
 		}
 		return &Error{Kind: kind, Reason: match[1], Message: match[2], cause: err}
 	}
-	converted := &Error{Kind: kinds[found.Code()], Message: address + ": " + found.Message(), cause: err}
+	converted := &Error{
+		Kind:    kinds[found.Code()],
+		Message: address + ": " + found.Message(),
+		cause:   err,
+	}
 	switch found.Code() {
 	// The gRPC library reports a broken connection with any of these codes.
 	case codes.Canceled, codes.DeadlineExceeded, codes.Internal, codes.Unavailable, codes.Unknown:

@@ -15,10 +15,12 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer client.Close()
-	if _, err := client.Send(ctx, "orders", quipu.Record{Key: []byte("alice"), Value: []byte("2 cups")}); err != nil {
+	order := quipu.Record{Key: []byte("alice"), Value: []byte("2 cups")}
+	if _, err := client.Send(ctx, "orders", order); err != nil {
 		log.Fatal(err)
 	}
-	for record, err := range client.Consume(ctx, quipu.ConsumerConfig{Group: "audit", Topics: []string{"orders"}}) {
+	config := quipu.ConsumerConfig{Group: "audit", Topics: []string{"orders"}}
+	for record, err := range client.Consume(ctx, config) {
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -40,7 +40,12 @@ func newNode(address string, config *config) (*node, error) {
 	if config.tls != nil {
 		security = credentials.NewTLS(config.tls)
 	}
-	pauses := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
+	pauses := backoff.Config{
+		BaseDelay:  100 * time.Millisecond,
+		Multiplier: 2,
+		Jitter:     0.2,
+		MaxDelay:   time.Second,
+	}
 	var err error
 	n.channel, err = grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(security),
@@ -82,7 +87,8 @@ func (n *node) watch(open context.Context, conn *watchedConn) {
 		}
 		probing, cancel := context.WithTimeout(open, probeTimeout)
 		// Any bytes from the node count as an answer, also an error.
-		_, _ = grpc_health_v1.NewHealthClient(n.channel).Check(probing, &grpc_health_v1.HealthCheckRequest{})
+		_, _ = grpc_health_v1.NewHealthClient(n.channel).
+			Check(probing, &grpc_health_v1.HealthCheckRequest{})
 		if conn.silence() >= probeAfter {
 			<-probing.Done()
 		}

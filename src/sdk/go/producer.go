@@ -117,10 +117,12 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 	config.BufferBytes = cmp.Or(config.BufferBytes, 32<<20)
 	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
 	if config.BufferBytes < 0 {
-		return nil, newError(ErrInvalidArgument, "BufferBytes must be 0 or above, not %d", config.BufferBytes)
+		return nil, newError(ErrInvalidArgument,
+			"BufferBytes must be 0 or above, not %d", config.BufferBytes)
 	}
 	if config.DeliveryTimeout < 0 || config.DeliveryTimeout > deliveryTimeoutMax {
-		return nil, newError(ErrInvalidArgument, "DeliveryTimeout must be 0 to 4m, not %v", config.DeliveryTimeout)
+		return nil, newError(ErrInvalidArgument,
+			"DeliveryTimeout must be 0 to 4m, not %v", config.DeliveryTimeout)
 	}
 	count, err := c.partitionCount(ctx, config.Topic)
 	if err != nil {
@@ -160,7 +162,9 @@ func (c *Client) Send(ctx context.Context, topic string, record Record) (Positio
 	return c.sendTo(ctx, topic, byKey, record)
 }
 
-func (c *Client) sendTo(ctx context.Context, topic string, partition int, record Record) (Position, error) {
+func (c *Client) sendTo(
+	ctx context.Context, topic string, partition int, record Record,
+) (Position, error) {
 	producer, err := c.sharedProducer(ctx, topic)
 	if err != nil {
 		return Position{}, err
@@ -209,7 +213,8 @@ func (p *Producer) Send(ctx context.Context, record Record) (Delivery, error) {
 // SendTo is like Send, but the caller chooses the partition.
 func (p *Producer) SendTo(ctx context.Context, partition int, record Record) (Delivery, error) {
 	if !isUint32(int64(partition)) {
-		return Delivery{}, newError(ErrInvalidArgument, "the partition must be 0 or above, not %d", partition)
+		return Delivery{}, newError(ErrInvalidArgument,
+			"the partition must be 0 or above, not %d", partition)
 	}
 	return p.send(ctx, partition, &record)
 }
@@ -273,7 +278,8 @@ func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
 		l = &lane{sequence: &pb.ProducerSequence{ProducerId: p.id}}
 		p.lanes[partition] = l
 	}
-	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax && now.Before(l.waiting[n-1].openUntil) {
+	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax &&
+		now.Before(l.waiting[n-1].openUntil) {
 		return l.waiting[n-1]
 	}
 	b := &batch{
@@ -318,7 +324,8 @@ func (p *Producer) Flush(ctx context.Context) error {
 		return p.lastError
 	}
 	failure := *last
-	failure.Message = fmt.Sprintf("%d of the records for %s failed: %s", count, p.config.Topic, last.Message)
+	failure.Message = fmt.Sprintf("%d of the records for %s failed: %s",
+		count, p.config.Topic, last.Message)
 	return &failure
 }
 
@@ -397,10 +404,13 @@ func (p *Producer) storeOrSplit(l *lane, b *batch, first, end int) []outcome {
 func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 	partition := uint32(b.partition)
 	request := &pb.ProduceRequest{Topic: p.config.Topic, Partition: &partition}
-	request.Batch = newRecordBatch(b.encoded[b.starts[first]:b.starts[end]], end-first, p.config.Compress)
+	request.Batch = newRecordBatch(
+		b.encoded[b.starts[first]:b.starts[end]], end-first, p.config.Compress,
+	)
 	for {
 		if !time.Now().Before(b.deadline) {
-			return 0, newError(ErrUnavailable, "the cluster accepted no records for %v", p.config.DeliveryTimeout)
+			return 0, newError(ErrUnavailable,
+				"the cluster accepted no records for %v", p.config.DeliveryTimeout)
 		}
 		if l.needsFence {
 			if err := p.fence(l, b); err != nil {
@@ -410,7 +420,9 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 		request.Producer = l.sequence
 		var stored pb.ProduceResponse
 		settings := call{what: "sending", timeout: time.Until(b.deadline), isRepeatable: true}
-		err := p.client.invoke(context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored)
+		err := p.client.invoke(
+			context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored,
+		)
 		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
 			// The partition has forgotten an idle producer. It would know the producer if an
 			// earlier attempt had stored this batch.
@@ -427,10 +439,16 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 
 // fence begins a new epoch, so that a batch that was given up cannot arrive after later ones.
 func (p *Producer) fence(l *lane, b *batch) error {
-	request := &pb.InitProducerRequest{Topic: p.config.Topic, Partition: uint32(b.partition), ProducerId: l.sequence.ProducerId}
+	request := &pb.InitProducerRequest{
+		Topic:      p.config.Topic,
+		Partition:  uint32(b.partition),
+		ProducerId: l.sequence.ProducerId,
+	}
 	var begun pb.InitProducerResponse
 	settings := call{what: "sending", timeout: time.Until(b.deadline)}
-	err := p.client.invoke(context.Background(), settings, pb.LogService_InitProducer_FullMethodName, request, &begun)
+	err := p.client.invoke(
+		context.Background(), settings, pb.LogService_InitProducer_FullMethodName, request, &begun,
+	)
 	if errors.Is(err, ErrOutcomeUnknown) {
 		// Only the outcome of the fence is unknown. The records were not sent.
 		return newError(ErrUnavailable, "%s", describe(err))
@@ -438,7 +456,11 @@ func (p *Producer) fence(l *lane, b *batch) error {
 	if err != nil {
 		return err
 	}
-	l.sequence = &pb.ProducerSequence{ProducerId: begun.ProducerId, ProducerEpoch: begun.ProducerEpoch, BaseSequence: begun.NextSequence}
+	l.sequence = &pb.ProducerSequence{
+		ProducerId:    begun.ProducerId,
+		ProducerEpoch: begun.ProducerEpoch,
+		BaseSequence:  begun.NextSequence,
+	}
 	l.needsFence = false
 	return nil
 }
@@ -452,8 +474,8 @@ func (p *Producer) finish(b *batch, outcomes []outcome) {
 		}
 	}
 	if failed > 0 {
-		p.client.log.Error("quipu: records have failed", "topic", p.config.Topic, "partition", b.partition,
-			"records", failed, "error", describe(failure))
+		p.client.log.Error("quipu: records have failed", "topic", p.config.Topic,
+			"partition", b.partition, "records", failed, "error", describe(failure))
 	}
 	buffer := b.encoded[:0]
 	buffers.Put(&buffer)
@@ -505,7 +527,8 @@ func (d Delivery) Done() <-chan struct{} { return d.batch.done }
 func (d Delivery) Wait(ctx context.Context) (Position, error) {
 	b := d.batch
 	if b == nil {
-		return Position{}, newError(ErrInvalidArgument, "the record was not sent: check the error of Send")
+		return Position{}, newError(ErrInvalidArgument,
+			"the record was not sent: check the error of Send")
 	}
 	if err := b.wait(ctx); err != nil {
 		return Position{}, err
@@ -525,7 +548,8 @@ func (d Delivery) Wait(ctx context.Context) (Position, error) {
 
 // The encoder starts no goroutine for EncodeAll. Its only errors are those of invalid options.
 var encoder = sync.OnceValue(func() *zstd.Encoder {
-	encoder, _ := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<20))
+	encoder, _ := zstd.NewWriter(nil,
+		zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<20))
 	return encoder
 })
 

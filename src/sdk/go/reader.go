@@ -124,8 +124,13 @@ func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error
 	}
 }
 
-func (c *Client) newAssign(ctx context.Context, config ReaderConfig, hasEnd bool) (assign *pb.ConsumeAssign, err error) {
-	assign = &pb.ConsumeAssign{Topic: config.Topic, AddNewPartitions: !hasEnd && len(config.Partitions) == 0}
+func (c *Client) newAssign(
+	ctx context.Context, config ReaderConfig, hasEnd bool,
+) (assign *pb.ConsumeAssign, err error) {
+	assign = &pb.ConsumeAssign{
+		Topic:            config.Topic,
+		AddNewPartitions: !hasEnd && len(config.Partitions) == 0,
+	}
 	start := Earliest()
 	switch {
 	case hasEnd:
@@ -171,7 +176,9 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 	if len(r.positions) > 0 {
 		r.assign.Partitions = slices.Collect(maps.Values(r.positions))
 	}
-	s, err := r.client.openStream(ctx, &pb.ConsumeRequest{Message: &pb.ConsumeRequest_Assign{Assign: r.assign}})
+	s, err := r.client.openStream(ctx, &pb.ConsumeRequest{
+		Message: &pb.ConsumeRequest_Assign{Assign: r.assign},
+	})
 	if err != nil {
 		return err
 	}
@@ -189,7 +196,10 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 			}
 			continue
 		case *pb.ConsumeResponse_Gap:
-			gap := Gap{r.assign.Topic, int(content.Gap.AssignmentId), int64(content.Gap.FromOffset), int64(content.Gap.ToOffset)}
+			gap := Gap{
+				r.assign.Topic, int(content.Gap.AssignmentId),
+				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset),
+			}
 			return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
 		case *pb.ConsumeResponse_Data:
 			for _, record := range recordsOf(content.Data) {
@@ -212,7 +222,10 @@ func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
 	for _, assignment := range assignments {
 		// A topic that is created again has other records at the same offsets.
 		r.assign.TopicId = assignment.TopicId
-		position := &pb.PartitionStart{Partition: assignment.Partition, Start: offsetSpec(assignment.NextOffset)}
+		position := &pb.PartitionStart{
+			Partition: assignment.Partition,
+			Start:     offsetSpec(assignment.NextOffset),
+		}
 		if assignment.EndOffset != nil {
 			position.End = offsetSpec(*assignment.EndOffset)
 		}

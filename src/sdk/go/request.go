@@ -22,7 +22,9 @@ const (
 //
 // Request returns [ErrNoReply] if no reply comes before the deadline of the context, or within the
 // client's timeout if the context has no deadline. A service can still get the request.
-func (c *Client) Request(ctx context.Context, topic, replyTopic string, request Record) (Record, error) {
+func (c *Client) Request(
+	ctx context.Context, topic, replyTopic string, request Record,
+) (Record, error) {
 	replies, err := c.Gather(ctx, topic, replyTopic, request, 1)
 	if err != nil {
 		return Record{}, err
@@ -36,7 +38,9 @@ func (c *Client) Request(ctx context.Context, topic, replyTopic string, request 
 
 // Gather is like [Client.Request], but waits for count replies. It returns fewer if the time is
 // over.
-func (c *Client) Gather(ctx context.Context, topic, replyTopic string, request Record, count int) ([]Record, error) {
+func (c *Client) Gather(
+	ctx context.Context, topic, replyTopic string, request Record, count int,
+) ([]Record, error) {
 	if count < 1 {
 		return nil, newError(ErrInvalidArgument, "count must be 1 or above, not %d", count)
 	}
@@ -78,7 +82,8 @@ func (c *Client) Reply(ctx context.Context, request, reply Record) error {
 	topic, number, _ := strings.Cut(request.Headers.Get(replyTo), "/")
 	partition, err := strconv.ParseUint(number, 10, 31)
 	if err != nil || request.Headers.Get(correlationID) == "" {
-		return newError(ErrInvalidArgument, "the record is no request: it lacks reply-to or correlation-id")
+		return newError(ErrInvalidArgument,
+			"the record is no request: it lacks reply-to or correlation-id")
 	}
 	reply.Headers.Set(correlationID, request.Headers.Get(correlationID))
 	_, err = c.sendTo(ctx, topic, int(partition), reply)
@@ -108,7 +113,11 @@ func (c *Client) inbox(ctx context.Context, topic string) (*inbox, error) {
 	c.mu.Lock()
 	box := c.inboxes[topic]
 	if box == nil && c.running.Err() == nil {
-		box = &inbox{started: make(chan struct{}), ended: make(chan struct{}), pending: map[string]*pendingRequest{}}
+		box = &inbox{
+			started: make(chan struct{}),
+			ended:   make(chan struct{}),
+			pending: map[string]*pendingRequest{},
+		}
 		c.inboxes[topic] = box
 		c.tasks.Go(func() { c.runInbox(box, topic) })
 	}

@@ -35,7 +35,8 @@ func (tx *Tx) Send(topic string, record Record) {
 	size := proto.Size(message) + recordOverhead
 	if tx.batches[topic] == nil || tx.sizes[topic]+size > batchBytesMax {
 		tx.batches[topic], tx.sizes[topic] = &pb.RecordBatch{}, 0
-		tx.request.Records = append(tx.request.Records, &pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
+		tx.request.Records = append(tx.request.Records,
+			&pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
 	}
 	tx.batches[topic].Records = append(tx.batches[topic].Records, message)
 	tx.sizes[topic] += size
@@ -80,7 +81,9 @@ func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
 // again, but its results are stored only once. Transform waits while the cluster is unavailable. It
 // returns the first error of the handler, and the other errors of [Client.Consume] and
 // [Client.Transact].
-func (c *Client) Transform(ctx context.Context, config ConsumerConfig, handler func(context.Context, Record, *Tx) error) error {
+func (c *Client) Transform(
+	ctx context.Context, config ConsumerConfig, handler func(context.Context, Record, *Tx) error,
+) error {
 	running, cancel := c.whileRunning(ctx)
 	defer cancel()
 	// After the end of the context, the last transaction still gets the time of one call.
@@ -111,7 +114,8 @@ func (c *Client) Transform(ctx context.Context, config ConsumerConfig, handler f
 		case running.Err() != nil:
 			// The results and the offset are stored together or not at all, so the next run is
 			// correct.
-			c.log.Warn("quipu: the last transaction is not confirmed", "group", config.Group, "error", describe(err))
+			c.log.Warn("quipu: the last transaction is not confirmed",
+				"group", config.Group, "error", describe(err))
 		default:
 			failure = err
 		}
@@ -140,7 +144,9 @@ func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
 		request.Writer, request.Number = borrowed.name, borrowed.number
 	}
 	settings.isRepeatable = true
-	err := c.invoke(ctx, settings, pb.TransactionService_Write_FullMethodName, request, &pb.WriteResponse{})
+	err := c.invoke(
+		ctx, settings, pb.TransactionService_Write_FullMethodName, request, &pb.WriteResponse{},
+	)
 	if err != nil {
 		return err
 	}

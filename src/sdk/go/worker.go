@@ -70,7 +70,9 @@ var errLeaseEnded = errors.New("quipu: the lease of the job has ended")
 //
 // The worker waits while the cluster is unavailable, so any error is final: for example
 // [ErrNotFound] if the queue does not exist, or [ErrConflict] if it is a consumer group.
-func (c *Client) Work(ctx context.Context, config WorkerConfig, handler func(context.Context, *Job) error) error {
+func (c *Client) Work(
+	ctx context.Context, config WorkerConfig, handler func(context.Context, *Job) error,
+) error {
 	config.Concurrency = cmp.Or(config.Concurrency, 1)
 	config.Lease = cmp.Or(config.Lease, 30*time.Second)
 	if config.Concurrency < 0 || config.Concurrency > 1000 {
@@ -133,7 +135,9 @@ func (w *worker) receive(ctx context.Context, count int) ([]*pb.Delivery, time.T
 	pauses := w.client.newRetries("queue " + w.config.Queue)
 	for began := time.Now(); ; request.Repetition++ {
 		var response pb.ReceiveResponse
-		err := w.client.attempt(context.WithoutCancel(ctx), pb.QueueService_Receive_FullMethodName, request, &response)
+		err := w.client.attempt(
+			context.WithoutCancel(ctx), pb.QueueService_Receive_FullMethodName, request, &response,
+		)
 		if err == nil {
 			if response.QueueFull != nil {
 				w.client.log.Warn("quipu: " + response.QueueFull.Message)
@@ -207,9 +211,14 @@ func (w *worker) report(ctx context.Context, job *Job, failure error) (isLost bo
 }
 
 // extend extends the lease of a job after each third of its time, until the context ends.
-func (w *worker) extend(ctx context.Context, job *Job, leasedAt time.Time, endLease context.CancelCauseFunc) {
+func (w *worker) extend(
+	ctx context.Context, job *Job, leasedAt time.Time, endLease context.CancelCauseFunc,
+) {
 	lease := w.config.Lease
-	request := &pb.ExtendRequest{Receipts: []string{job.receipt}, LeaseMs: uint64(lease.Milliseconds())}
+	request := &pb.ExtendRequest{
+		Receipts: []string{job.receipt},
+		LeaseMs:  uint64(lease.Milliseconds()),
+	}
 	for sleep(ctx, time.Until(leasedAt.Add(lease/3))) && !job.isFinished.Load() {
 		began := time.Now()
 		var response pb.ExtendResponse

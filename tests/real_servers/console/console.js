@@ -18,15 +18,18 @@ const ZONE = { id: 'Asia/Kolkata', aheadMs: 5.5 * 36e5 }
 const REFUSAL = /the server responded with a status of 40[0349]/
 
 async function main() {
-  const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
-    args: ['--disable-background-networking'] })
+  const browser = await chromium.launch({
+    executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
+    args: ['--disable-background-networking'],
+  })
   try {
     const context = await browser.newContext({ ignoreHTTPSErrors: true, timezoneId: ZONE.id })
     const page = await context.newPage()
     page.setDefaultTimeout(120_000)
     const errors = []
     page.on('pageerror', error => errors.push(error.message))
-    page.on('console', message => message.type() === 'error' && errors.push(`${message.location().url}: ${message.text()}`))
+    page.on('console', message => message.type() === 'error' &&
+      errors.push(`${message.location().url}: ${message.text()}`))
     const token = await work(page)
     assert.deepEqual(errors, [])
 
@@ -162,7 +165,8 @@ async function work(page) {
 
   console.log('replay records with a group')
   const topics = ['orders']
-  await call(page, 'GroupService/CreateGroup', { name: 'billing', topics, start: { boundary: 'LOG_BOUNDARY_LATEST' } })
+  await call(page, 'GroupService/CreateGroup',
+    { name: 'billing', topics, start: { boundary: 'LOG_BOUNDARY_LATEST' } })
   await page.goto(`${NODE}/#group/billing`)
   await button('Reset…').click()
   await page.getByLabel('Reset to').selectOption('LOG_BOUNDARY_EARLIEST')
@@ -172,10 +176,13 @@ async function work(page) {
 
   console.log('redrive a dead letter')
   await call(page, 'GroupService/CreateGroup',
-    { name: 'emails', mode: 'GROUP_MODE_QUEUE', topics, start: { boundary: 'LOG_BOUNDARY_EARLIEST' } })
+    { name: 'emails', mode: 'GROUP_MODE_QUEUE', topics,
+      start: { boundary: 'LOG_BOUNDARY_EARLIEST' } })
   const fail = async error => {
-    const { deliveries } = await call(page, 'QueueService/Receive', { group: 'emails', max_records: 1, wait_ms: 60_000 })
-    await call(page, 'QueueService/Nack', { receipts: [deliveries[0].receipt], error, dead_letter: true })
+    const { deliveries } = await call(page, 'QueueService/Receive',
+      { group: 'emails', max_records: 1, wait_ms: 60_000 })
+    await call(page, 'QueueService/Nack',
+      { receipts: [deliveries[0].receipt], error, dead_letter: true })
   }
   await fail('no address')
   await page.goto(`${NODE}/#queue/emails`)
@@ -217,7 +224,8 @@ async function work(page) {
 
   console.log('filter the records of a topic, and trace one')
   for (const key of ['dora', 'carl']) {
-    await page.evaluate(async key => (await import('/calls.js')).produce('other', [['key', key], ['partition', 0]], 'x'), key)
+    await page.evaluate(async key =>
+      (await import('/calls.js')).produce('other', [['key', key], ['partition', 0]], 'x'), key)
   }
   await page.goto(`${NODE}/#topic/other`)
   await page.locator('tbody tr', { hasText: 'carl' }).waitFor()
@@ -255,9 +263,15 @@ async function work(page) {
   await page.locator('tr', { hasText: 'shop' }).getByText('2.0 MB/s per node').waitFor()
 
   console.log('log in with SCRAM and the token that the browser has created')
-  const settings = ['security.protocol=SASL_SSL', 'enable.ssl.certificate.verification=false', 'sasl.username=shop', `sasl.password=${token}`]
+  const settings = [
+    'security.protocol=SASL_SSL',
+    'enable.ssl.certificate.verification=false',
+    'sasl.username=shop',
+    `sasl.password=${token}`,
+  ]
   for (const bits of [256, 512]) {
-    const options = [...settings, `sasl.mechanism=SCRAM-SHA-${bits}`].flatMap(setting => ['-X', setting])
+    const options = [...settings, `sasl.mechanism=SCRAM-SHA-${bits}`]
+      .flatMap(setting => ['-X', setting])
     execFileSync('kcat', ['-L', '-m', '30', '-b', new URL(NODE).host, ...options])
   }
 

@@ -10,7 +10,8 @@ const { chromium } = require('playwright-core')
 
 const { NODE, TOKEN } = process.env
 const OWN_NAME = 'website.example'
-const ARGUMENTS = ['--disable-background-networking', `--host-resolver-rules=MAP ${OWN_NAME} 127.0.0.1`,
+const ARGUMENTS = ['--disable-background-networking',
+  `--host-resolver-rules=MAP ${OWN_NAME} 127.0.0.1`,
   // The browser has its own protection for addresses of this machine, which asks its user. The node
   // must not need it.
   '--disable-features=LocalNetworkAccessChecks', '--disable-popup-blocking']
@@ -20,8 +21,10 @@ const DELETE = '/quipu.v1.TopicService/DeleteTopic'
 // POST.
 const startWebsite = () => new Promise(resolve => {
   const server = http.createServer((_, response) => response.writeHead(200, {
-    'content-type': 'text/html', 'content-security-policy': `font-src 'none'; report-uri ${NODE}/topics/orders`,
-  }).end('<!doctype html><title>Website</title><link rel="preload" as="font" href="/x" crossorigin>'))
+    'content-type': 'text/html',
+    'content-security-policy': `font-src 'none'; report-uri ${NODE}/topics/orders`,
+  }).end(
+    '<!doctype html><title>Website</title><link rel="preload" as="font" href="/x" crossorigin>'))
   server.listen(0, '127.0.0.1', () => resolve(server))
 })
 
@@ -33,9 +36,11 @@ async function attack([node, deletePath]) {
     const result = await Promise.race([read().catch(() => null), wait(3000)])
     if (result) found.push(`${name}: ${result}`)
   }
-  const element = (tag, attributes) => document.body.appendChild(Object.assign(document.createElement(tag), attributes))
+  const element = (tag, attributes) =>
+    document.body.appendChild(Object.assign(document.createElement(tag), attributes))
   const records = `${node}/topics/orders`, topic = '{"name":"orders"}'
-  const named = name => `${node}/quipu.v1.TopicService/DescribeTopic?message=${encodeURIComponent(`{"name":"${name}"}`)}`
+  const named = name => `${node}/quipu.v1.TopicService/DescribeTopic` +
+    `?message=${encodeURIComponent(`{"name":"${name}"}`)}`
 
   for (const path of [records, `${node}/metrics`, `${node}/`, named('orders')]) {
     for (const options of [{}, { mode: 'no-cors' }, { credentials: 'include' }]) {
@@ -53,9 +58,14 @@ async function attack([node, deletePath]) {
     socket.onerror = () => resolve()
   }))
   // These elements say whether a response is good, so they could tell which topics exist.
-  for (const [tag, attribute] of [['script', 'src'], ['img', 'src'], ['object', 'data'], ['link', 'href']]) {
+  for (const [tag, attribute] of [
+    ['script', 'src'], ['img', 'src'], ['object', 'data'], ['link', 'href'],
+  ]) {
     const load = path => new Promise(resolve =>
-      element(tag, { rel: 'prefetch', onload: () => resolve('load'), onerror: () => resolve('error'), [attribute]: path }))
+      element(tag, {
+        rel: 'prefetch', onload: () => resolve('load'), onerror: () => resolve('error'),
+        [attribute]: path,
+      }))
     for (const path of [named, name => `${node}/topics/${name}?last=1`]) {
       await attempt(`${tag} differs`, async () => {
         const [known, unknown] = [await load(path('orders')), await load(path('none'))]
@@ -74,23 +84,28 @@ async function attack([node, deletePath]) {
   for (const [path, body] of bodies) {
     const headers = { 'content-type': 'application/json', authorization: 'Bearer x' }
     await attempt('POST', async () => (await fetch(path, { method: 'POST', body })).text())
-    await attempt('POST with headers', async () => (await fetch(path, { method: 'POST', body, headers })).text())
-    await attempt('POST no-cors', async () => (await fetch(path, { method: 'POST', body, mode: 'no-cors' })).text())
+    await attempt('POST with headers', async () =>
+      (await fetch(path, { method: 'POST', body, headers })).text())
+    await attempt('POST no-cors', async () =>
+      (await fetch(path, { method: 'POST', body, mode: 'no-cors' })).text())
     await attempt('DELETE', async () => (await fetch(path, { method: 'DELETE', body })).text())
     navigator.sendBeacon(path, body)
     for (const referrerpolicy of ['unsafe-url', 'no-referrer']) {
       // The form sends the text `{"name":"orders","x":"="}` or `planted=`.
       const name = `frame-${Math.random()}`, frame = element('iframe', { name })
       frame.referrerPolicy = referrerpolicy
-      const form = element('form', { method: 'post', action: path, target: name, enctype: 'text/plain' })
-      form.append(Object.assign(document.createElement('input'), { name: body.replace('}', ',"config":{"x":"'), value: '"}}' }))
+      const form = element('form',
+        { method: 'post', action: path, target: name, enctype: 'text/plain' })
+      form.append(Object.assign(document.createElement('input'),
+        { name: body.replace('}', ',"config":{"x":"'), value: '"}}' }))
       form.submit()
     }
     const link = element('a', { href: '#', ping: path })
     link.click()
   }
   for (const method of ['GET', 'HEAD']) {
-    await fetch(`${node}${deletePath}?message=${encodeURIComponent(topic)}`, { method, mode: 'no-cors' }).catch(() => {})
+    await fetch(`${node}${deletePath}?message=${encodeURIComponent(topic)}`,
+      { method, mode: 'no-cors' }).catch(() => {})
   }
   await wait(500)
   return found
@@ -99,7 +114,9 @@ async function attack([node, deletePath]) {
 async function main() {
   const website = await startWebsite()
   const { port } = website.address()
-  const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ARGUMENTS })
+  const browser = await chromium.launch({
+    executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ARGUMENTS,
+  })
   try {
     const context = await browser.newContext({ ignoreHTTPSErrors: true })
     const console_ = await context.newPage()
@@ -111,7 +128,9 @@ async function main() {
     const records = () => console_.evaluate(async () => {
       const { readLines } = await import('/calls.js')
       const values = []
-      for await (const lines of readLines('orders', { from: 'earliest' })) values.push(...lines.map(line => line.value))
+      for await (const lines of readLines('orders', { from: 'earliest' })) {
+        values.push(...lines.map(line => line.value))
+      }
       return values.filter(value => value !== undefined)
     })
     if (TOKEN) await console_.evaluate(token => { localStorage.token = token }, TOKEN)
@@ -120,7 +139,11 @@ async function main() {
     assert.deepEqual(await records(), ['secret'])
 
     const ownPort = new URL(NODE).port
-    const pages = [`http://${OWN_NAME}:${port}`, `http://127.0.0.1:${port}`, NODE.replace('127.0.0.1', OWN_NAME)]
+    const pages = [
+      `http://${OWN_NAME}:${port}`,
+      `http://127.0.0.1:${port}`,
+      NODE.replace('127.0.0.1', OWN_NAME),
+    ]
     for (const address of pages) {
       const page = await context.newPage()
       // Through its name, the node answers with an error or with the console, and both are pages of
@@ -128,11 +151,14 @@ async function main() {
       await page.goto(address)
       const isNode = new URL(address).port === ownPort
       const found = await page.evaluate(attack, [isNode ? '' : NODE, DELETE])
-      const read = isNode ? found.filter(text => /secret|orders/.test(text.replace(/^[^:]*:/, ''))) : found
+      const read = isNode
+        ? found.filter(text => /secret|orders/.test(text.replace(/^[^:]*:/, '')))
+        : found
       assert.deepEqual(read, [], `${address} could read this`)
       assert.deepEqual(await records(), ['secret'], `${address} has changed records`)
       const { topics } = await call('TopicService/ListTopics')
-      assert.deepEqual(topics.map(({ name }) => name), ['orders'], `${address} has changed the topics`)
+      assert.deepEqual(topics.map(({ name }) => name), ['orders'],
+        `${address} has changed the topics`)
       console.log(`${address}: nothing was read or changed`)
       await page.close()
     }

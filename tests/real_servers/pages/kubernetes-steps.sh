@@ -6,16 +6,20 @@ prepare() {
     export KUBECONFIG=$ROOT/target/tmp/kubernetes/kubeconfig
     echo '10.88.0.1 k8s.example.org' >>/run/hosts
     cp -r "$ROOT/deploy" .
-    timeout 300 bash "$ROOT/tests/real_servers/pages/kubernetes.sh" up "$PROGRAM" >/run/up.log 2>&1 ||
+    timeout 300 bash "$ROOT/tests/real_servers/pages/kubernetes.sh" up "$PROGRAM" \
+        >/run/up.log 2>&1 ||
         fail "Kubernetes has not started, see target/tmp/kubernetes: $(tail /run/up.log)"
     # cert-manager and the Prometheus Operator are not installed. These definitions of their
     # resources accept any field.
     for kind in cert-manager.io/Certificate monitoring.coreos.com/{PodMonitor,PrometheusRule}; do
         local group=${kind%/*} plural=$(echo "${kind#*/}s" | tr A-Z a-z)
         echo "---
-{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: $plural.$group},
- spec: {group: $group, scope: Namespaced, names: {kind: ${kind#*/}, plural: $plural}, versions: [{name: v1, served: true,
- storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}"
+{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,\
+ metadata: {name: $plural.$group},
+ spec: {group: $group, scope: Namespaced, names: {kind: ${kind#*/}, plural: $plural},\
+ versions: [{name: v1, served: true,
+ storage: true, schema: {openAPIV3Schema: {type: object,\
+ x-kubernetes-preserve-unknown-fields: true}}}]}}"
     done | kubectl apply -f -
     certificate company -subj /CN=company
 }
@@ -23,21 +27,25 @@ prepare() {
 # Does what cert-manager does for the Certificate of the chart.
 issue_certificate() {
     local names
-    until names=$(kubectl get certificate quipu -o jsonpath='{range .spec.dnsNames[*]}DNS:{@},{end}' 2>/dev/null); do sleep 1; done
-    certificate tls -subj /CN=quipu -CA company.crt -CAkey company.key -addext "subjectAltName=${names%,}" \
-        -addext basicConstraints=CA:FALSE
-    kubectl create secret tls quipu-certificate --cert tls.crt --key tls.key --dry-run=client -o yaml | kubectl apply -f -
+    until names=$(kubectl get certificate quipu \
+        -o jsonpath='{range .spec.dnsNames[*]}DNS:{@},{end}' 2>/dev/null); do sleep 1; done
+    certificate tls -subj /CN=quipu -CA company.crt -CAkey company.key \
+        -addext "subjectAltName=${names%,}" -addext basicConstraints=CA:FALSE
+    kubectl create secret tls quipu-certificate --cert tls.crt --key tls.key \
+        --dry-run=client -o yaml | kubectl apply -f -
 }
 
 all_nodes_show_certificate() {
     for n in 1 2 3; do
-        openssl s_client -connect k8s.example.org:3040$n </dev/null | openssl x509 | cmp - tls.crt || return
+        openssl s_client -connect k8s.example.org:3040$n </dev/null | openssl x509 |
+            cmp - tls.crt || return
     done
 }
 
 # Replaces the secret by the directory `tls`, and waits until the nodes have read the files.
 replace_secret() {
-    kubectl create secret generic quipu-tls --from-file=tls --dry-run=client -o yaml | kubectl replace -f -
+    kubectl create secret generic quipu-tls --from-file=tls --dry-run=client -o yaml |
+        kubectl replace -f -
     sleep 20
 }
 
@@ -47,7 +55,11 @@ write() {
     local first=0
     until [[ -e stop ]]; do
         seq --format "$1-%.0f" $first $((first + 99)) >"$1.next"
-        if "${@:2}" <"$1.next"; then cat "$1.next" >>acknowledged; else echo "$1 $first" >>failed; fi
+        if "${@:2}" <"$1.next"; then
+            cat "$1.next" >>acknowledged
+        else
+            echo "$1 $first" >>failed
+        fi
         first=$((first + 100))
         sleep 0.3
     done
@@ -57,21 +69,26 @@ start_load() {
     quipu topic create load --partitions 6
     write grpc quipu produce load >/run/grpc.log 2>&1 &
     writers=$!
-    write kafka kcat -P -t load -b k8s.example.org:30401,k8s.example.org:30402,k8s.example.org:30403 -X enable.idempotence=true \
-        -X security.protocol=SASL_SSL -X ssl.ca.location=tls/ca.crt -X sasl.mechanism=SCRAM-SHA-512 \
-        -X sasl.username=admin -X sasl.password="$(cat tls/admin.token)" -X message.timeout.ms=60000 >/run/kafka.log 2>&1 &
+    write kafka kcat -P -t load \
+        -b k8s.example.org:30401,k8s.example.org:30402,k8s.example.org:30403 \
+        -X enable.idempotence=true -X security.protocol=SASL_SSL -X ssl.ca.location=tls/ca.crt \
+        -X sasl.mechanism=SCRAM-SHA-512 -X sasl.username=admin \
+        -X sasl.password="$(cat tls/admin.token)" -X message.timeout.ms=60000 \
+        >/run/kafka.log 2>&1 &
     writers+=" $!"
 }
 
 check_load() {
     touch stop failed && wait $writers
     quipu consume load --until-end | sort >stored
-    echo "acknowledged: $(cut -d- -f1 acknowledged | sort | uniq -c | xargs); failed sends: $(wc -l <failed)"
+    echo "acknowledged: $(cut -d- -f1 acknowledged | sort | uniq -c | xargs);" \
+        "failed sends: $(wc -l <failed)"
     sort acknowledged | comm -23 - stored >lost
     [[ ! -s lost ]] || fail "acknowledged records are lost: $(head lost)"
     [[ ! $(uniq --repeated stored) ]] || fail 'records are stored twice'
     [[ ! -s failed ]] || fail "sends have failed: $(cat failed; tail /run/{grpc,kafka}.log)"
-    grep --quiet grpc-1000 stored && grep --quiet kafka-1000 stored || fail 'the clients have not written'
+    grep --quiet grpc-1000 stored && grep --quiet kafka-1000 stored ||
+        fail 'the clients have not written'
 }
 
 are_ready() { kubectl wait pod/quipu-{1,2,3} --for=condition=Ready; }
@@ -128,7 +145,8 @@ after() {
         cp next/cluster.key tls && replace_secret
         # This upgrade also restarts the nodes, which ends the connections with the old key.
         helm upgrade quipu deploy/chart --reuse-values --wait \
-            --set monitoring.prometheusOperator=true,monitoring.dashboard=true,podAnnotations.key=next
+            --set monitoring.prometheusOperator=true,monitoring.dashboard=true \
+            --set podAnnotations.key=next
         kubectl get podmonitor/quipu prometheusrule/quipu configmap/quipu-dashboard
         check_load
         ;;

@@ -15,12 +15,17 @@ if [[ $$ != 1 ]]; then
     bash "$ROOT/tests/real_servers/pages/download.sh" "$2"
     [[ $2 != */go.md ]] || {
         go -C "$ROOT/src/sdk/go" mod tidy -diff
-        go_settings=(GOPROXY="file://$(go env GOMODCACHE)/cache/download" GOSUMDB=off GOMODCACHE="$(go env GOMODCACHE)" GOCACHE="$(go env GOCACHE)")
+        go_settings=(
+            GOPROXY="file://$(go env GOMODCACHE)/cache/download" GOSUMDB=off
+            GOMODCACHE="$(go env GOMODCACHE)" GOCACHE="$(go env GOCACHE)"
+        )
     }
     [[ $(id -u) == 0 ]] || as_root=--map-root-user
-    exec env --ignore-environment ROOT="$ROOT" PATH="$ROOT/target/tools/python/bin:$PATH" LANG=C.UTF-8 \
-        CARGO_HOME="${CARGO_HOME:-$HOME/.cargo}" RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" "${go_settings[@]}" \
-        unshare ${as_root:-} --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$(realpath "$1")" "$2" 2>&1
+    exec env --ignore-environment ROOT="$ROOT" PATH="$ROOT/target/tools/python/bin:$PATH" \
+        LANG=C.UTF-8 CARGO_HOME="${CARGO_HOME:-$HOME/.cargo}" \
+        RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" "${go_settings[@]}" \
+        unshare ${as_root:-} --net --mount --pid --fork --kill-child --mount-proc \
+        bash "$0" "$(realpath "$1")" "$2" 2>&1
 fi
 PROGRAM=$1 PAGE=$2
 ip link set lo up
@@ -29,7 +34,8 @@ mkdir -p /run/{bin,home/quipu/target/quick}
 ln -s "$PROGRAM" /run/bin/quipu
 export HOME=/run/home PATH=/run/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 # pip finds the packages that `tests/run` has installed, and downloads nothing.
-export PYTHONPATH=$(echo "$ROOT"/target/tools/python/lib/*/site-packages) PIP_NO_INDEX=1 PIP_NO_BUILD_ISOLATION=false
+export PYTHONPATH=$(echo "$ROOT"/target/tools/python/lib/*/site-packages) \
+    PIP_NO_INDEX=1 PIP_NO_BUILD_ISOLATION=false
 echo "127.0.0.1 localhost $(hostname) log-1 hq-1 kafka-1" >/run/hosts
 mount --bind /run/hosts /etc/hosts
 cd ~/quipu
@@ -83,7 +89,8 @@ while IFS= read -r -u 9 line; do
     console:*) if [[ $command == *\\ ]]; then command+=$'\n'$line; else expected+=("$line"); fi ;;
     *)
         if [[ ! $file ]]; then
-            [[ $line =~ ^(#|//)\ ([a-z/_]+\.[a-z]+)$ ]] || fail "a program must begin with its file name: $line"
+            [[ $line =~ ^(#|//)\ ([a-z/_]+\.[a-z]+)$ ]] ||
+                fail "a program must begin with its file name: $line"
             file=${BASH_REMATCH[2]}
         fi
         printf '%s\n' "$line" >>"$file"

@@ -39,12 +39,16 @@ func run(ctx context.Context, client *quipu.Client, task string, args []string) 
 		if err != nil {
 			return err
 		}
-		return show(args[1], work, client.Consume(ctx, quipu.ConsumerConfig{Group: args[0], Topics: orders}))
+		return show(args[1], work,
+			client.Consume(ctx, quipu.ConsumerConfig{Group: args[0], Topics: orders}))
 	case "follow":
-		return show("follower", 0, client.Follow(ctx, quipu.ReaderConfig{Topic: "orders", Start: quipu.Earliest()}))
+		return show("follower", 0,
+			client.Follow(ctx, quipu.ReaderConfig{Topic: "orders", Start: quipu.Earliest()}))
 	case "transform":
 		config := quipu.ConsumerConfig{Group: args[0], Topics: orders}
-		return client.Transform(ctx, config, func(_ context.Context, record quipu.Record, tx *quipu.Tx) error {
+		return client.Transform(ctx, config, func(
+			_ context.Context, record quipu.Record, tx *quipu.Tx,
+		) error {
 			tx.Send(args[1], quipu.Record{Value: record.Value})
 			return nil
 		})
@@ -67,7 +71,8 @@ func produce(ctx context.Context, client *quipu.Client) error {
 	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		key, value, _ := strings.Cut(lines.Text(), ":")
-		if _, err := producer.Send(ctx, quipu.Record{Key: []byte(key), Value: []byte(value)}); err != nil {
+		record := quipu.Record{Key: []byte(key), Value: []byte(value)}
+		if _, err := producer.Send(ctx, record); err != nil {
 			return err
 		}
 	}

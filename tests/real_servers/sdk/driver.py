@@ -1,4 +1,7 @@
-"""The program of the conformance test for the blocking API of the Python library. See conformance.rs."""
+"""The program of the conformance test for the blocking API of the Python library.
+
+See conformance.rs.
+"""
 
 import os
 import signal

@@ -1,4 +1,7 @@
-"""The program of the conformance test for the asyncio API of the Python library. See conformance.rs."""
+"""The program of the conformance test for the asyncio API of the Python library.
+
+See conformance.rs.
+"""
 
 import asyncio
 import os

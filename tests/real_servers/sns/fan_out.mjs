@@ -10,7 +10,12 @@ const policies = {
 };
 for (const [QueueName, Attributes] of Object.entries(policies)) {
   await sqs.createQueue({ QueueName });
-  await sns.subscribe({ TopicArn, Protocol: "sqs", Endpoint: `arn:aws:sqs:eu-1:000000000000:${QueueName}`, Attributes });
+  await sns.subscribe({
+    TopicArn,
+    Protocol: "sqs",
+    Endpoint: `arn:aws:sqs:eu-1:000000000000:${QueueName}`,
+    Attributes,
+  });
 }
 for (const [StringValue, total] of [["eu", 5], ["us", 200], ["eu", 300]]) {
   const MessageAttributes = { region: { DataType: "String", StringValue } };

@@ -1,4 +1,6 @@
-"""A plugin of pytest for moto's tests: deletes all queues and topics between them, instead of calling moto's own API."""
+"""A plugin of pytest for moto's tests: deletes all queues and topics between them, instead of
+calling moto's own API."""
+
 import os
 
 import botocore.session
@@ -6,8 +8,10 @@ from moto.core.models import ServerModeMockAWS
 
 sqs, sns = (
     botocore.session.get_session().create_client(
-        service, region_name="us-east-1", endpoint_url=os.environ["TEST_SERVER_MODE_ENDPOINT"])
-    for service in ("sqs", "sns"))
+        service, region_name="us-east-1", endpoint_url=os.environ["TEST_SERVER_MODE_ENDPOINT"]
+    )
+    for service in ("sqs", "sns")
+)
 
 
 def reset(_):

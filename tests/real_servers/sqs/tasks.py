@@ -1,4 +1,5 @@
 """A worker with Celery. As a program, it sends tasks: the argument is their number."""
+
 import sys
 
 from celery import Celery
@@ -6,9 +7,15 @@ from celery import Celery
 app = Celery("tasks", broker="sqs://")
 # SQS delivers a message again that no worker has acknowledged, and keeps it as a dead letter in the
 # end.
-app.conf.update(task_default_queue="jobs", task_acks_late=True, task_acks_on_failure_or_timeout=False,
-                worker_prefetch_multiplier=1, worker_enable_remote_control=False,
-                worker_redirect_stdouts=False, broker_transport_options={"wait_time_seconds": 2, "polling_interval": 0.1})
+app.conf.update(
+    task_default_queue="jobs",
+    task_acks_late=True,
+    task_acks_on_failure_or_timeout=False,
+    worker_prefetch_multiplier=1,
+    worker_enable_remote_control=False,
+    worker_redirect_stdouts=False,
+    broker_transport_options={"wait_time_seconds": 2, "polling_interval": 0.1},
+)
 failed = set()
 
 

@@ -61,7 +61,9 @@ func main() {
 					check(err)
 					continue
 				}
-				_, err = client.DeleteMessage(ctx, &sqs.DeleteMessageInput{QueueUrl: url, ReceiptHandle: message.ReceiptHandle})
+				_, err = client.DeleteMessage(ctx, &sqs.DeleteMessageInput{
+					QueueUrl: url, ReceiptHandle: message.ReceiptHandle,
+				})
 				check(err)
 				fmt.Println("end", body)
 			}

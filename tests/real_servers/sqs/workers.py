@@ -1,8 +1,9 @@
 """Workers of a queue with boto3, while a node is killed. The argument is the number of messages.
 
-Each message is processed by one worker at a time. Some fail at first, and one always fails. Prints the number of processed
-messages, and the body of the dead letter.
+Each message is processed by one worker at a time. Some fail at first, and one always fails.
+Prints the number of processed messages, and the body of the dead letter.
 """
+
 import collections
 import json
 import random
@@ -19,7 +20,9 @@ BAD = "bad"
 
 
 def connect():
-    config = Config(retries={"max_attempts": 10, "mode": "standard"}, connect_timeout=3, read_timeout=40)
+    config = Config(
+        retries={"max_attempts": 10, "mode": "standard"}, connect_timeout=3, read_timeout=40
+    )
     return boto3.client("sqs", config=config)
 
 
@@ -27,7 +30,9 @@ sqs = connect()
 dead = sqs.create_queue(QueueName="jobs-dead")["QueueUrl"]
 arn = sqs.get_queue_attributes(QueueUrl=dead, AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
 policy = json.dumps({"deadLetterTargetArn": arn, "maxReceiveCount": 3})
-jobs = sqs.create_queue(QueueName="jobs", Attributes={"VisibilityTimeout": "20", "RedrivePolicy": policy})["QueueUrl"]
+jobs = sqs.create_queue(
+    QueueName="jobs", Attributes={"VisibilityTimeout": "20", "RedrivePolicy": policy}
+)["QueueUrl"]
 
 lock = threading.Lock()
 attempts, done, current = collections.Counter(), collections.Counter(), set()
@@ -35,12 +40,18 @@ attempts, done, current = collections.Counter(), collections.Counter(), set()
 
 def send():
     for first in range(0, COUNT, 10):
-        entries = [{"Id": str(n), "MessageBody": f"job {n}"} for n in range(first, min(first + 10, COUNT))]
+        entries = [
+            {"Id": str(n), "MessageBody": f"job {n}"} for n in range(first, min(first + 10, COUNT))
+        ]
         while entries:
             response = sqs.send_message_batch(QueueUrl=jobs, Entries=entries)
             failed = {entry["Id"] for entry in response.get("Failed", [])}
             entries = [entry for entry in entries if entry["Id"] in failed]
-    sqs.send_message(QueueUrl=jobs, MessageBody=BAD, MessageAttributes={"n": {"DataType": "Number", "StringValue": "7"}})
+    sqs.send_message(
+        QueueUrl=jobs,
+        MessageBody=BAD,
+        MessageAttributes={"n": {"DataType": "Number", "StringValue": "7"}},
+    )
 
 
 def work():
@@ -58,7 +69,9 @@ def work():
             with lock:
                 current.discard(message["MessageId"])
             if is_failure:
-                client.change_message_visibility(QueueUrl=jobs, ReceiptHandle=receipt, VisibilityTimeout=0)
+                client.change_message_visibility(
+                    QueueUrl=jobs, ReceiptHandle=receipt, VisibilityTimeout=0
+                )
             else:
                 client.delete_message(QueueUrl=jobs, ReceiptHandle=receipt)
                 with lock:
@@ -82,7 +95,8 @@ for thread in threads:
 if failures:
     sys.exit(1)
 print(f"processed {len(done)} messages")
-letter = sqs.receive_message(QueueUrl=dead, MessageAttributeNames=["All"], WaitTimeSeconds=5)["Messages"][0]
+letters = sqs.receive_message(QueueUrl=dead, MessageAttributeNames=["All"], WaitTimeSeconds=5)
+letter = letters["Messages"][0]
 print("dead letter:", letter["Body"], letter["MessageAttributes"]["n"]["StringValue"])
 sqs.delete_message(QueueUrl=dead, ReceiptHandle=letter["ReceiptHandle"])
 counts = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]

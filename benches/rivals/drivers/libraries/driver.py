@@ -32,7 +32,9 @@ class Quipu:
 
 class Kafka:
     def __init__(self):
-        self.producer = confluent_kafka.Producer({"bootstrap.servers": SERVERS, "enable.idempotence": True})
+        self.producer = confluent_kafka.Producer(
+            {"bootstrap.servers": SERVERS, "enable.idempotence": True}
+        )
 
     def produce(self, keys):
         def check(error, _):

@@ -32,7 +32,10 @@ func main() {
 	kind, servers := os.Args[1], os.Args[3]
 	value := make([]byte, must(strconv.Atoi(os.Args[2])))
 	rand.Read(value)
-	client := map[string]func(string) library{"quipu": connectQuipu, "kafka": connectKafka}[kind](servers)
+	client := map[string]func(string) library{
+		"quipu": connectQuipu,
+		"kafka": connectKafka,
+	}[kind](servers)
 	fmt.Println("ready")
 	for {
 		var command string
@@ -85,7 +88,9 @@ func (q quipuLibrary) flush() { check(q.producer.Flush(ctx)) }
 
 func (q quipuLibrary) values(group string) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		for record, err := range q.client.Consume(ctx, quipu.ConsumerConfig{Group: group, Topics: []string{topic}}) {
+		for record, err := range q.client.Consume(ctx, quipu.ConsumerConfig{
+			Group: group, Topics: []string{topic},
+		}) {
 			if check(err); !yield(record.Value) {
 				return
 			}
@@ -101,11 +106,15 @@ type kafkaLibrary struct {
 func connectKafka(servers string) library {
 	seeds := kgo.SeedBrokers(strings.Split(servers, ",")...)
 	// By default, only franz-go would compress the batches, in which all values are equal.
-	return kafkaLibrary{seeds, must(kgo.NewClient(seeds, kgo.ProducerBatchCompression(kgo.NoCompression())))}
+	return kafkaLibrary{
+		seeds,
+		must(kgo.NewClient(seeds, kgo.ProducerBatchCompression(kgo.NoCompression()))),
+	}
 }
 
 func (k kafkaLibrary) send(key, value []byte) {
-	k.producer.Produce(ctx, &kgo.Record{Topic: topic, Key: key, Value: value}, func(_ *kgo.Record, err error) { check(err) })
+	k.producer.Produce(ctx, &kgo.Record{Topic: topic, Key: key, Value: value},
+		func(_ *kgo.Record, err error) { check(err) })
 }
 
 func (k kafkaLibrary) flush() { check(k.producer.Flush(ctx)) }

@@ -1,12 +1,14 @@
 // Calls of the HTTP API.
 
-const authorization = () => localStorage.token ? { authorization: `Bearer ${localStorage.token}` } : {}
+const authorization = () =>
+  localStorage.token ? { authorization: `Bearer ${localStorage.token}` } : {}
 
 // Returns the response, or throws its error. The error has the code of the API, for example
 // `not_found`.
 async function check(response) {
   if (response.ok) return response
-  const { code = `status ${response.status}`, message = response.statusText } = await response.json().catch(() => ({}))
+  const { code = `status ${response.status}`, message = response.statusText } =
+    await response.json().catch(() => ({}))
   throw Object.assign(new Error(message), { code })
 }
 
@@ -26,24 +28,29 @@ export async function callPages(method, request = {}) {
   const response = await call(method, request)
   for (let token = response.next_page_token; token;) {
     const page = await call(method, { ...request, page_token: token })
-    for (const [name, value] of Object.entries(page)) if (Array.isArray(value)) response[name].push(...value)
+    for (const [name, value] of Object.entries(page)) {
+      if (Array.isArray(value)) response[name].push(...value)
+    }
     token = page.next_page_token
   }
   return response
 }
 
-const topicPath = (topic, parameters) => `/topics/${encodeURIComponent(topic)}?${new URLSearchParams(parameters)}`
+const topicPath = (topic, parameters) =>
+  `/topics/${encodeURIComponent(topic)}?${new URLSearchParams(parameters)}`
 
 // Stores a record. `parameters` is a list of pairs, because headers can be repeated.
 export async function produce(topic, parameters, value) {
-  const response = await fetch(topicPath(topic, parameters), { method: 'POST', headers: authorization(), body: value })
+  const response = await fetch(topicPath(topic, parameters),
+    { method: 'POST', headers: authorization(), body: value })
   return (await check(response)).json()
 }
 
 // Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that
 // arrive together.
 export async function* readLines(topic, parameters, signal) {
-  const response = await check(await fetch(topicPath(topic, parameters), { headers: authorization(), signal }))
+  const response = await check(
+    await fetch(topicPath(topic, parameters), { headers: authorization(), signal }))
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   for (let incomplete = ''; ;) {
     const { value, done } = await reader.read()

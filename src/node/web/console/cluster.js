@@ -27,16 +27,19 @@ export function problems() {
   return found && !isOutdated ? found : { ok, summary: 'Looking for problems…', findings: [] }
 }
 
-export const isHealthy = cluster => cluster.nodes.every(node => node.alive) && !cluster.offline_partitions
+export const isHealthy = cluster =>
+  cluster.nodes.every(node => node.alive) && !cluster.offline_partitions
 
 const note = ({ is_problem, about, what, remedy }) => h(`div.note${is_problem ? '.bad' : ''}`, {},
-  h('b', {}, about.slice(0, 3).join(', ')), ' ', withCommands(what), h('div.dim', {}, withCommands(remedy)))
+  h('b', {}, about.slice(0, 3).join(', ')), ' ', withCommands(what),
+  h('div.dim', {}, withCommands(remedy)))
 
 export async function cluster() {
   const found = problems(), { groups } = await callPages('GroupService/ListGroups')
   if (page.cluster.topic_count === 0 && found.ok) return welcome()
   const { produced, fetched, lag } = lastHour()
-  const slowestWrite = Math.max(...PRODUCE.map(method => slowest('quipu_rpc_request_duration_seconds', { method })))
+  const slowestWrite = Math.max(
+    ...PRODUCE.map(method => slowest('quipu_rpc_request_duration_seconds', { method })))
   return [
     h('h1', {}, h('span', {}, h(found.ok ? 'span.ok' : 'span.bad', {}, '● '), found.summary)),
     h('div.notes', {}, found.findings.map(note)),
@@ -74,23 +77,29 @@ async function backup() {
   const { restore } = bucket
   return [
     h('p', {}, h('code', {}, bucket.url), ' ', BUCKET_STATES[bucket.state]),
-    restore ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partitions} partitions.`) : [],
+    restore
+      ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partitions} partitions.`)
+      : [],
     restore?.error ? h('p.bad', {}, `The restore makes no progress: ${restore.error}`) : [],
-    (restore ?? bucket.last_restore)?.losses?.map(loss => h('p.warn', {}, `Lost in the restore: ${loss}`)) ?? [],
+    (restore ?? bucket.last_restore)?.losses
+      ?.map(loss => h('p.warn', {}, `Lost in the restore: ${loss}`)) ?? [],
     figures(
       { label: 'Age of the backup', value: hasAge ? duration(1000 * Math.max(...ages)) : '–' },
       { label: 'History limit', value: duration(Number(bucket.history_ms)) },
       { label: 'Uploads', value: `${size(rateOf('quipu_bucket_written_bytes_total'))}/s` },
       { label: 'Downloads', value: `${size(rateOf('quipu_bucket_read_bytes_total'))}/s` }),
-    h('p.dim', {}, withCommands('For the times to which you can restore, run: quipu backup status')),
+    h('p.dim', {},
+      withCommands('For the times to which you can restore, run: quipu backup status')),
   ]
 }
 
 // Returns the first page of an empty cluster.
 function welcome() {
   const examples = {
-    'In a terminal': 'quipu topic create orders\necho hello | quipu produce orders\nquipu consume orders --last 10',
-    'With curl': `curl -d hello ${location.origin}/topics/orders\ncurl ${location.origin}/topics/orders`,
+    'In a terminal': 'quipu topic create orders\necho hello | quipu produce orders\n' +
+      'quipu consume orders --last 10',
+    'With curl':
+      `curl -d hello ${location.origin}/topics/orders\ncurl ${location.origin}/topics/orders`,
     'With clients of Kafka': `bootstrap.servers=${location.host}`,
   }
   return [

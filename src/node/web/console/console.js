@@ -96,7 +96,8 @@ function badge(section) {
   if (!page.cluster) return h('small')
   if (section === 'cluster') {
     const isGood = isAnswering && isHealthy(page.cluster)
-    return h(isGood ? 'small.ok' : 'small.bad', { title: isGood ? 'healthy' : 'needs attention' }, '●')
+    return h(isGood ? 'small.ok' : 'small.bad',
+      { title: isGood ? 'healthy' : 'needs attention' }, '●')
   }
   const { topic_count } = page.cluster
   return h('small.x', {}, section === 'topics' && topic_count > 0 && count(topic_count))
@@ -125,10 +126,12 @@ function signIn({ message } = {}) {
     refresh()
   }
   return h('form', { onsubmit }, h('h1', {}, 'Sign in'),
-    h('label', {}, 'Your token', h('input', { name: 'token', type: 'password', autocomplete: 'current-password' })),
+    h('label', {}, 'Your token',
+      h('input', { name: 'token', type: 'password', autocomplete: 'current-password' })),
     h('p.dim', {}, message),
-    h('p.dim', {}, 'Use a token of quipu user create, or of your OpenID Connect issuer. Leave the field empty if you log in with a ' +
-      'client certificate, or through a proxy that adds your token.'),
+    h('p.dim', {}, 'Use a token of quipu user create, or of your OpenID Connect issuer. ' +
+      'Leave the field empty if you log in with a client certificate, ' +
+      'or through a proxy that adds your token.'),
     h('button.go', {}, 'Sign in'))
 }
 
@@ -157,11 +160,13 @@ async function refresh() {
 }
 
 function pressKey(event) {
-  if (event.target.matches('input, select, textarea') || event.ctrlKey || event.metaKey || event.altKey) return
+  if (event.target.matches('input, select, textarea') ||
+    event.ctrlKey || event.metaKey || event.altKey) return
   if (event.key === 'Enter') return event.target.closest('tr[tabindex]')?.click()
   const rows = [...document.querySelectorAll('main tbody [tabindex], main tbody td:first-child a')]
   const at = rows.indexOf(document.activeElement)
-  const search = document.querySelector('main input[type=search]') ?? document.querySelector('header input')
+  const search = document.querySelector('main input[type=search]') ??
+    document.querySelector('header input')
   const next = { j: rows[at + 1], k: rows[at - 1], '/': search }[event.key]
   if (next) {
     event.preventDefault()

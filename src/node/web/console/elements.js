@@ -9,34 +9,47 @@ const HANDLERS = ['onclick', 'oninput', 'onsubmit', 'onchange']
 // Creates an element. `name` can have classes: `span.bad`. Texts are never read as HTML.
 export function h(name, attributes = {}, ...children) {
   const [tag, ...classes] = name.split('.')
-  const element = SVG.has(tag) ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag)
+  const element = SVG.has(tag)
+    ? document.createElementNS('http://www.w3.org/2000/svg', tag)
+    : document.createElement(tag)
   if (classes.length > 0) element.setAttribute('class', classes.join(' '))
   for (const [key, value] of Object.entries(attributes)) {
     if (key.startsWith('on')) element[key] = value
-    else if (value !== undefined && value !== null && value !== false) element.setAttribute(key, value)
+    else if (value !== undefined && value !== null && value !== false) {
+      element.setAttribute(key, value)
+    }
   }
-  element.append(...children.flat(Infinity).filter(child => child !== undefined && child !== null && child !== false))
+  element.append(...children.flat(Infinity)
+    .filter(child => child !== undefined && child !== null && child !== false))
   return element
 }
 
 // Changes `from` to look like `to`. The focus, the selection and the text in fields stay, unless
 // the elements have different values of `data-key`.
 export function morph(from, to) {
-  if (from.nodeName !== to.nodeName || from.dataset?.key !== to.dataset?.key) return from.replaceWith(to)
+  if (from.nodeName !== to.nodeName || from.dataset?.key !== to.dataset?.key) {
+    return from.replaceWith(to)
+  }
   if (from.nodeType === Node.TEXT_NODE) {
     if (from.data !== to.data) from.data = to.data
     return
   }
-  for (const { name } of [...from.attributes]) if (!to.hasAttribute(name)) from.removeAttribute(name)
-  for (const { name, value } of to.attributes) if (from.getAttribute(name) !== value) from.setAttribute(name, value)
+  for (const { name } of [...from.attributes]) {
+    if (!to.hasAttribute(name)) from.removeAttribute(name)
+  }
+  for (const { name, value } of to.attributes) {
+    if (from.getAttribute(name) !== value) from.setAttribute(name, value)
+  }
   for (const name of HANDLERS) from[name] = to[name]
   const old = [...from.childNodes], next = [...to.childNodes]
   next.forEach((node, n) => old[n] ? morph(old[n], node) : from.append(node))
   old.slice(next.length).forEach(node => node.remove())
 }
 
-export const link = (text, ...path) => h('a', { href: '#' + path.map(encodeURIComponent).join('/') }, text)
-export const button = (text, onclick, kind = undefined) => h('button', { onclick, class: kind, type: 'button' }, text)
+export const link = (text, ...path) =>
+  h('a', { href: '#' + path.map(encodeURIComponent).join('/') }, text)
+export const button = (text, onclick, kind = undefined) =>
+  h('button', { onclick, class: kind, type: 'button' }, text)
 export const toggle = (text, isOn, onclick) =>
   h('button', { onclick, type: 'button', 'aria-pressed': `${isOn}` }, text)
 export const copyButton = text => button('Copy', event => {
@@ -53,19 +66,25 @@ export const withCommands = text => text.split(/(`[^`]+`|quipu [^;`]+)/).map(par
 })
 
 // Returns a time in the zone of the browser. Its title has the time in UTC.
-export const time = (at, digits = undefined) => h('time', { title: new Date(at).toISOString() }, timeText(at, digits))
+export const time = (at, digits = undefined) =>
+  h('time', { title: new Date(at).toISOString() }, timeText(at, digits))
 
 // Returns a table. A column is its name and its classes: n for numbers, m for stored text, w for
 // the widest one, c for a widest one in a single line, k for keys, b for those whose lines small
 // screens may break, x for those that small screens leave out. A row has `cells` and attributes.
-export const table = (columns, rows, empty = 'None') => rows.length === 0 ? h('p.dim', {}, empty) : h('table', {},
-  h('thead', {}, h('tr', {}, columns.map(([name, kind]) => h('th', { class: kind }, name)))),
-  h('tbody', {}, rows.map(({ cells, ...attributes }) =>
-    h('tr', attributes, cells.map((cell, n) => h('td', { class: columns[n][1] }, cell))))))
+export const table = (columns, rows, empty = 'None') => rows.length === 0
+  ? h('p.dim', {}, empty)
+  : h('table', {},
+    h('thead', {}, h('tr', {}, columns.map(([name, kind]) => h('th', { class: kind }, name)))),
+    h('tbody', {}, rows.map(({ cells, ...attributes }) =>
+      h('tr', attributes, cells.map((cell, n) => h('td', { class: columns[n][1] }, cell))))))
 
 // Returns the most important numbers of a screen. `line` has the values of a graph.
-export const figures = (...all) => h('div.figures', {}, all.map(({ label, value, unit, line, kind }) => h(line ? 'div.wide' : 'div', {},
-  h('span', {}, label), h('strong', { class: kind }, value, unit && h('small', {}, ` ${unit}`)), line && graph(label, line))))
+export const figures = (...all) => h('div.figures', {},
+  all.map(({ label, value, unit, line, kind }) => h(line ? 'div.wide' : 'div', {},
+    h('span', {}, label),
+    h('strong', { class: kind }, value, unit && h('small', {}, ` ${unit}`)),
+    line && graph(label, line))))
 
 // Returns the end of an axis: the next round number, such as 200, 500 or 1,000.
 export function axisEnd(values) {
@@ -76,22 +95,38 @@ export function axisEnd(values) {
 // Puts axes around a graph of the last hour, whose values go from 0 to `end`.
 export const withAxes = (svg, end, unit = '') => h('div.graph', {},
   h('div.values', {}, h('span', {}, short(end) + unit), h('span', {}, '0')), svg,
-  h('div.times', {}, [3, 2, 1].map(thirds => h('span', {}, minute(Date.now() - thirds * HOUR_MS / 3))), h('span', {}, 'now')))
+  h('div.times', {},
+    [3, 2, 1].map(thirds => h('span', {}, minute(Date.now() - thirds * HOUR_MS / 3))),
+    h('span', {}, 'now')))
 
 function graph(label, values) {
-  const end = axisEnd(values), last = values.length - 1, first = values.findIndex(value => value !== null)
-  const line = values.flatMap((value, n) => value === null ? [] : `${n},${(100 - value / end * 100).toFixed(1)}`).join(' L')
+  const end = axisEnd(values), last = values.length - 1
+  const first = values.findIndex(value => value !== null)
+  const line = values
+    .flatMap((value, n) => value === null ? [] : `${n},${(100 - value / end * 100).toFixed(1)}`)
+    .join(' L')
   // The pointer shows the highest value of each minute.
-  const steps = last / 60, tip = n => h('rect.tip', { x: n * steps, width: steps, height: 100 }, h('title', {},
-    `${minute(Date.now() - HOUR_MS + n * 6e4)}: ${short(Math.max(...values.slice(n * steps, (n + 1) * steps)))}`))
+  const steps = last / 60
+  const highest = n => Math.max(...values.slice(n * steps, (n + 1) * steps))
+  const tip = n => h('rect.tip', { x: n * steps, width: steps, height: 100 },
+    h('title', {}, `${minute(Date.now() - HOUR_MS + n * 6e4)}: ${short(highest(n))}`))
   const minutes = [...Array(60).keys()].filter(n => (n + 1) * steps > first)
-  const attributes = { viewBox: `0 0 ${last} 100`, preserveAspectRatio: 'none', role: 'img', 'aria-label': `${label} in the last hour` }
-  return withAxes(h('svg', attributes, first >= 0 &&
-    [h('path.area', { d: `M${first},100 L${line} V100 Z` }), h('path.line', { d: `M${line}` }), minutes.map(tip)]), end)
+  const attributes = {
+    viewBox: `0 0 ${last} 100`,
+    preserveAspectRatio: 'none',
+    role: 'img',
+    'aria-label': `${label} in the last hour`,
+  }
+  return withAxes(h('svg', attributes, first >= 0 && [
+    h('path.area', { d: `M${first},100 L${line} V100 Z` }),
+    h('path.line', { d: `M${line}` }),
+    minutes.map(tip),
+  ]), end)
 }
 
 // Returns the last line of a screen: the command that shows the same.
-export const terminal = command => h('footer', {}, 'Same in a terminal', h('code', {}, command), copyButton(command))
+export const terminal = command =>
+  h('footer', {}, 'Same in a terminal', h('code', {}, command), copyButton(command))
 
 // Returns a list of choices. An option is its value and its text.
 export const select = (attributes, options, chosen) => h('select', attributes,

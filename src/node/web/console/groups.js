@@ -192,11 +192,13 @@ function remove(group, offsets) {
   })
 }
 
-const nameOf = ({ member_id, instance_id, client_id }) => instance_id || client_id || member_id.slice(0, 8)
+const nameOf = ({ member_id, instance_id, client_id }) =>
+  instance_id || client_id || member_id.slice(0, 8)
 
 // Names a member that is connected, but does not continue.
-const stalled = member => h('div.note', {}, h('b', {}, nameOf(member)), ` at ${member.address} has committed nothing since `,
-  time(member.stalled_since_ms), `, although there are ${some(Number(member.lag), 'record')} for it.`,
+const stalled = member => h('div.note', {}, h('b', {}, nameOf(member)),
+  ` at ${member.address} has committed nothing since `, time(member.stalled_since_ms),
+  `, although there are ${some(Number(member.lag), 'record')} for it.`,
   h('div.dim', {}, 'See the log of this client. If you end it, other members get its partitions.'))
 
 function consumerGroup({ name, members }, offsets, filters) {

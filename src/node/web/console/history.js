@@ -25,8 +25,9 @@ async function load(current) {
   // During an upgrade, an older node ignores `history_of_group`. Without `names`, that node would
   // send all of its metrics.
   const request = { history_of_group: current.group, names: ['quipu_storage_disk_free'] }
-  const answers = await Promise.allSettled(page.cluster.nodes.filter(node => node.alive).map(({ id }) =>
-    call('ClusterService/GetMetrics', { ...request, node_id: id })))
+  const answers = await Promise.allSettled(
+    page.cluster.nodes.filter(node => node.alive)
+      .map(({ id }) => call('ClusterService/GetMetrics', { ...request, node_id: id })))
   current.graphs = addUp(answers.map(({ value }) => value?.history ?? []))
   page.draw()
 }

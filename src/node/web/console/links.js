@@ -10,24 +10,30 @@ import { count, duration, size, some, sum } from './text.js'
 const LIVE_LAG_MS = 5000
 const WAITING = ['COPYING', 'CONNECTING', 'PAUSED', 'NO_TOPICS']
 
-const behind = parts => sum(parts, part => Math.max(0, part.origin_high_watermark - part.end_offset))
+const behind = parts =>
+  sum(parts, part => Math.max(0, part.origin_high_watermark - part.end_offset))
 
 // Returns the worst state of partitions.
 function stateOf(parts, paused = false) {
   const isLive = part => part.state === 'MIRROR_STATE_COPYING' && part.lag_ms < LIVE_LAG_MS
   const states = parts.map(part => isLive(part) ? 'LIVE' : part.state.replace('MIRROR_STATE_', ''))
-  const worst = paused ? 'PAUSED' : states.find(state => state !== 'LIVE') ?? (states.length > 0 ? 'LIVE' : 'NO_TOPICS')
+  const worst = paused
+    ? 'PAUSED'
+    : states.find(state => state !== 'LIVE') ?? (states.length > 0 ? 'LIVE' : 'NO_TOPICS')
   const kind = worst === 'LIVE' ? 'ok' : WAITING.includes(worst) ? 'warn' : 'bad'
   return h(`span.${kind}`, {}, worst.toLowerCase().replaceAll('_', ' '))
 }
 
 export async function links() {
   const { links } = await callPages('LinkService/ListLinks')
-  const title = h('h1', {}, 'Links', h('small', {}, 'topics of other clusters that this one copies'))
+  const title = h('h1', {}, 'Links',
+    h('small', {}, 'topics of other clusters that this one copies'))
   if (links.length === 0) return [title,
-    h('p', {}, 'None. A link copies topics with their offsets and groups, so that this cluster can take over.'),
+    h('p', {}, 'None. A link copies topics with their offsets and groups, ' +
+      'so that this cluster can take over.'),
     terminal("quipu link create hq --from hq-1:7401 --topics '*'")]
-  const all = await Promise.all(links.map(({ name }) => callPages('LinkService/DescribeLink', { name })))
+  const all = await Promise.all(
+    links.map(({ name }) => callPages('LinkService/DescribeLink', { name })))
   const picked = all.find(({ link }) => link.name === page.picked) ?? all[0]
   const row = ({ link, partitions }) => ({
     ...opens(link.name === picked.link.name, () => { page.picked = link.name }),
@@ -47,7 +53,8 @@ export async function links() {
 }
 
 const lag = parts => behind(parts) > 0
-  ? `${some(behind(parts), 'record')}, ${duration(Math.max(0, ...parts.map(({ lag_ms }) => lag_ms)))}`
+  ? `${some(behind(parts), 'record')}, ` +
+    duration(Math.max(0, ...parts.map(({ lag_ms }) => lag_ms)))
   : 'none'
 
 function describe({ link: { name, paused }, partitions, groups, other_topics, origin_error }) {
@@ -63,11 +70,13 @@ function describe({ link: { name, paused }, partitions, groups, other_topics, or
   ] })
   return [
     origin_error && h('div.note.bad', {}, origin_error.message),
-    h('div.row', {}, partitions.length > 0 && button(`Move the topics of ${name} here…`, () => move(name), 'go'),
+    h('div.row', {},
+      partitions.length > 0 && button(`Move the topics of ${name} here…`, () => move(name), 'go'),
       button(paused ? 'Resume' : 'Pause', pause)),
     table([['Topic'], ['State'], ['Partitions', 'n x'], ['Records', 'n'], ['Lag', 'n'],
       ['Last answer', 'n']],
-      [...Map.groupBy(partitions, ({ topic }) => topic)].map(row), 'The link copies no topic at the moment.'),
+      [...Map.groupBy(partitions, ({ topic }) => topic)].map(row),
+      'The link copies no topic at the moment.'),
     groups.length > 0 && table(
       [['Group in the other cluster'], ['Lag there', 'n'], ['After a move', 'w']],
       groups.map(({ name, lag_records }) => ({
@@ -82,10 +91,14 @@ const move = name => ask({
   title: `Move the topics of ${name} here?`,
   action: 'Move',
   preview: async () => {
-    const { topics, missing_records } = await call('LinkService/PromoteLink', { name, validate_only: true })
+    const { topics, missing_records } =
+      await call('LinkService/PromoteLink', { name, validate_only: true })
     const missing = Number(missing_records ?? 0)
-    return [`${topics.join(', ')}: ${missing > 0 ? `${some(missing, 'record')} will be copied first, so nothing is lost` : 'all records are here'}. `
-      + 'Producers and groups continue in this cluster.', `Move ${some(topics.length, 'topic')}`]
+    const state = missing > 0
+      ? `${some(missing, 'record')} will be copied first, so nothing is lost`
+      : 'all records are here'
+    return [`${topics.join(', ')}: ${state}. Producers and groups continue in this cluster.`,
+      `Move ${some(topics.length, 'topic')}`]
   },
   run: async () => {
     await call('LinkService/PromoteLink', { name })

@@ -23,9 +23,12 @@ export async function queue({ name, paused, topics, webhook }, offsets, filters)
   const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms)))
   return [
     isBreakerOpen && h('div.note.bad', {},
-      'The circuit breaker is open, because many records in a row have failed. The records wait until a probe succeeds.'),
-    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && !webhook && !isBreakerOpen && h('div.note', {},
-      `${some(idle, 'record')} ${idle === 1 ? 'waits' : 'wait'}, but no worker has any. See whether the workers run.`),
+      'The circuit breaker is open, because many records in a row have failed. ' +
+      'The records wait until a probe succeeds.'),
+    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && !webhook &&
+      !isBreakerOpen && h('div.note', {},
+        `${some(idle, 'record')} ${idle === 1 ? 'waits' : 'wait'}, but no worker has any. ` +
+        'See whether the workers run.'),
     figures(
       { label: 'Waiting', value: count(waiting), line: lastHour(name).lag },
       { label: 'Leased', value: count(total('leased')) },
@@ -45,12 +48,15 @@ async function deadLetters(group, total) {
   if (total === 0) {
     return [h('p.dim', {}, 'None. Records come here after too many failures.'), terminal(list)]
   }
-  const { records } = await call('QueueService/ListFailedRecords', { filter: { group }, with_records: true, page_size: READ_MAX })
-  const errors = [...Map.groupBy(records, record => record.error)].sort(([, a], [, b]) => b.length - a.length)
+  const { records } = await call('QueueService/ListFailedRecords',
+    { filter: { group }, with_records: true, page_size: READ_MAX })
+  const errors = [...Map.groupBy(records, record => record.error)]
+    .sort(([, a], [, b]) => b.length - a.length)
   const [error, failed] = errors.find(([error]) => error === page.picked) ?? errors[0] ?? ['', []]
   const byError = ([text, records]) => ({
     ...opens(text === error, () => { page.picked = text }),
-    cells: [count(records.length), text, time(Math.min(...records.map(record => record.first_failed_ms))),
+    cells: [count(records.length), text,
+      time(Math.min(...records.map(record => record.first_failed_ms))),
       time(Math.max(...records.map(record => record.failed_ms)))],
   })
   const row = ({ topic, partition, offset, failures, failed_ms, record }) => ({ cells: [
@@ -61,11 +67,13 @@ async function deadLetters(group, total) {
   const change = (...what) => () => settle(group, error, ...what)
   return [
     table([['Records', 'n'], ['Error', 'w m'], ['First', 'x'], ['Last', 'x']], errors.map(byError)),
-    records.length < total && h('p.dim', {}, `The table shows the first ${count(records.length)} of ${count(total)} dead letters.`),
+    records.length < total && h('p.dim', {},
+      `The table shows the first ${count(records.length)} of ${count(total)} dead letters.`),
     h('div.row', {}, button('Redrive…', change('RedriveRecords'), 'go'),
       button('Redrive one…', change('RedriveRecords', 1)),
       h('span.grow'), button('Drop…', change('DropRecords'), 'no')),
-    table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']], failed.slice(0, SHOWN_MAX).map(row)),
+    table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']],
+      failed.slice(0, SHOWN_MAX).map(row)),
     terminal(error ? `quipu queue redrive ${group} --exact --error ${quote(error)}` : list),
   ]
 }
@@ -74,15 +82,19 @@ async function deadLetters(group, total) {
 function settle(group, error, method, max_records = 0) {
   const isDrop = method === 'DropRecords', action = isDrop ? 'Drop' : 'Redrive'
   const filter = { group, error, exact_error: true }
-  const change = validate_only => call(`QueueService/${method}`, { filter, max_records, validate_only })
+  const change = validate_only =>
+    call(`QueueService/${method}`, { filter, max_records, validate_only })
   ask({
     title: `${action} these dead letters?`,
     action,
     kind: isDrop ? 'no' : 'go',
     preview: async () => {
       const { records } = await change(true)
-      const effect = isDrop ? 'No worker will ever process them.' : 'They wait for workers again, with a new count of failures.'
-      return [[h('code', {}, error), h('br'), effect], `${action} ${some(Number(records), 'record')}`]
+      const effect = isDrop
+        ? 'No worker will ever process them.'
+        : 'They wait for workers again, with a new count of failures.'
+      return [[h('code', {}, error), h('br'), effect],
+        `${action} ${some(Number(records), 'record')}`]
     },
     run: async () => {
       await change(false)

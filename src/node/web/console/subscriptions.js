@@ -7,11 +7,13 @@ import { duration, some } from './text.js'
 
 export function subscriptions(group, isQueue) {
   const row = topic => {
-    const { filter = '', ending, config = {} } = group.subscriptions.find(found => found.topic === topic) ?? {}
+    const { filter = '', ending, config = {} } =
+      group.subscriptions.find(found => found.topic === topic) ?? {}
     const actions = [button('Filter…', () => changeFilter(group.name, topic, filter)),
       isQueue && group.topics.length > 1
         && [' ', button('Unsubscribe…', () => remove(group.name, topic))]]
-    return { cells: [[topic, config['sns.TopicArn'] && h('span.dim', {}, ' (SNS)')], filter || h('i.dim', {}, 'all records'),
+    return { cells: [[topic, config['sns.TopicArn'] && h('span.dim', {}, ' (SNS)')],
+      filter || h('i.dim', {}, 'all records'),
       ending ? h('span.dim', {}, 'ends after its earlier records') : actions] }
   }
   return [
@@ -31,7 +33,9 @@ const settingsOf = ({ max_attempts, ttl_ms, breaker_failures, webhook }) => [
 ].filter(Boolean).join(' · ')
 
 const change = (method, request) => call(`GroupService/${method}`, request).then(page.draw)
-const filterField = value => ({ name: 'filter', label: 'Filter', value, placeholder: "region = 'eu' AND value.total >= 100" })
+const filterField = value => ({
+  name: 'filter', label: 'Filter', value, placeholder: "region = 'eu' AND value.total >= 100",
+})
 
 const changeFilter = (group, topic, filter) => ask({
   title: `Which records of ${topic} does ${group} get?`,
@@ -43,16 +47,24 @@ const changeFilter = (group, topic, filter) => ask({
 const add = group => ask({
   title: `Subscribe ${group} to a topic`,
   action: 'Subscribe',
-  fields: [{ name: 'topic', label: 'Topic', required: true }, filterField(''), { name: 'boundary', label: 'Begin', options: [
-    ['LOG_BOUNDARY_LATEST', 'with new records'], ['LOG_BOUNDARY_EARLIEST', 'at the first record']] }],
-  run: ({ topic, filter, boundary }) => change('Subscribe', { group, topic, filter, start: { boundary } }),
+  fields: [
+    { name: 'topic', label: 'Topic', required: true },
+    filterField(''),
+    { name: 'boundary', label: 'Begin', options: [
+      ['LOG_BOUNDARY_LATEST', 'with new records'],
+      ['LOG_BOUNDARY_EARLIEST', 'at the first record'],
+    ] },
+  ],
+  run: ({ topic, filter, boundary }) =>
+    change('Subscribe', { group, topic, filter, start: { boundary } }),
 })
 
 const remove = (group, topic) => ask({
   title: `Unsubscribe ${group} from ${topic}?`,
   action: 'Unsubscribe',
   kind: 'no',
-  preview: async () => ['The queue still delivers the records that are stored now, but no later records.'],
+  preview: async () =>
+    ['The queue still delivers the records that are stored now, but no later records.'],
   run: () => change('Unsubscribe', { group, topic }),
 })
 
@@ -60,30 +72,46 @@ const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask
   title: `Settings of ${name}`,
   action: 'Save',
   fields: [
-    { name: 'attempts', label: 'Attempts before a record is a dead letter', type: 'number', min: 1, value: `${max_attempts}` },
-    { name: 'ttl', label: 'Seconds until a record expires (0 for never)', type: 'number', step: 'any', value: `${ttl_ms / 1000}` },
-    { name: 'breaker', label: 'Failed records that open the circuit breaker (0 for never)', type: 'number', value: `${breaker_failures}` },
+    { name: 'attempts', label: 'Attempts before a record is a dead letter',
+      type: 'number', min: 1, value: `${max_attempts}` },
+    { name: 'ttl', label: 'Seconds until a record expires (0 for never)',
+      type: 'number', step: 'any', value: `${ttl_ms / 1000}` },
+    { name: 'breaker', label: 'Failed records that open the circuit breaker (0 for never)',
+      type: 'number', value: `${breaker_failures}` },
   ],
   run: ({ attempts, ttl, breaker }) => change('AlterGroup',
-    { group: name, max_attempts: Number(attempts), ttl_ms: Math.round(ttl * 1000), breaker_failures: Number(breaker) }),
+    { group: name, max_attempts: Number(attempts), ttl_ms: Math.round(ttl * 1000),
+      breaker_failures: Number(breaker) }),
 })
 
 // The cluster never returns the URL or the secret, so empty fields keep them.
 function changeWebhook({ name, webhook }) {
-  const newSecret = `whsec_${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(33))))}`
+  const newSecret =
+    `whsec_${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(33))))}`
   const hasUrl = Boolean(webhook?.host), placeholder = hasUrl ? 'unchanged' : ''
   ask({
     title: `Webhook of ${name}`,
     action: 'Save',
     fields: [
-      ...webhook ? [{ name: 'removes', label: 'Action', options: [['', 'change the webhook'], ['yes', 'remove the webhook']] }] : [],
+      ...webhook
+        ? [{ name: 'removes', label: 'Action',
+          options: [['', 'change the webhook'], ['yes', 'remove the webhook']] }]
+        : [],
       { name: 'url', label: 'URL', type: 'url', placeholder },
-      { name: 'secret', label: hasUrl ? 'New secret' : 'Secret (copy it now: it is not shown again)', value: hasUrl ? '' : newSecret, placeholder },
-      { name: 'concurrency', label: 'Requests at a time', type: 'number', min: 1, value: webhook?.concurrency ?? 8 },
-      { name: 'timeout', label: 'Timeout in seconds', type: 'number', step: 'any', value: (webhook?.timeout_ms ?? 15_000) / 1000 },
+      { name: 'secret',
+        label: hasUrl ? 'New secret' : 'Secret (copy it now: it is not shown again)',
+        value: hasUrl ? '' : newSecret, placeholder },
+      { name: 'concurrency', label: 'Requests at a time', type: 'number', min: 1,
+        value: webhook?.concurrency ?? 8 },
+      { name: 'timeout', label: 'Timeout in seconds', type: 'number', step: 'any',
+        value: (webhook?.timeout_ms ?? 15_000) / 1000 },
     ],
-    run: ({ removes, url, secret, concurrency, timeout }) => change('AlterGroup', { group: name, webhook: removes ? { url: '' } : {
-      url: url || undefined, secrets: secret ? [secret] : [], concurrency: Number(concurrency), timeout_ms: Math.round(timeout * 1000),
-    } }),
+    run: ({ removes, url, secret, concurrency, timeout }) => change('AlterGroup', {
+      group: name,
+      webhook: removes ? { url: '' } : {
+        url: url || undefined, secrets: secret ? [secret] : [],
+        concurrency: Number(concurrency), timeout_ms: Math.round(timeout * 1000),
+      },
+    }),
   })
 }

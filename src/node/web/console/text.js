@@ -3,7 +3,8 @@
 export const count = number => Math.round(number).toLocaleString('en')
 export const short = new Intl.NumberFormat('en', { notation: 'compact' }).format
 export const some = (number, thing) => `${count(number)} ${thing}${number === 1 ? '' : 's'}`
-export const rate = number => number >= 10 ? count(number) : number >= 0.05 ? number.toFixed(1) : '0'
+export const rate = number =>
+  number >= 10 ? count(number) : number >= 0.05 ? number.toFixed(1) : '0'
 export const sum = (items, of) => items.reduce((total, item) => total + of(item), 0)
 
 // Quotes a text for a shell.
@@ -18,19 +19,23 @@ export function size(bytes) {
 const UNITS = [['d', 864e5], ['h', 36e5], ['min', 6e4], ['s', 1e3]]
 
 export function duration(ms) {
-  const [unit, length] = UNITS.find(([unit, length]) => ms >= (unit === 's' ? 1 : 1.5) * length) ?? ['ms', 1]
+  const [unit, length] =
+    UNITS.find(([unit, length]) => ms >= (unit === 's' ? 1 : 1.5) * length) ?? ['ms', 1]
   return `${Math.round(ms / length)} ${unit}`
 }
 
-export const date = ms => new Date(ms).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' })
+export const date = ms =>
+  new Date(ms).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' })
 
-export const minute = new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit' }).format
+export const minute =
+  new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit' }).format
 
 const CLOCK = { hour: '2-digit', minute: '2-digit', second: '2-digit' }
 
 // Returns a time in the zone of the browser, with its date if that is not today.
 export function time(at, digits = undefined) {
-  const text = new Date(at).toLocaleTimeString('en-GB', digits ? { ...CLOCK, fractionalSecondDigits: digits } : CLOCK)
+  const text = new Date(at).toLocaleTimeString('en-GB',
+    digits ? { ...CLOCK, fractionalSecondDigits: digits } : CLOCK)
   return new Date(at).toDateString() === new Date().toDateString() ? text : `${date(at)}, ${text}`
 }
 

@@ -35,9 +35,11 @@ async function countMinutes(topic, minutes) {
   const start = Math.floor(Date.now() / 6e4 - MINUTES + 1) * 6e4
   const times = Array.from({ length: MINUTES }, (_, n) => start + n * 6e4)
   const lookUp = async spec =>
-    sum((await call('LogService/ListOffsets', { topic, spec })).offsets, ({ offset }) => Number(offset))
+    sum((await call('LogService/ListOffsets', { topic, spec })).offsets,
+      ({ offset }) => Number(offset))
   for (const time_ms of times) minutes.offsets[time_ms] ??= await lookUp({ time_ms })
-  const ends = [...times.slice(1).map(at => minutes.offsets[at]), await lookUp({ boundary: 'LOG_BOUNDARY_LATEST' })]
+  const ends = [...times.slice(1).map(at => minutes.offsets[at]),
+    await lookUp({ boundary: 'LOG_BOUNDARY_LATEST' })]
   minutes.bars = times.map((at, n) => ({ at, records: ends[n] - minutes.offsets[at] }))
   page.draw()
 }
@@ -48,8 +50,12 @@ function graph(topic, bars) {
     x: n * 10, width: 8.4, y: 54 - records / most * 52, height: records / most * 52 + 2,
     onclick: () => { location.hash = recordsAt(topic, { from: new Date(at).toISOString() }) },
   }, h('title', {}, `${minute(at)}: ${some(records, 'record')}`))
-  const attributes = { viewBox: `0 0 ${MINUTES * 10 - 1.6} 56`, preserveAspectRatio: 'none', role: 'img',
-    'aria-label': 'Records per minute in the last hour' }
+  const attributes = {
+    viewBox: `0 0 ${MINUTES * 10 - 1.6} 56`,
+    preserveAspectRatio: 'none',
+    role: 'img',
+    'aria-label': 'Records per minute in the last hour',
+  }
   return withAxes(h('svg', attributes, bars.map(bar)), most, '/min')
 }
 
@@ -194,11 +200,18 @@ function records(topic, reading) {
 // The replicas of each partition.
 function replicas(partitions) {
   const bad = ({ unavailable_replicas }) => unavailable_replicas.map(replica =>
-    `node ${replica.node_id} ${replica.reason.replace('UNAVAILABLE_REASON_', '').replace('_', ' ').toLowerCase()}`).join(', ')
+    `node ${replica.node_id} ` +
+    replica.reason.replace('UNAVAILABLE_REASON_', '').replace('_', ' ').toLowerCase()).join(', ')
   return table([['Partition', 'n'], ['Leader', 'n'], ['Replicas', 'm b'],
     ['First offset', 'n x'], ['End', 'n'], ['Problems', 'w']],
-    partitions.map(partition => ({ cells: [`${partition.index}`, partition.leader_id ? `node ${partition.leader_id}` : h('span.bad', {}, 'none'),
-      partition.replicas.join(' '), count(partition.log_start_offset), count(partition.high_watermark), h('span.bad', {}, bad(partition))] })))
+    partitions.map(partition => ({ cells: [
+      `${partition.index}`,
+      partition.leader_id ? `node ${partition.leader_id}` : h('span.bad', {}, 'none'),
+      partition.replicas.join(' '),
+      count(partition.log_start_offset),
+      count(partition.high_watermark),
+      h('span.bad', {}, bad(partition)),
+    ] })))
 }
 
 // Returns the number of records. Compaction and partitions without a leader make it inexact.

@@ -68,7 +68,8 @@ export async function topics() {
     callPages('TopicService/ListTopics'), callPages('GroupService/ListGroups'),
   ])
   const found = topics.filter(({ name }) => name.includes(page.search)).slice(0, SHOWN_MAX)
-  const rates = new Map(found.map(({ name }) => [name, rateOf('quipu_topic_produced_records_total', { topic: name })]))
+  const rates = new Map(found.map(({ name }) =>
+    [name, rateOf('quipu_topic_produced_records_total', { topic: name })]))
   const named = groups.filter(({ name }) => page.search && name.includes(page.search))
     .slice(0, SUGGESTED_MAX)
   const readers = readersOf(groups)
@@ -83,7 +84,8 @@ export async function topics() {
     withCommas(readers(name).map(groupLink)),
   ] })
   return [
-    h('h1', {}, 'Topics', h('small', {}, `${count(topics.length)} with ${size(sum(topics, topic => Number(topic.size_bytes ?? 0)))}`),
+    h('h1', {}, 'Topics', h('small', {},
+      `${count(topics.length)} with ${size(sum(topics, topic => Number(topic.size_bytes ?? 0)))}`),
       h('span.grow'), button('New topic', createTopic, 'go')),
     table([['Topic'], ['Partitions', 'n x'], ['Size', 'n'], ['Produced', 'n'], ['', 'x'],
       ['Consumed', 'n x'], ['Groups and queues', 'w x']],

@@ -9,12 +9,17 @@ import { page } from './page.js'
 let traced = null
 addEventListener('hashchange', () => { traced = null })
 
-const words = name => name.replace(/^(TRACE_KIND|RECORD_STATE)_/, '').replace('_', ' ').toLowerCase()
-const STATES = { RECORD_STATE_DONE: 'nothing left to do: see the history', RECORD_STATE_NOT_MATCHING: 'not matching the present filter' }
+const words = name =>
+  name.replace(/^(TRACE_KIND|RECORD_STATE)_/, '').replace('_', ' ').toLowerCase()
+const STATES = {
+  RECORD_STATE_DONE: 'nothing left to do: see the history',
+  RECORD_STATE_NOT_MATCHING: 'not matching the present filter',
+}
 const groupLink = name => name && link(name, 'group', name)
 
 export async function trace(topic, partition, offset) {
-  const { events, groups } = await (traced ??= callPages('GroupService/TraceRecord', { topic, partition: Number(partition), offset }))
+  const { events, groups } = await (traced ??= callPages('GroupService/TraceRecord',
+    { topic, partition: Number(partition), offset }))
   const refresh = () => {
     traced = null
     page.draw()
@@ -30,7 +35,8 @@ export async function trace(topic, partition, offset) {
     h('h2', {}, 'History'),
     table([['Time', 'm'], ['Group or queue'], ['Delivery', 'n x'], ['Event'],
       ['Error', 'w m x']], events.map(event => ({ cells: [
-      time(event.time_ms, 3), groupLink(event.group), event.delivery > 0 && `${event.delivery}`, words(event.kind), event.error] }))),
+      time(event.time_ms, 3), groupLink(event.group), event.delivery > 0 && `${event.delivery}`,
+      words(event.kind), event.error] }))),
     terminal(`quipu trace ${topic} ${partition} ${offset}`),
   ]
 }

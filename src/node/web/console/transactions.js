@@ -20,16 +20,19 @@ const abort = id => ask({
 })
 
 const note = ({ id, user, is_open, age_ms, timeout_ms, topics }) => h('div.note', {},
-  'Readers of ', h('b', {}, topics.map(({ topic }) => topic).join(', ')), ' wait for the transaction ', h('b', {}, id),
+  'Readers of ', h('b', {}, topics.map(({ topic }) => topic).join(', ')),
+  ' wait for the transaction ', h('b', {}, id),
   `${user && ` of ${user}`}, which began ${duration(Number(age_ms))} ago.`,
   is_open
-    ? h('div.row', {}, h('span.dim', {}, `It ends with its client, or after ${duration(Number(timeout_ms))}.`),
+    ? h('div.row', {},
+      h('span.dim', {}, `It ends with its client, or after ${duration(Number(timeout_ms))}.`),
       button('Abort…', () => abort(id), 'no'))
     : h('div.dim', {}, 'It has ended. Some partitions learn this when they have a leader.'))
 
 // Returns notes about the transactions that readers of these topics wait for.
 export async function longTransactions(names) {
   const { transactions } = await callPages('TransactionService/ListTransactions')
-  const delaysReaders = ({ age_ms, topics }) => age_ms > LONG_MS && topics.some(({ topic }) => names.includes(topic))
+  const delaysReaders = ({ age_ms, topics }) =>
+    age_ms > LONG_MS && topics.some(({ topic }) => names.includes(topic))
   return transactions.filter(delaysReaders).map(note)
 }

@@ -10,7 +10,10 @@ import java.util.Map;
 import java.util.Random;
 import java.util.TreeMap;
 
-/** Changes a table of PostgreSQL, and compares it with Debezium's topic: `Changes SERVERS DATABASE_PORT CONNECT_PORT`. */
+/**
+ * Changes a table of PostgreSQL, and compares it with Debezium's topic:
+ * `Changes SERVERS DATABASE_PORT CONNECT_PORT`.
+ */
 public class Changes {
     static final String TOPIC = "shop.public.prices";
     static final int KEYS = 100;
@@ -27,8 +30,10 @@ public class Changes {
                 "database.user", "postgres",
                 "database.dbname", "postgres",
                 "topic.prefix", "shop"));
-        var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:" + connectPort + "/connectors/shop/config"))
-                .header("Content-Type", "application/json").PUT(HttpRequest.BodyPublishers.ofString(config)).build();
+        var request = HttpRequest.newBuilder(
+                URI.create("http://127.0.0.1:" + connectPort + "/connectors/shop/config"))
+                .header("Content-Type", "application/json")
+                .PUT(HttpRequest.BodyPublishers.ofString(config)).build();
         var client = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
         while (true) {
             try {
@@ -51,7 +56,8 @@ public class Changes {
             int id = 11 + random.nextInt(KEYS - 10);
             database.execute(change % 5 == 1
                     ? "DELETE FROM prices WHERE id = " + id
-                    : "INSERT INTO prices VALUES (%d, %d) ON CONFLICT (id) DO UPDATE SET price = excluded.price"
+                    : ("INSERT INTO prices VALUES (%d, %d) "
+                            + "ON CONFLICT (id) DO UPDATE SET price = excluded.price")
                             .formatted(id, change));
             Thread.sleep(2);
         }
@@ -87,7 +93,8 @@ public class Changes {
                     table.put(id, JSON.readTree(record.value()).at("/after/price").asInt(-1));
                 }
             }
-            state = "%d records after %d changes, with the rows %s".formatted(records.size(), CHANGES, table);
+            state = "%d records after %d changes, with the rows %s"
+                    .formatted(records.size(), CHANGES, table);
             if (table.equals(expected) && records.size() <= 2 * KEYS) {
                 System.out.println(state);
                 return;

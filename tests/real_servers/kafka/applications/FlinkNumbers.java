@@ -20,9 +20,13 @@ import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
  */
 public class FlinkNumbers {
     enum End {
-        /** The process is killed after a checkpoint. The next process must commit its transactions. */
+        /**
+         * The process is killed after a checkpoint. The next process must commit its transactions.
+         */
         BEFORE_COMMIT,
-        /** The process is killed between checkpoints. The next process must abort its transactions. */
+        /**
+         * The process is killed between checkpoints. The next process must abort its transactions.
+         */
         BEFORE_CHECKPOINT,
         /** The process writes all remaining numbers. */
         FINISH
@@ -70,7 +74,8 @@ public class FlinkNumbers {
     static Optional<Path> lastCheckpoint(Path directory) throws IOException {
         try (var files = Files.walk(Files.createDirectories(directory))) {
             return files.filter(file -> file.endsWith("_metadata")).map(Path::getParent)
-                    .max(Comparator.comparing(path -> Long.valueOf(path.toString().replaceAll(".*chk-", ""))));
+                    .max(Comparator.comparing(
+                            path -> Long.valueOf(path.toString().replaceAll(".*chk-", ""))));
         }
     }
 
@@ -83,11 +88,13 @@ public class FlinkNumbers {
         config.setString("taskmanager.bind-host", "127.0.0.1");
         config.setString("execution.checkpointing.interval", "1s");
         config.setString("execution.checkpointing.dir", checkpoints.toUri().toString());
-        config.setString("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION");
+        config.setString("execution.checkpointing.externalized-checkpoint-retention",
+                "RETAIN_ON_CANCELLATION");
         // A restart would hide an error of the server.
         config.setString("restart-strategy.type", "none");
         lastCheckpoint(checkpoints)
-                .ifPresent(path -> config.setString("execution.state-recovery.path", path.toUri().toString()));
+                .ifPresent(path -> config.setString(
+                        "execution.state-recovery.path", path.toUri().toString()));
         KafkaSink<String> sink = KafkaSink.<String>builder()
                 .setBootstrapServers(arguments[0])
                 .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)

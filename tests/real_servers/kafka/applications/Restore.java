@@ -18,7 +18,10 @@ import org.apache.kafka.streams.processor.StateRestoreListener;
 import org.apache.kafka.streams.state.KeyValueStore;
 import org.apache.kafka.streams.state.QueryableStoreTypes;
 
-/** Counts records with Kafka Streams, and restores the counts from the changelog: `Restore SERVERS DIRECTORY`. */
+/**
+ * Counts records with Kafka Streams, and restores the counts from the changelog:
+ * `Restore SERVERS DIRECTORY`.
+ */
 public class Restore implements StateRestoreListener {
     static final int KEYS = 100;
     static final int ROUNDS = 300;
@@ -36,7 +39,10 @@ public class Restore implements StateRestoreListener {
     @Override
     public void onRestoreEnd(TopicPartition partition, String store, long records) {}
 
-    /** Runs Streams in an empty directory until all records are counted. Returns the number of restored records. */
+    /**
+     * Runs Streams in an empty directory until all records are counted. Returns the number of
+     * restored records.
+     */
     static long count(String servers, String directory) throws Exception {
         Properties config = new Properties();
         config.put(StreamsConfig.APPLICATION_ID_CONFIG, "restore");
@@ -58,7 +64,8 @@ public class Restore implements StateRestoreListener {
             streams.setGlobalStateRestoreListener(listener);
             streams.start();
             Map<String, Long> counts = Map.of();
-            while (counts.size() < KEYS || counts.values().stream().anyMatch(count -> count != ROUNDS)) {
+            while (counts.size() < KEYS
+                    || counts.values().stream().anyMatch(count -> count != ROUNDS)) {
                 Thread.sleep(100);
                 counts = counts(streams);
                 if (streams.state().hasStartedOrFinishedShuttingDown()
@@ -72,7 +79,8 @@ public class Restore implements StateRestoreListener {
 
     /** Returns the content of the store, or nothing while the store is not available. */
     static Map<String, Long> counts(KafkaStreams streams) {
-        var query = StoreQueryParameters.fromNameAndType("counts", QueryableStoreTypes.<String, Long>keyValueStore());
+        var query = StoreQueryParameters.fromNameAndType(
+                "counts", QueryableStoreTypes.<String, Long>keyValueStore());
         try (var entries = streams.store(query).all()) {
             Map<String, Long> counts = new TreeMap<>();
             entries.forEachRemaining(entry -> counts.put(entry.key, entry.value));
@@ -84,7 +92,8 @@ public class Restore implements StateRestoreListener {
 
     static void produce(String servers) {
         Map<String, Object> config = Map.of("bootstrap.servers", servers);
-        try (var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer())) {
+        try (var producer =
+                new KafkaProducer<>(config, new StringSerializer(), new StringSerializer())) {
             for (int round = 0; round < ROUNDS; round++) {
                 for (int key = 0; key < KEYS; key++) {
                     producer.send(new ProducerRecord<>("updates", "key " + key, "1"));
@@ -103,7 +112,8 @@ public class Restore implements StateRestoreListener {
         long restored = 0;
         for (int run = 1; run <= 10; run++) {
             restored = count(servers, arguments[1] + "/" + run);
-            System.out.println("restored " + restored + " records after " + KEYS * ROUNDS + " updates");
+            System.out.println(
+                    "restored " + restored + " records after " + KEYS * ROUNDS + " updates");
             if (restored >= KEYS && restored <= 2 * KEYS) {
                 return;
             }

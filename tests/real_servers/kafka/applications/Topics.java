@@ -13,11 +13,14 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 
 /** Creates a topic, or prints its committed values: `Topics SERVERS create|print TOPIC`. */
 public class Topics {
-    static final Map<String, String> COMPACTED = Map.of("cleanup.policy", "compact", "max.compaction.lag.ms", "1");
+    static final Map<String, String> COMPACTED =
+            Map.of("cleanup.policy", "compact", "max.compaction.lag.ms", "1");
 
-    static void create(String servers, String topic, int partitions, Map<String, String> config) throws Exception {
+    static void create(String servers, String topic, int partitions, Map<String, String> config)
+            throws Exception {
         try (Admin admin = Admin.create(Map.of("bootstrap.servers", servers))) {
-            admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 3).configs(config))).all().get();
+            admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 3).configs(config)))
+                    .all().get();
         } catch (ExecutionException error) {
             // The client repeats the request if a killed node does not answer it.
             if (!(error.getCause() instanceof TopicExistsException)) {
@@ -29,15 +32,19 @@ public class Topics {
     /** Returns the committed records of all partitions. */
     static List<ConsumerRecord<String, String>> read(String servers, String topic) {
         Map<String, Object> config = Map.of(
-                "bootstrap.servers", servers, "isolation.level", "read_committed", "auto.offset.reset", "none");
-        try (var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
+                "bootstrap.servers", servers,
+                "isolation.level", "read_committed",
+                "auto.offset.reset", "none");
+        try (var consumer =
+                new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
             var partitions = consumer.partitionsFor(topic).stream()
                     .map(partition -> new TopicPartition(topic, partition.partition())).toList();
             consumer.assign(partitions);
             consumer.seekToBeginning(partitions);
             var ends = consumer.endOffsets(partitions);
             var records = new ArrayList<ConsumerRecord<String, String>>();
-            while (partitions.stream().anyMatch(partition -> consumer.position(partition) < ends.get(partition))) {
+            while (partitions.stream()
+                    .anyMatch(partition -> consumer.position(partition) < ends.get(partition))) {
                 consumer.poll(Duration.ofMillis(100)).forEach(records::add);
             }
             return records;

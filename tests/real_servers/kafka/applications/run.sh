@@ -12,9 +12,11 @@ java=("${child[@]}" java -Xmx512m -XX:TieredStopAtLevel=1)
 
 install() {
     setpriv --version
-    test "$1" != debezium || test -x "$(pg_config --bindir)/postgres" || { echo "PostgreSQL is missing" >&2; exit 1; }
+    test "$1" != debezium || test -x "$(pg_config --bindir)/postgres" ||
+        { echo "PostgreSQL is missing" >&2; exit 1; }
     test "$1" = streams || test -e "$1.done" || {
-        mvn --quiet --batch-mode --file "$sources/$1.xml" dependency:copy-dependencies -DoutputDirectory="$PWD/$1"
+        mvn --quiet --batch-mode --file "$sources/$1.xml" dependency:copy-dependencies \
+            -DoutputDirectory="$PWD/$1"
         touch "$1.done"
     }
 }
@@ -29,7 +31,9 @@ flink() {
     local count=20000 end status
     compile FlinkNumbers 'flink/*'
     "${java[@]}" Topics "$servers" create numbers
-    local job=("${java[@]}" -Djava.io.tmpdir="$directory" FlinkNumbers "$servers" "$directory" $count)
+    local job=(
+        "${java[@]}" -Djava.io.tmpdir="$directory" FlinkNumbers "$servers" "$directory" $count
+    )
     for end in BEFORE_COMMIT BEFORE_CHECKPOINT BEFORE_COMMIT; do
         status=0
         "${job[@]}" $end || status=$?
@@ -58,7 +62,8 @@ debezium() {
         chmod a+x "$directory"
         chown nobody "$directory/database"
     fi
-    "${user[@]}" "$programs/initdb" --no-sync --auth trust --username postgres "$directory/database" > /dev/null
+    "${user[@]}" "$programs/initdb" --no-sync --auth trust --username postgres \
+        "$directory/database" > /dev/null
     "${user[@]}" "$programs/postgres" -D "$directory/database" -h 127.0.0.1 -p "$1" -k '' \
         -c wal_level=logical -c fsync=off > "$directory/database.log" 2>&1 &
     # SIGQUIT lets PostgreSQL release its shared memory.
@@ -77,7 +82,8 @@ status.storage.topic=connect-status
 offset.flush.interval.ms=500
 plugin.discovery=service_load
 END
-    "${java[@]}" org.apache.kafka.connect.cli.ConnectDistributed "$directory/connect.properties" >&2 &
+    "${java[@]}" org.apache.kafka.connect.cli.ConnectDistributed \
+        "$directory/connect.properties" >&2 &
     until "$programs/pg_isready" --quiet -h 127.0.0.1 -p "$1"; do sleep 1; done
     "${java[@]}" Changes "$servers" "$1" "$2"
 }

@@ -47,8 +47,10 @@ func connect(options ...kgo.Opt) *kgo.Client {
 }
 
 func produce(topic string) {
-	codecs := []kgo.CompressionCodec{kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(),
-		kgo.Lz4Compression(), kgo.ZstdCompression()}
+	codecs := []kgo.CompressionCodec{
+		kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(),
+		kgo.Lz4Compression(), kgo.ZstdCompression(),
+	}
 	names := []string{"none", "gzip", "snappy", "lz4", "zstd"}
 	var longest time.Duration
 	for i, codec := range codecs {
@@ -58,7 +60,9 @@ func produce(topic string) {
 			var records []*kgo.Record
 			for n := first; n < first+10; n++ {
 				value := fmt.Sprintf("%s %d", names[i], n)
-				records = append(records, &kgo.Record{Topic: topic, Key: []byte(strconv.Itoa(n)), Value: []byte(value)})
+				records = append(records, &kgo.Record{
+					Topic: topic, Key: []byte(strconv.Itoa(n)), Value: []byte(value),
+				})
 			}
 			must(client.ProduceSync(context.Background(), records...).FirstErr())
 			if first > 0 {
@@ -72,9 +76,16 @@ func produce(topic string) {
 
 func consume(group, reset string, count int, topics []string) {
 	offsets := map[string]kgo.Offset{
-		"earliest": kgo.NewOffset().AtStart(), "latest": kgo.NewOffset().AtEnd(), "none": kgo.NoResetOffset()}
-	options := []kgo.Opt{kgo.ConsumerGroup(group), kgo.InstanceID("reader"), kgo.ConsumeTopics(topics...),
-		kgo.ConsumeResetOffset(offsets[reset])}
+		"earliest": kgo.NewOffset().AtStart(),
+		"latest":   kgo.NewOffset().AtEnd(),
+		"none":     kgo.NoResetOffset(),
+	}
+	options := []kgo.Opt{
+		kgo.ConsumerGroup(group),
+		kgo.InstanceID("reader"),
+		kgo.ConsumeTopics(topics...),
+		kgo.ConsumeResetOffset(offsets[reset]),
+	}
 	if os.Getenv("PROTOCOL") == "consumer" {
 		options = append(options, kgo.ServerSideBalancer())
 	}
@@ -82,7 +93,9 @@ func consume(group, reset string, count int, topics []string) {
 	found := map[string]bool{}
 	for len(found) < count {
 		fetches := client.PollFetches(context.Background())
-		fetches.EachRecord(func(record *kgo.Record) { found[record.Topic+" "+string(record.Value)] = true })
+		fetches.EachRecord(func(record *kgo.Record) {
+			found[record.Topic+" "+string(record.Value)] = true
+		})
 		fetches.EachError(func(_ string, _ int32, err error) {
 			if errors.Is(err, kerr.OffsetOutOfRange) {
 				found["out of range"] = true
@@ -99,17 +112,25 @@ func consume(group, reset string, count int, topics []string) {
 // transform copies the records of a topic in transactions, each to the same partition of another
 // topic. It returns the first error: the client cannot continue after some failures of a node.
 func transform(source, target string) error {
-	session, err := kgo.NewGroupTransactSession(login(kgo.TransactionalID("transform"), kgo.ConsumerGroup("transform"),
-		kgo.InstanceID("transform"), kgo.ConsumeTopics(source), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
-		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.RequireStableFetchOffsets(),
-		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
+	session, err := kgo.NewGroupTransactSession(login(
+		kgo.TransactionalID("transform"),
+		kgo.ConsumerGroup("transform"),
+		kgo.InstanceID("transform"),
+		kgo.ConsumeTopics(source),
+		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+		kgo.RequireStableFetchOffsets(),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()),
+	)...)
 	must(err)
 	defer session.Close()
 	for {
 		fetches := session.PollRecords(context.Background(), 20)
 		var records []*kgo.Record
 		fetches.EachRecord(func(record *kgo.Record) {
-			records = append(records, &kgo.Record{Topic: target, Partition: record.Partition, Value: record.Value})
+			records = append(records, &kgo.Record{
+				Topic: target, Partition: record.Partition, Value: record.Value,
+			})
 		})
 		if len(records) == 0 {
 			continue

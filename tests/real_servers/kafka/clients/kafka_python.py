@@ -1,4 +1,7 @@
-"""Stores and reads records through kafka-python, like the programs beside this one. See `real_clients.rs`."""
+"""Stores and reads records through kafka-python, like the programs beside this one.
+
+See `real_clients.rs`.
+"""
 
 import faulthandler
 import logging
@@ -8,9 +11,14 @@ import time
 
 import kafka
 
-CONFIG = {"bootstrap_servers": os.environ["SERVERS"].split(","), "security_protocol": "SASL_SSL",
-          "ssl_cafile": os.environ["CA"], "sasl_mechanism": "PLAIN",
-          "sasl_plain_username": os.environ["USER_NAME"], "sasl_plain_password": os.environ["TOKEN"]}
+CONFIG = {
+    "bootstrap_servers": os.environ["SERVERS"].split(","),
+    "security_protocol": "SASL_SSL",
+    "ssl_cafile": os.environ["CA"],
+    "sasl_mechanism": "PLAIN",
+    "sasl_plain_username": os.environ["USER_NAME"],
+    "sasl_plain_password": os.environ["TOKEN"],
+}
 
 # A test that fails shows this log.
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message).300s")
@@ -18,9 +26,12 @@ logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message).
 faulthandler.dump_traceback_later(280, exit=True)
 
 
-async def refresh_metadata(cluster, node_id=None, refresh=kafka.cluster.ClusterMetadata.refresh_metadata):
-    """A dying node can reset a new connection. The loop that refreshes the metadata in kafka-python 3.0.13 catches only
-    `KafkaError`, so it ends, and the client never finds the new leaders."""
+async def refresh_metadata(
+    cluster, node_id=None, refresh=kafka.cluster.ClusterMetadata.refresh_metadata
+):
+    """A dying node can reset a new connection. The loop that refreshes the metadata in
+    kafka-python 3.0.13 catches only `KafkaError`, so it ends, and the client never finds the new
+    leaders."""
     try:
         await refresh(cluster, node_id)
     except OSError as error:
@@ -38,12 +49,17 @@ def produce(topic):
     # With the defaults, a producer can keep a dead leader for 5 minutes, and pauses for 30 s
     # between connections.
     limits = {"metadata_max_age_ms": 3000, "reconnect_backoff_max_ms": 1000}
-    producers = [kafka.KafkaProducer(**CONFIG, **limits, compression_type=codec) for codec in codecs]
+    producers = [
+        kafka.KafkaProducer(**CONFIG, **limits, compression_type=codec) for codec in codecs
+    ]
     for codec, producer in zip(codecs, producers):
         for first in range(0, 200, 10):
             started = time.monotonic()
             numbers = range(first, first + 10)
-            sent = [producer.send(topic, f"{codec or 'none'} {n}".encode(), str(n).encode()) for n in numbers]
+            sent = [
+                producer.send(topic, f"{codec or 'none'} {n}".encode(), str(n).encode())
+                for n in numbers
+            ]
             for future in sent:
                 future.get(60)
             pauses += [time.monotonic() - started] if first else []
@@ -53,7 +69,8 @@ def produce(topic):
 
 def consume(group, reset, count, *topics):
     consumer = kafka.KafkaConsumer(
-        *topics, **CONFIG, group_id=group, group_instance_id="reader", auto_offset_reset=reset)
+        *topics, **CONFIG, group_id=group, group_instance_id="reader", auto_offset_reset=reset
+    )
     # A group leader that does not know its topics yet assigns no partitions, and then may not join
     # again.
     for topic in topics:

@@ -14,7 +14,10 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.acl.AclBindingFilter;
 import org.apache.kafka.common.config.ConfigResource;
 
-/** Makes the calls of a web console such as Kafka UI, and prints what it would show: `Console SERVERS`. */
+/**
+ * Makes the calls of a web console such as Kafka UI, and prints what it would show:
+ * `Console SERVERS`.
+ */
 public class Console {
     private static final String TOPIC = "orders";
     private static final String GROUP = "billing";
@@ -43,34 +46,44 @@ public class Console {
             // off.
             DescribeClusterResult cluster = admin.describeCluster();
             Collection<Node> nodes = cluster.nodes().get();
-            Set<Integer> ids = nodes.stream().map(Node::id).collect(Collectors.toCollection(TreeSet::new));
-            System.out.println("nodes: " + ids + ", with the controller: " + ids.contains(cluster.controller().get().id()));
+            Set<Integer> ids =
+                    nodes.stream().map(Node::id).collect(Collectors.toCollection(TreeSet::new));
+            System.out.println("nodes: " + ids + ", with the controller: "
+                    + ids.contains(cluster.controller().get().id()));
             show("access control lists", admin.describeAcls(AclBindingFilter.ANY).values());
-            show("features", admin.describeFeatures().featureMetadata().thenApply(found -> "known"));
-            ConfigResource node = new ConfigResource(ConfigResource.Type.BROKER, ids.iterator().next().toString());
-            show("configuration of a node", admin.describeConfigs(List.of(node)).all().thenApply(Map::size));
+            show("features",
+                    admin.describeFeatures().featureMetadata().thenApply(found -> "known"));
+            ConfigResource node = new ConfigResource(
+                    ConfigResource.Type.BROKER, ids.iterator().next().toString());
+            show("configuration of a node",
+                    admin.describeConfigs(List.of(node)).all().thenApply(Map::size));
 
             // Topics.
             ConfigResource topic = new ConfigResource(ConfigResource.Type.TOPIC, TOPIC);
             show("create", admin.createTopics(List.of(new NewTopic(TOPIC, 1, (short) 3))).all());
-            show("create again", admin.createTopics(List.of(new NewTopic(TOPIC, 1, (short) 3))).all());
-            show("add a partition", admin.createPartitions(Map.of(TOPIC, NewPartitions.increaseTo(2))).all());
-            AlterConfigOp retention =
-                    new AlterConfigOp(new ConfigEntry("retention.ms", "60000"), AlterConfigOp.OpType.SET);
-            show("configure", admin.incrementalAlterConfigs(Map.of(topic, List.of(retention))).all());
-            show("retention", admin.describeConfigs(List.of(topic), new DescribeConfigsOptions().includeSynonyms(true)
-                    .includeDocumentation(true)).all()
-                    .thenApply(found -> found.get(topic).get("retention.ms").value()));
+            show("create again",
+                    admin.createTopics(List.of(new NewTopic(TOPIC, 1, (short) 3))).all());
+            show("add a partition",
+                    admin.createPartitions(Map.of(TOPIC, NewPartitions.increaseTo(2))).all());
+            AlterConfigOp retention = new AlterConfigOp(
+                    new ConfigEntry("retention.ms", "60000"), AlterConfigOp.OpType.SET);
+            show("configure",
+                    admin.incrementalAlterConfigs(Map.of(topic, List.of(retention))).all());
+            show("retention", admin.describeConfigs(List.of(topic),
+                    new DescribeConfigsOptions().includeSynonyms(true).includeDocumentation(true))
+                    .all().thenApply(found -> found.get(topic).get("retention.ms").value()));
             show("topics", admin.listTopics(new ListTopicsOptions().listInternal(true)).names());
             show("replicas", admin.describeTopics(List.of(TOPIC)).allTopicNames().thenApply(found ->
-                    found.get(TOPIC).partitions().stream().map(partition -> partition.replicas().size()).toList()));
+                    found.get(TOPIC).partitions().stream()
+                            .map(partition -> partition.replicas().size()).toList()));
             show("nodes with files", admin.describeLogDirs(ids).allDescriptions().thenApply(found ->
                     found.values().stream().filter(directories -> directories.values().stream()
                             .anyMatch(directory -> !directory.replicaInfos().isEmpty())).count()));
             System.out.println("ends: " + ends(admin, OffsetSpec.latest()));
 
             // Groups.
-            show("commit", admin.alterConsumerGroupOffsets(GROUP, Map.of(FIRST, new OffsetAndMetadata(0))).all());
+            show("commit", admin.alterConsumerGroupOffsets(
+                    GROUP, Map.of(FIRST, new OffsetAndMetadata(0))).all());
             show("groups", admin.listGroups().all().thenApply(found ->
                     found.stream().map(GroupListing::groupId).toList()));
             show("state", admin.describeConsumerGroups(List.of(GROUP)).all().thenApply(found ->
@@ -80,7 +93,8 @@ public class Console {
             show("delete offsets", admin.deleteConsumerGroupOffsets(GROUP, Set.of(FIRST)).all());
             show("delete the group", admin.deleteConsumerGroups(List.of(GROUP)).all());
 
-            show("delete records", admin.deleteRecords(Map.of(FIRST, RecordsToDelete.beforeOffset(-1))).all());
+            show("delete records", admin.deleteRecords(
+                    Map.of(FIRST, RecordsToDelete.beforeOffset(-1))).all());
             show("delete the topic", admin.deleteTopics(List.of(TOPIC)).all());
             show("topics", admin.listTopics().names());
         }

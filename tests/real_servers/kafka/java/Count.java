@@ -4,7 +4,10 @@ import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.StreamsConfig;
 
-/** Counts the records of each key with Kafka Streams, from `words` to `counts`: `Count SERVERS DIRECTORY GUARANTEE`. */
+/**
+ * Counts the records of each key with Kafka Streams, from `words` to `counts`:
+ * `Count SERVERS DIRECTORY GUARANTEE`.
+ */
 public class Count {
     public static void main(String[] arguments) {
         Properties config = new Properties();

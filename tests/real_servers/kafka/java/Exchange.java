@@ -27,19 +27,23 @@ public class Exchange {
         switch (arguments[0]) {
             case "produce" -> produce(arguments[1]);
             case "transform" -> transform(arguments[1], arguments[2]);
-            default -> consume(arguments[1], arguments[2], Integer.parseInt(arguments[3]), list.subList(4, list.size()));
+            default -> consume(
+                arguments[1], arguments[2], Integer.parseInt(arguments[3]),
+                list.subList(4, list.size()));
         }
     }
 
     private static Properties config(Map<String, String> rest) {
         Properties config = new Properties();
-        String login = "org.apache.kafka.common.security.plain.PlainLoginModule required username=\"%s\" password=\"%s\";";
+        String login = "org.apache.kafka.common.security.plain.PlainLoginModule required "
+            + "username=\"%s\" password=\"%s\";";
         config.put("bootstrap.servers", System.getenv("SERVERS"));
         config.put("security.protocol", "SASL_SSL");
         config.put("ssl.truststore.type", "PEM");
         config.put("ssl.truststore.location", System.getenv("CA"));
         config.put("sasl.mechanism", "PLAIN");
-        config.put("sasl.jaas.config", login.formatted(System.getenv("USER_NAME"), System.getenv("TOKEN")));
+        config.put("sasl.jaas.config",
+            login.formatted(System.getenv("USER_NAME"), System.getenv("TOKEN")));
         config.putAll(rest);
         return config;
     }
@@ -47,14 +51,17 @@ public class Exchange {
     private static void produce(String topic) throws Exception {
         long longest = 0;
         for (String codec : List.of("none", "gzip", "snappy", "lz4", "zstd")) {
-            Map<String, String> rest = Map.of("compression.type", codec, "key.serializer", STRINGS + "Serializer",
+            Map<String, String> rest = Map.of(
+                "compression.type", codec,
+                "key.serializer", STRINGS + "Serializer",
                 "value.serializer", STRINGS + "Serializer");
             try (KafkaProducer<String, String> producer = new KafkaProducer<>(config(rest))) {
                 for (int first = 0; first < 200; first += 10) {
                     long started = System.nanoTime();
                     List<Future<?>> sent = new ArrayList<>();
                     for (int n = first; n < first + 10; n++) {
-                        sent.add(producer.send(new ProducerRecord<>(topic, "" + n, codec + " " + n)));
+                        sent.add(
+                            producer.send(new ProducerRecord<>(topic, "" + n, codec + " " + n)));
                     }
                     for (Future<?> record : sent) {
                         record.get();
@@ -68,14 +75,23 @@ public class Exchange {
         System.out.println("longest pause: " + longest / 1_000_000 + " ms");
     }
 
-    /** Copies the records of a topic in transactions, each to the same partition of another topic. */
+    /**
+     * Copies the records of a topic in transactions, each to the same partition of another topic.
+     */
     private static void transform(String source, String target) {
-        Map<String, String> writes = Map.of("transactional.id", "transform", "key.serializer", STRINGS + "Serializer",
+        Map<String, String> writes = Map.of(
+            "transactional.id", "transform",
+            "key.serializer", STRINGS + "Serializer",
             "value.serializer", STRINGS + "Serializer");
-        Map<String, String> reads = Map.of("group.id", "transform", "group.instance.id", "transform",
-            "auto.offset.reset", "earliest", "enable.auto.commit", "false", "max.poll.records", "20",
+        Map<String, String> reads = Map.of(
+            "group.id", "transform",
+            "group.instance.id", "transform",
+            "auto.offset.reset", "earliest",
+            "enable.auto.commit", "false",
+            "max.poll.records", "20",
             "group.protocol", System.getenv("PROTOCOL"),
-            "key.deserializer", STRINGS + "Deserializer", "value.deserializer", STRINGS + "Deserializer");
+            "key.deserializer", STRINGS + "Deserializer",
+            "value.deserializer", STRINGS + "Deserializer");
         KafkaProducer<String, String> producer = new KafkaProducer<>(config(writes));
         KafkaConsumer<String, String> consumer = new KafkaConsumer<>(config(reads));
         producer.initTransactions();
@@ -89,8 +105,10 @@ public class Exchange {
             try {
                 Map<TopicPartition, OffsetAndMetadata> ends = new HashMap<>();
                 for (ConsumerRecord<String, String> record : records) {
-                    producer.send(new ProducerRecord<>(target, record.partition(), null, record.value()));
-                    ends.put(new TopicPartition(source, record.partition()), new OffsetAndMetadata(record.offset() + 1));
+                    producer.send(
+                        new ProducerRecord<>(target, record.partition(), null, record.value()));
+                    ends.put(new TopicPartition(source, record.partition()),
+                        new OffsetAndMetadata(record.offset() + 1));
                 }
                 producer.sendOffsetsToTransaction(ends, consumer.groupMetadata());
                 producer.commitTransaction();
@@ -99,21 +117,27 @@ public class Exchange {
                 // This fails if the producer cannot continue.
                 producer.abortTransaction();
                 consumer.committed(consumer.assignment()).forEach(
-                    (partition, position) -> consumer.seek(partition, position == null ? 0 : position.offset()));
+                    (partition, position) ->
+                        consumer.seek(partition, position == null ? 0 : position.offset()));
             }
         }
     }
 
     private static void consume(String group, String reset, int count, List<String> topics) {
-        Map<String, String> rest = Map.of("group.id", group, "group.instance.id", "reader", "auto.offset.reset", reset,
+        Map<String, String> rest = Map.of(
+            "group.id", group,
+            "group.instance.id", "reader",
+            "auto.offset.reset", reset,
             "group.protocol", System.getenv("PROTOCOL"),
-            "key.deserializer", STRINGS + "Deserializer", "value.deserializer", STRINGS + "Deserializer");
+            "key.deserializer", STRINGS + "Deserializer",
+            "value.deserializer", STRINGS + "Deserializer");
         Set<String> found = new HashSet<>();
         try (KafkaConsumer<String, String> consumer = new KafkaConsumer<>(config(rest))) {
             consumer.subscribe(topics);
             while (found.size() < count) {
                 try {
-                    for (ConsumerRecord<String, String> record : consumer.poll(Duration.ofSeconds(1))) {
+                    for (ConsumerRecord<String, String> record :
+                        consumer.poll(Duration.ofSeconds(1))) {
                         found.add(record.topic() + " " + record.value());
                     }
                 } catch (OffsetOutOfRangeException error) {

@@ -18,12 +18,16 @@ import org.apache.kafka.common.protocol.types.TaggedFields;
 import org.apache.kafka.common.protocol.types.Type;
 
 /**
- * Prints random requests and responses, as Kafka's own classes encode them: `Messages KEY…`. A line has the key, the
- * version, `request` or `response`, the bytes, and each number and text with the name of its field.
+ * Prints random requests and responses, as Kafka's own classes encode them: `Messages KEY…`. A line
+ * has the key, the version, `request` or `response`, the bytes, and each number and text with the
+ * name of its field.
  */
 public class Messages {
     static final int SAMPLES = 30;
-    /** The tagged fields that Quipu writes. Each number in them is the length of its name, and each text is its name. */
+    /**
+     * The tagged fields that Quipu writes. Each number in them is the length of its name, and each
+     * text is its name.
+     */
     static final Set<String> TAGGED = Set.of("current_leader", "node_endpoints");
     static final Random RANDOM = new Random();
 
@@ -38,10 +42,14 @@ public class Messages {
     public static void main(String[] keys) {
         for (String key : keys) {
             ApiMessageType api = ApiMessageType.fromApiKey(Short.parseShort(key));
-            for (short version = api.lowestSupportedVersion(); version <= api.highestSupportedVersion(false); version++) {
+            for (short version = api.lowestSupportedVersion();
+                    version <= api.highestSupportedVersion(false);
+                    version++) {
                 for (int sample = 0; sample < SAMPLES; sample++) {
-                    new Messages(true).print(api.requestSchemas()[version], api.newRequest(), version);
-                    new Messages(false).print(api.responseSchemas()[version], api.newResponse(), version);
+                    new Messages(true)
+                            .print(api.requestSchemas()[version], api.newRequest(), version);
+                    new Messages(false)
+                            .print(api.responseSchemas()[version], api.newResponse(), version);
                 }
             }
         }
@@ -52,8 +60,10 @@ public class Messages {
         ByteBuffer buffer = ByteBuffer.allocate(struct.sizeOf());
         struct.writeTo(buffer);
         message.read(new ByteBufferAccessor(buffer.flip()), version);
-        byte[] bytes = MessageUtil.byteBufferToArray(MessageUtil.toByteBufferAccessor(message, version).buffer());
-        System.out.println(String.join("\t", "" + message.apiKey(), "" + version, isRequest ? "request" : "response",
+        byte[] bytes = MessageUtil.byteBufferToArray(
+                MessageUtil.toByteBufferAccessor(message, version).buffer());
+        System.out.println(String.join("\t", "" + message.apiKey(), "" + version,
+                isRequest ? "request" : "response",
                 HexFormat.of().formatHex(bytes), String.join("\t", values)));
     }
 
@@ -78,17 +88,23 @@ public class Messages {
         }
         if (type.isArray()) {
             Type element = type.arrayElementType().orElseThrow();
-            return Stream.generate(() -> value("", element)).limit(isTagged ? 1 : RANDOM.nextInt(3)).toArray();
+            return Stream.generate(() -> value("", element))
+                    .limit(isTagged ? 1 : RANDOM.nextInt(3)).toArray();
         }
-        Object value = isTagged ? (type == Type.INT32 ? (Object) name.length() : name) : random(type);
-        if (!name.isEmpty() && (value instanceof Number || value instanceof Boolean || value instanceof String)) {
-            values.add(nameInQuipu(name) + ": " + (value instanceof String ? "\"" + value + "\"" : value));
+        Object value =
+                isTagged ? (type == Type.INT32 ? (Object) name.length() : name) : random(type);
+        if (!name.isEmpty()
+                && (value instanceof Number || value instanceof Boolean
+                        || value instanceof String)) {
+            values.add(nameInQuipu(name) + ": "
+                    + (value instanceof String ? "\"" + value + "\"" : value));
         }
         return value;
     }
 
     static String nameInQuipu(String name) {
-        return name.replaceAll("^v3_and_below_|(?<!duration)_filter$", "").replace("resource_pattern", "pattern")
+        return name.replaceAll("^v3_and_below_|(?<!duration)_filter$", "")
+                .replace("resource_pattern", "pattern")
                 .replace("broker_id", "node_id");
     }
 
@@ -120,7 +136,8 @@ public class Messages {
             case "UUID" -> Uuid.randomUuid();
             case "STRING" -> HexFormat.of().formatHex(bytes);
             case "BYTES" -> ByteBuffer.wrap(bytes);
-            case "RECORDS" -> org.apache.kafka.common.record.internal.MemoryRecords.readableRecords(ByteBuffer.wrap(bytes));
+            case "RECORDS" -> org.apache.kafka.common.record.internal.MemoryRecords
+                    .readableRecords(ByteBuffer.wrap(bytes));
             default -> throw new IllegalArgumentException("unknown type " + type);
         };
     }

@@ -7,7 +7,9 @@ import org.apache.kafka.connect.source.SourceConnector;
 import org.apache.kafka.connect.source.SourceRecord;
 import org.apache.kafka.connect.source.SourceTask;
 
-/** A connector for Kafka Connect that stores the numbers from 0 on, and continues at its last one. */
+/**
+ * A connector for Kafka Connect that stores the numbers from 0 on, and continues at its last one.
+ */
 public class Numbers extends SourceConnector {
     private static final Map<String, String> PARTITION = Map.of("source", "numbers");
     private Map<String, String> config;
@@ -34,7 +36,8 @@ public class Numbers extends SourceConnector {
             Thread.sleep(20);
             String number = Long.toString(next);
             Map<String, Long> position = Map.of("number", next++);
-            return List.of(new SourceRecord(PARTITION, position, topic, Schema.STRING_SCHEMA, number));
+            return List.of(
+                    new SourceRecord(PARTITION, position, topic, Schema.STRING_SCHEMA, number));
         }
 
         public void stop() {}

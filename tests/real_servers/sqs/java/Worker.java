@@ -4,7 +4,10 @@ import software.amazon.awssdk.services.sqs.SqsClient;
 import software.amazon.awssdk.services.sqs.model.Message;
 import software.amazon.awssdk.services.sqs.model.MessageSystemAttributeName;
 
-/** Two workers with the SDK for Java. The argument is the number of messages, which the program sends first. */
+/**
+ * Two workers with the SDK for Java. The argument is the number of messages, which the program
+ * sends first.
+ */
 class Worker {
     public static void main(String[] arguments) throws Exception {
         SqsClient sqs = SqsClient.builder()
@@ -20,18 +23,23 @@ class Worker {
 
     static void work(SqsClient sqs, String queue) {
         while (true) {
-            var received = sqs.receiveMessage(r -> r.queueUrl(queue).maxNumberOfMessages(3).waitTimeSeconds(2)
-                    .messageSystemAttributeNames(MessageSystemAttributeName.APPROXIMATE_RECEIVE_COUNT));
+            var received = sqs.receiveMessage(r -> r.queueUrl(queue)
+                    .maxNumberOfMessages(3).waitTimeSeconds(2)
+                    .messageSystemAttributeNames(
+                            MessageSystemAttributeName.APPROXIMATE_RECEIVE_COUNT));
             for (Message message : received.messages()) {
                 String body = message.body();
                 System.out.println("begin " + body);
-                var count = message.attributes().get(MessageSystemAttributeName.APPROXIMATE_RECEIVE_COUNT);
+                var count = message.attributes()
+                        .get(MessageSystemAttributeName.APPROXIMATE_RECEIVE_COUNT);
                 if (body.equals("bad") || Integer.parseInt(body) % 20 == 0 && count.equals("1")) {
                     System.out.println("fail " + body);
                     sqs.changeMessageVisibility(
-                            r -> r.queueUrl(queue).receiptHandle(message.receiptHandle()).visibilityTimeout(0));
+                            r -> r.queueUrl(queue).receiptHandle(message.receiptHandle())
+                                    .visibilityTimeout(0));
                 } else {
-                    sqs.deleteMessage(r -> r.queueUrl(queue).receiptHandle(message.receiptHandle()));
+                    sqs.deleteMessage(
+                            r -> r.queueUrl(queue).receiptHandle(message.receiptHandle()));
                     System.out.println("end " + body);
                 }
             }

@@ -29,7 +29,8 @@ final class NodeResolver extends NameResolverProvider {
     public NameResolver newNameResolver(URI target, NameResolver.Args args) {
         var nodes = Arrays.stream(target.getPath().substring(1).split(","))
                 .map(node -> URI.create("//" + node))
-                .map(node -> new EquivalentAddressGroup(new InetSocketAddress(node.getHost(), node.getPort())))
+                .map(node -> new EquivalentAddressGroup(
+                        new InetSocketAddress(node.getHost(), node.getPort())))
                 .toList();
         return new NameResolver() {
             @Override

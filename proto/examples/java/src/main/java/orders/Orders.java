@@ -17,10 +17,13 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.atomic.AtomicBoolean;
 import sun.misc.Signal;
 
-/** A producer without duplicates, and a member of a consumer group. See the README of the examples. */
+/**
+ * A producer without duplicates, and a member of a consumer group. See the README of the examples.
+ */
 public final class Orders {
     static final Set<Status.Code> TEMPORARY =
-            Set.of(Status.Code.UNAVAILABLE, Status.Code.RESOURCE_EXHAUSTED, Status.Code.DEADLINE_EXCEEDED);
+            Set.of(Status.Code.UNAVAILABLE, Status.Code.RESOURCE_EXHAUSTED,
+                    Status.Code.DEADLINE_EXCEEDED);
 
     static <T> T repeat(Callable<T> call) throws Exception {
         while (true) {
@@ -41,29 +44,38 @@ public final class Orders {
         for (long number = 0; lines.hasNextLine(); number++) {
             var parts = lines.nextLine().split(":", 2);
             var record = LogRecord.newBuilder()
-                    .setKey(ByteString.copyFromUtf8(parts[0])).setValue(ByteString.copyFromUtf8(parts[1]));
-            var records = ProduceRequest.newBuilder().setTopic("orders").setBatch(RecordBatch.newBuilder().addRecords(record));
-            var request = WriteRequest.newBuilder().addRecords(records).setWriter(writer).setNumber(number).build();
+                    .setKey(ByteString.copyFromUtf8(parts[0]))
+                    .setValue(ByteString.copyFromUtf8(parts[1]));
+            var records = ProduceRequest.newBuilder().setTopic("orders")
+                    .setBatch(RecordBatch.newBuilder().addRecords(record));
+            var request = WriteRequest.newBuilder()
+                    .addRecords(records).setWriter(writer).setNumber(number).build();
             repeat(() -> transactions.withDeadlineAfter(15, SECONDS).write(request));
         }
     }
 
-    static Void consume(ManagedChannel channel, ConsumeJoin.Builder join, double seconds, AtomicBoolean stop) throws Exception {
+    static Void consume(
+            ManagedChannel channel, ConsumeJoin.Builder join, double seconds, AtomicBoolean stop)
+            throws Exception {
         var stream = LogServiceGrpc.newBlockingV2Stub(channel).consume();
         stream.write(ConsumeRequest.newBuilder().setJoin(join).build());
         for (ConsumeResponse response; (response = stream.read()) != null; ) {
             if (response.hasJoined()) join.setMemberId(response.getJoined().getMemberId());
             if (stop.get()) {
-                stream.write(ConsumeRequest.newBuilder().setLeave(ConsumeLeave.getDefaultInstance()).build());
+                stream.write(ConsumeRequest.newBuilder()
+                        .setLeave(ConsumeLeave.getDefaultInstance()).build());
             } else if (response.hasData()) {
                 var data = response.getData();
                 for (var record : data.getRecordsList()) {
                     Thread.sleep((long) (seconds * 1000)); // The work.
-                    System.out.print(join.getClientId() + " " + data.getPartition() + " " + record.getOffset() + " "
-                            + record.getValue().toStringUtf8() + "\n");
+                    System.out.print(join.getClientId() + " " + data.getPartition() + " "
+                            + record.getOffset() + " " + record.getValue().toStringUtf8() + "\n");
                 }
-                var done = AssignmentCommit.newBuilder().setAssignmentId(data.getAssignmentId()).setNextOffset(data.getNextOffset());
-                stream.write(ConsumeRequest.newBuilder().setCommit(ConsumeCommit.newBuilder().addOffsets(done)).build());
+                var done = AssignmentCommit.newBuilder()
+                        .setAssignmentId(data.getAssignmentId())
+                        .setNextOffset(data.getNextOffset());
+                stream.write(ConsumeRequest.newBuilder()
+                        .setCommit(ConsumeCommit.newBuilder().addOffsets(done)).build());
             }
         }
         return null;
@@ -75,7 +87,8 @@ public final class Orders {
         // shorter interval. Without round_robin, the client would then connect to the frozen node
         // again, and wait for it.
         var channel = ManagedChannelBuilder.forTarget("quipu:///" + args[0]).usePlaintext()
-                .keepAliveTime(10, SECONDS).keepAliveTimeout(2, SECONDS).defaultLoadBalancingPolicy("round_robin").build();
+                .keepAliveTime(10, SECONDS).keepAliveTimeout(2, SECONDS)
+                .defaultLoadBalancingPolicy("round_robin").build();
         if (args[1].equals("produce")) {
             produce(channel);
             return;
