@@ -36,14 +36,16 @@ const (
 	Permission_PERMISSION_WRITE Permission = 2
 	// Creates, changes and deletes topics, and hands them over to other clusters.
 	Permission_PERMISSION_MANAGE Permission = 3
-	// Uses consumer groups and queues. To get their records, a user also needs PERMISSION_READ for their topics.
+	// Uses consumer groups and queues. To get their records, a user also needs PERMISSION_READ for
+	// their topics.
 	Permission_PERMISSION_GROUP Permission = 4
 	// Makes every call.
 	Permission_PERMISSION_ADMIN Permission = 5
-	// Sees all topics, groups, users and links in lists, metrics and problems. Reads no records. Other
-	// users see only what they may use.
+	// Sees all topics, groups, users and links in lists, metrics and problems. Reads no records.
+	// Other users see only what they may use.
 	Permission_PERMISSION_MONITOR Permission = 6
-	// Describes the topics and groups with these names. Each other permission for a topic or a group includes this one.
+	// Describes the topics and groups with these names. Each other permission for a topic or a group
+	// includes this one.
 	Permission_PERMISSION_DESCRIBE Permission = 7
 	// Creates topics. PERMISSION_MANAGE includes this permission.
 	Permission_PERMISSION_CREATE Permission = 8
@@ -111,12 +113,14 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 //
 // A field that is not a single name is written as KIND(FIELD). The kinds are:
 //
-// * `names`, `topic_id`, `receipts` and `cluster_id`.
-// * `copied_group`, which describes the group that a position names, if it names one.
-// * `new_topic`, for which PERMISSION_CREATE is enough.
-// * `topics_of`, which stands for all topics of the named group.
-// * `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy` names.
-// * `described` and `all_described`, for which any permission for the object is enough, or PERMISSION_MONITOR.
+//   - `names`, `topic_id`, `receipts` and `cluster_id`.
+//   - `copied_group`, which describes the group that a position names, if it names one.
+//   - `new_topic`, for which PERMISSION_CREATE is enough.
+//   - `topics_of`, which stands for all topics of the named group.
+//   - `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy`
+//     names.
+//   - `described` and `all_described`, for which any permission for the object is enough, or
+//     PERMISSION_MONITOR.
 type Access struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// PERMISSION_READ for these topics.

@@ -33,7 +33,8 @@ const (
 	BucketState_BUCKET_STATE_ACTIVE BucketState = 1
 	// The nodes upload nothing, but read the records that the bucket has.
 	BucketState_BUCKET_STATE_PAUSED BucketState = 2
-	// The bucket belongs to another cluster. The nodes read the records of restored topics, and change nothing.
+	// The bucket belongs to another cluster. The nodes read the records of restored topics, and
+	// change nothing.
 	BucketState_BUCKET_STATE_READ_ONLY BucketState = 3
 )
 
@@ -91,7 +92,8 @@ type Bucket struct {
 	HistoryMs uint64 `protobuf:"varint,3,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// The restore in progress.
 	Restore *RestoreProgress `protobuf:"bytes,4,opt,name=restore,proto3" json:"restore,omitempty"`
-	// The result of the last restore. Missing during a restore, and for users who do not see all topics.
+	// The result of the last restore. Missing during a restore, and for users who do not see all
+	// topics.
 	LastRestore   *RestoreReport `protobuf:"bytes,5,opt,name=last_restore,json=lastRestore,proto3" json:"last_restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -167,7 +169,8 @@ type RestoreReport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time to which the topics were restored, in milliseconds since 1970.
 	TimeMs int64 `protobuf:"varint,1,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
-	// What the restore could not bring back, at most 100 texts. Empty unless the request had `is_partial`.
+	// What the restore could not bring back, at most 100 texts. Empty unless the request had
+	// `is_partial`.
 	Losses []string `protobuf:"bytes,2,rep,name=losses,proto3" json:"losses,omitempty"`
 	// Differences that follow from the request or from settings, such as topics that have no backup.
 	Notes         []string `protobuf:"bytes,3,rep,name=notes,proto3" json:"notes,omitempty"`
@@ -237,8 +240,8 @@ type RestoreProgress struct {
 	CompletePartitions uint32 `protobuf:"varint,3,opt,name=complete_partitions,json=completePartitions,proto3" json:"complete_partitions,omitempty"`
 	// The reason why the restore makes no progress. The nodes keep trying.
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	// What the restore cannot bring back, at most 100 texts. Without `is_partial`, the restore waits until somebody has put
-	// the objects back.
+	// What the restore cannot bring back, at most 100 texts. Without `is_partial`, the restore waits
+	// until somebody has put the objects back.
 	Losses []string `protobuf:"bytes,5,rep,name=losses,proto3" json:"losses,omitempty"`
 	// True if the request has accepted losses.
 	IsPartial     bool `protobuf:"varint,6,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
@@ -321,15 +324,17 @@ func (x *RestoreProgress) GetIsPartial() bool {
 // Request of SetBucket.
 type SetBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///DIRECTORY`. Empty for the bucket that
-	// the cluster has.
+	// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///DIRECTORY`.
+	// Empty for the bucket that the cluster has.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// How far back restores reach: at least a minute. 0 keeps the current value, which is three days at first.
+	// How far back restores reach: at least a minute. 0 keeps the current value, which is three days
+	// at first.
 	HistoryMs uint64 `protobuf:"varint,2,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// True to end the uploads, and false to continue them.
 	IsPaused bool `protobuf:"varint,3,opt,name=is_paused,json=isPaused,proto3" json:"is_paused,omitempty"`
-	// Use the bucket although the cluster has another one, or although another cluster has taken it over and is silent now.
-	// The nodes upload again what the bucket lacks and their disks have, and report the rest.
+	// Use the bucket although the cluster has another one, or although another cluster has taken it
+	// over and is silent now. The nodes upload again what the bucket lacks and their disks have, and
+	// report the rest.
 	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -442,8 +447,8 @@ func (x *SetBucketResponse) GetBucket() *Bucket {
 // Request of DescribeBucket.
 type DescribeBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also return the times to which topics can be restored, the problems, and the topics without a backup. The node
-	// has to read the bucket for that.
+	// Also return the times to which topics can be restored, the problems, and the topics without a
+	// backup. The node has to read the bucket for that.
 	WithDetails   bool `protobuf:"varint,1,opt,name=with_details,json=withDetails,proto3" json:"with_details,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -495,9 +500,11 @@ type DescribeBucketResponse struct {
 	OldestMs int64 `protobuf:"varint,2,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// The latest time to which all topics can be restored. 0 if there is none.
 	NewestMs int64 `protobuf:"varint,3,opt,name=newest_ms,json=newestMs,proto3" json:"newest_ms,omitempty"`
-	// The first 100 topics that have no backup, because they have `remote.storage.enable=false` or `durability=memory`.
+	// The first 100 topics that have no backup, because they have `remote.storage.enable=false` or
+	// `durability=memory`.
 	ExcludedTopics []string `protobuf:"bytes,5,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
-	// The failures of uploads and checks on all nodes, at most 100. The times above are reliable only while this list is empty.
+	// The failures of uploads and checks on all nodes, at most 100. The times above are reliable only
+	// while this list is empty.
 	Problems      []string `protobuf:"bytes,6,rep,name=problems,proto3" json:"problems,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -630,7 +637,8 @@ type VerifyBucketResponse struct {
 	Objects uint64 `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
 	// The size of these objects.
 	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// A text for each of these objects that is damaged. Other objects can have replaced a damaged object.
+	// A text for each of these objects that is damaged. Other objects can have replaced a damaged
+	// object.
 	Damaged []string `protobuf:"bytes,3,rep,name=damaged,proto3" json:"damaged,omitempty"`
 	// In the last response, what restores would lack. Empty if the backup is restorable.
 	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
@@ -728,20 +736,24 @@ type RestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bucket. Empty for the bucket that the cluster has.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// Names and patterns of topics. Empty for all topics and users, which needs a cluster without topics.
+	// Names and patterns of topics. Empty for all topics and users, which needs a cluster without
+	// topics.
 	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The time in milliseconds since 1970. 0 for the latest time to which all topics can be restored.
 	TimeMs int64 `protobuf:"varint,3,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
-	// The new name of each topic, in which `*` stands for the old name. Empty to keep the names. Renamed topics get no groups.
+	// The new name of each topic, in which `*` stands for the old name. Empty to keep the names.
+	// Renamed topics get no groups.
 	Rename string `protobuf:"bytes,4,opt,name=rename,proto3" json:"rename,omitempty"`
-	// Only read the bucket of another cluster, instead of taking it over. Webhooks are restored without their URLs.
+	// Only read the bucket of another cluster, instead of taking it over. Webhooks are restored
+	// without their URLs.
 	IsCopy bool `protobuf:"varint,5,opt,name=is_copy,json=isCopy,proto3" json:"is_copy,omitempty"`
-	// Accept losses: restore what the bucket has, and name the rest. Transactions can then be incomplete.
+	// Accept losses: restore what the bucket has, and name the rest. Transactions can then be
+	// incomplete.
 	IsPartial bool `protobuf:"varint,6,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	// Only return what the restore would do. The node lists all objects for that, but reads none.
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// Names and patterns of topics that are left out. If the cluster takes the bucket over, it deletes their objects after the
-	// length of the history.
+	// Names and patterns of topics that are left out. If the cluster takes the bucket over, it
+	// deletes their objects after the length of the history.
 	ExcludedTopics []string `protobuf:"bytes,8,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
 	// Take the bucket over although the last write of its cluster has a time in the future.
 	Force         bool `protobuf:"varint,9,opt,name=force,proto3" json:"force,omitempty"`
@@ -851,7 +863,8 @@ type RestoreResponse struct {
 	Topics []*RestoredTopic `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// True if this cluster becomes the owner of the bucket.
 	TakesOver bool `protobuf:"varint,3,opt,name=takes_over,json=takesOver,proto3" json:"takes_over,omitempty"`
-	// What the restore cannot bring back, as far as that is known now, at most 100 texts. `Bucket.last_restore` has the result.
+	// What the restore cannot bring back, as far as that is known now, at most 100 texts.
+	// `Bucket.last_restore` has the result.
 	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
 	// Differences that follow from the request or from settings.
 	Notes         []string `protobuf:"bytes,5,rep,name=notes,proto3" json:"notes,omitempty"`

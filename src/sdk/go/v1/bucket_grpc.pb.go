@@ -32,17 +32,21 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket from their environment.
+// Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
+// from their environment.
 type BucketServiceClient interface {
-	// Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that it can use the bucket.
+	// Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that
+	// it can use the bucket.
 	SetBucket(ctx context.Context, in *SetBucketRequest, opts ...grpc.CallOption) (*SetBucketResponse, error)
 	// Returns the settings of the bucket, and the progress of a restore.
 	DescribeBucket(ctx context.Context, in *DescribeBucketRequest, opts ...grpc.CallOption) (*DescribeBucketResponse, error)
-	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
-	// last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token`
+	// until that is empty. The last response says what restores would lack. In their own bucket, the
+	// nodes then upload again what their disks have.
 	VerifyBucket(ctx context.Context, in *VerifyBucketRequest, opts ...grpc.CallOption) (*VerifyBucketResponse, error)
-	// Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-	// nothing. It replaces an earlier restore that is stuck with an error.
+	// Starts to restore topics as they were at some time. The cluster continues the restore by
+	// itself. A restore overwrites nothing. It replaces an earlier restore that is stuck with an
+	// error.
 	Restore(ctx context.Context, in *RestoreRequest, opts ...grpc.CallOption) (*RestoreResponse, error)
 	// Ends the restore in progress, and deletes its incomplete topics.
 	CancelRestore(ctx context.Context, in *CancelRestoreRequest, opts ...grpc.CallOption) (*CancelRestoreResponse, error)
@@ -110,17 +114,21 @@ func (c *bucketServiceClient) CancelRestore(ctx context.Context, in *CancelResto
 // All implementations must embed UnimplementedBucketServiceServer
 // for forward compatibility.
 //
-// Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket from their environment.
+// Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
+// from their environment.
 type BucketServiceServer interface {
-	// Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that it can use the bucket.
+	// Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that
+	// it can use the bucket.
 	SetBucket(context.Context, *SetBucketRequest) (*SetBucketResponse, error)
 	// Returns the settings of the bucket, and the progress of a restore.
 	DescribeBucket(context.Context, *DescribeBucketRequest) (*DescribeBucketResponse, error)
-	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
-	// last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token`
+	// until that is empty. The last response says what restores would lack. In their own bucket, the
+	// nodes then upload again what their disks have.
 	VerifyBucket(context.Context, *VerifyBucketRequest) (*VerifyBucketResponse, error)
-	// Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-	// nothing. It replaces an earlier restore that is stuck with an error.
+	// Starts to restore topics as they were at some time. The cluster continues the restore by
+	// itself. A restore overwrites nothing. It replaces an earlier restore that is stuck with an
+	// error.
 	Restore(context.Context, *RestoreRequest) (*RestoreResponse, error)
 	// Ends the restore in progress, and deletes its incomplete topics.
 	CancelRestore(context.Context, *CancelRestoreRequest) (*CancelRestoreResponse, error)

@@ -88,7 +88,8 @@ const (
 	SilenceCause_SILENCE_CAUSE_UNSPECIFIED SilenceCause = 0
 	// The machine refuses the connection: no server listens at the address.
 	SilenceCause_SILENCE_CAUSE_REFUSED SilenceCause = 1
-	// The connection or the answer takes too long: the machine, the network or the server has a fault.
+	// The connection or the answer takes too long: the machine, the network or the server has a
+	// fault.
 	SilenceCause_SILENCE_CAUSE_TIMEOUT SilenceCause = 2
 	// Only one of the two nodes uses TLS.
 	SilenceCause_SILENCE_CAUSE_TLS SilenceCause = 3
@@ -240,7 +241,8 @@ type Node struct {
 	// The time when the node last answered the answering node, in milliseconds since the Unix epoch.
 	// 0 if the node is alive, or if the time is unknown.
 	LastSeenMs int64 `protobuf:"varint,12,opt,name=last_seen_ms,json=lastSeenMs,proto3" json:"last_seen_ms,omitempty"`
-	// The reason why the node does not answer the answering node. Missing if it does, or if the reason is unknown.
+	// The reason why the node does not answer the answering node. Missing if it does, or if the
+	// reason is unknown.
 	Silence       *Silence `protobuf:"bytes,13,opt,name=silence,proto3" json:"silence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -427,8 +429,8 @@ type Upgrade struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Nodes that have the earlier version.
 	OutdatedNodeIds []uint64 `protobuf:"varint,1,rep,packed,name=outdated_node_ids,json=outdatedNodeIds,proto3" json:"outdated_node_ids,omitempty"`
-	// The time at which the cluster finalizes the upgrade if all replicas stay healthy, in milliseconds since the Unix
-	// epoch. 0 while a node has the earlier version.
+	// The time at which the cluster finalizes the upgrade if all replicas stay healthy, in
+	// milliseconds since the Unix epoch. 0 while a node has the earlier version.
 	FinalizedAtMs int64 `protobuf:"varint,2,opt,name=finalized_at_ms,json=finalizedAtMs,proto3" json:"finalized_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -522,7 +524,8 @@ type DescribeClusterResponse struct {
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The node that leads the cluster metadata. 0 if none is known.
 	MetadataLeaderId uint64 `protobuf:"varint,2,opt,name=metadata_leader_id,json=metadataLeaderId,proto3" json:"metadata_leader_id,omitempty"`
-	// The nodes that vote on the cluster metadata, as the answering node knows them. A majority of them must run.
+	// The nodes that vote on the cluster metadata, as the answering node knows them. A majority of
+	// them must run.
 	MetadataVoterIds []uint64 `protobuf:"varint,10,rep,packed,name=metadata_voter_ids,json=metadataVoterIds,proto3" json:"metadata_voter_ids,omitempty"`
 	// The node that answers.
 	RespondingNodeId uint64 `protobuf:"varint,3,opt,name=responding_node_id,json=respondingNodeId,proto3" json:"responding_node_id,omitempty"`
@@ -708,8 +711,8 @@ type StoppedReplica struct {
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The reason why it does not run.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// True if its log is missing or corrupt, or contradicts that of the other replicas: a new replica replaces
-	// it. False if it runs again once the reason is gone.
+	// True if its log is missing or corrupt, or contradicts that of the other replicas: a new replica
+	// replaces it. False if it runs again once the reason is gone.
 	Lost          bool `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -782,7 +785,8 @@ type QuarantinedLog struct {
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of its partition.
 	Partition uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The records that this log has, and the partition does not. Missing if the node does not know yet.
+	// The records that this log has, and the partition does not. Missing if the node does not know
+	// yet.
 	MissingRecords *OffsetRange `protobuf:"bytes,4,opt,name=missing_records,json=missingRecords,proto3" json:"missing_records,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -885,19 +889,21 @@ type DescribeNodeResponse struct {
 	DiskHanging bool `protobuf:"varint,17,opt,name=disk_hanging,json=diskHanging,proto3" json:"disk_hanging,omitempty"`
 	// Calls of the last hour that the node has refused, at most 1,000.
 	RefusedCalls []*RefusedCall `protobuf:"bytes,18,rep,name=refused_calls,json=refusedCalls,proto3" json:"refused_calls,omitempty"`
-	// The reason why the node does not use the changed files in `tls.dir`, but the former ones. Empty if it
-	// uses them.
+	// The reason why the node does not use the changed files in `tls.dir`, but the former ones. Empty
+	// if it uses them.
 	TlsError string `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`
-	// The time at which the file `tls.crt` expires, in milliseconds since the Unix epoch. 0 if the node has
-	// none.
+	// The time at which the file `tls.crt` expires, in milliseconds since the Unix epoch. 0 if the
+	// node has none.
 	CertificateExpiresMs int64 `protobuf:"varint,20,opt,name=certificate_expires_ms,json=certificateExpiresMs,proto3" json:"certificate_expires_ms,omitempty"`
 	// Partitions that keep all records although they should be compacted by key, at most 100.
 	UncompactedPartitions []*UncompactedPartition `protobuf:"bytes,21,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
-	// Background tasks that have failed for at least a second, at most 1,000. FindProblems reports a failure after ten seconds.
+	// Background tasks that have failed for at least a second, at most 1,000. FindProblems reports a
+	// failure after ten seconds.
 	TaskFailures []*TaskFailure `protobuf:"bytes,24,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
 	// The reason why the node can take few or no further replicas. Empty if it has room.
 	ReplicaLimit string `protobuf:"bytes,25,opt,name=replica_limit,json=replicaLimit,proto3" json:"replica_limit,omitempty"`
-	// The time at which the first list in `clients.crl` is outdated, in milliseconds since 1970. 0 for none.
+	// The time at which the first list in `clients.crl` is outdated, in milliseconds since 1970. 0
+	// for none.
 	RevocationListExpiresMs int64 `protobuf:"varint,26,opt,name=revocation_list_expires_ms,json=revocationListExpiresMs,proto3" json:"revocation_list_expires_ms,omitempty"`
 	// The users whose topics refuse records on this node, because of the quota for stored bytes.
 	FullUsers     []string `protobuf:"bytes,27,rep,name=full_users,json=fullUsers,proto3" json:"full_users,omitempty"`
@@ -1115,7 +1121,8 @@ type TaskFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the task, such as `retention`.
 	Task string `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	// The partition, group or link for which the task fails, such as `orders/3`. Empty if the task fails as a whole.
+	// The partition, group or link for which the task fails, such as `orders/3`. Empty if the task
+	// fails as a whole.
 	Subject string `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
 	// The last error.
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
@@ -1267,8 +1274,8 @@ type RefusedCall struct {
 	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// The number of equal calls.
 	Count uint64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// True if the call was made all the same, because the cluster is changing to TLS. It will fail as soon
-	// as the node requires TLS.
+	// True if the call was made all the same, because the cluster is changing to TLS. It will fail as
+	// soon as the node requires TLS.
 	Accepted      bool `protobuf:"varint,5,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1518,7 +1525,8 @@ type GetMetricsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node. 0 means the node that answers.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Beginnings of names, at most 100: `quipu_topic_` selects all metrics of topics. Empty means all metrics.
+	// Beginnings of names, at most 100: `quipu_topic_` selects all metrics of topics. Empty means all
+	// metrics.
 	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
 	// If set, even to an empty string, the response has `history` instead of `text`. Name a group to
 	// count its lag, or send an empty string for all groups.
@@ -1656,7 +1664,8 @@ type GetMetricsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The metrics in the text format of Prometheus. Counters begin at 0 when the node starts.
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// The last hour since the node's start, the oldest sample first. Samples are 10 to 60 seconds apart.
+	// The last hour since the node's start, the oldest sample first. Samples are 10 to 60 seconds
+	// apart.
 	History       []*LoadSample `protobuf:"bytes,2,rep,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1763,7 +1772,8 @@ type ConnectedClient struct {
 	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
 	// The user of the first login. Empty without a login.
 	User string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
-	// The `client.id` of a Kafka client, or the `user-agent` of another client. At most 100 characters.
+	// The `client.id` of a Kafka client, or the `user-agent` of another client. At most 100
+	// characters.
 	ClientId string `protobuf:"bytes,5,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// The time at which the connection was opened, in milliseconds since the Unix epoch.
 	ConnectedMs   int64 `protobuf:"varint,6,opt,name=connected_ms,json=connectedMs,proto3" json:"connected_ms,omitempty"`
@@ -2108,8 +2118,8 @@ type GetTopologyResponse struct {
 	Topics []*TopicTopology `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Other clusters that share topics with this one: the addresses of each, separated by commas. If this
-	// cluster is lost, one of them may take over its topics.
+	// Other clusters that share topics with this one: the addresses of each, separated by commas. If
+	// this cluster is lost, one of them may take over its topics.
 	Partners      []string `protobuf:"bytes,4,rep,name=partners,proto3" json:"partners,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2732,8 +2742,8 @@ type MetadataCopy struct {
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// True if the node answers the one that is used.
 	Alive bool `protobuf:"varint,2,opt,name=alive,proto3" json:"alive,omitempty"`
-	// The index of the last metadata entry that the node has applied. 0 if it does not answer, or if its
-	// metadata contradicts that of the others.
+	// The index of the last metadata entry that the node has applied. 0 if it does not answer, or if
+	// its metadata contradicts that of the others.
 	AppliedIndex  uint64 `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -47,8 +47,9 @@ type ClusterServiceClient interface {
 	DescribeCluster(ctx context.Context, in *DescribeClusterRequest, opts ...grpc.CallOption) (*DescribeClusterResponse, error)
 	// Describes the node that answers: its disk, its clock and its replicas.
 	DescribeNode(ctx context.Context, in *DescribeNodeRequest, opts ...grpc.CallOption) (*DescribeNodeResponse, error)
-	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some seconds for changes of
-	// leaders and for replicas that catch up. All callers share the result for up to 5 seconds.
+	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
+	// seconds for changes of leaders and for replicas that catch up. All callers share the result for
+	// up to 5 seconds.
 	FindProblems(ctx context.Context, in *FindProblemsRequest, opts ...grpc.CallOption) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(ctx context.Context, in *GetMetricsRequest, opts ...grpc.CallOption) (*GetMetricsResponse, error)
@@ -58,7 +59,8 @@ type ClusterServiceClient interface {
 	GetTopology(ctx context.Context, in *GetTopologyRequest, opts ...grpc.CallOption) (*GetTopologyResponse, error)
 	// Moves all leaderships to other nodes, so that the node can be stopped.
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
-	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
+	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
+	// left stay away.
 	ResumeNode(ctx context.Context, in *ResumeNodeRequest, opts ...grpc.CallOption) (*ResumeNodeResponse, error)
 	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
 	MovePartition(ctx context.Context, in *MovePartitionRequest, opts ...grpc.CallOption) (*MovePartitionResponse, error)
@@ -67,14 +69,14 @@ type ClusterServiceClient interface {
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a leader,
-	// or while a majority of its replicas runs.
+	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a
+	// leader, or while a majority of its replicas runs.
 	RecoverMetadata(ctx context.Context, in *RecoverMetadataRequest, opts ...grpc.CallOption) (*RecoverMetadataResponse, error)
 	// Moves replicas until all nodes have about the same number of them. The cluster continues on its
 	// own, and each call shows the progress.
 	Rebalance(ctx context.Context, in *RebalanceRequest, opts ...grpc.CallOption) (*RebalanceResponse, error)
-	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to the earlier
-	// version. Fails unless all nodes run and have the new version.
+	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
+	// the earlier version. Fails unless all nodes run and have the new version.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
@@ -236,8 +238,9 @@ type ClusterServiceServer interface {
 	DescribeCluster(context.Context, *DescribeClusterRequest) (*DescribeClusterResponse, error)
 	// Describes the node that answers: its disk, its clock and its replicas.
 	DescribeNode(context.Context, *DescribeNodeRequest) (*DescribeNodeResponse, error)
-	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some seconds for changes of
-	// leaders and for replicas that catch up. All callers share the result for up to 5 seconds.
+	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
+	// seconds for changes of leaders and for replicas that catch up. All callers share the result for
+	// up to 5 seconds.
 	FindProblems(context.Context, *FindProblemsRequest) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error)
@@ -247,7 +250,8 @@ type ClusterServiceServer interface {
 	GetTopology(context.Context, *GetTopologyRequest) (*GetTopologyResponse, error)
 	// Moves all leaderships to other nodes, so that the node can be stopped.
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
-	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
+	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
+	// left stay away.
 	ResumeNode(context.Context, *ResumeNodeRequest) (*ResumeNodeResponse, error)
 	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
 	MovePartition(context.Context, *MovePartitionRequest) (*MovePartitionResponse, error)
@@ -256,14 +260,14 @@ type ClusterServiceServer interface {
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a leader,
-	// or while a majority of its replicas runs.
+	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a
+	// leader, or while a majority of its replicas runs.
 	RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error)
 	// Moves replicas until all nodes have about the same number of them. The cluster continues on its
 	// own, and each call shows the progress.
 	Rebalance(context.Context, *RebalanceRequest) (*RebalanceResponse, error)
-	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to the earlier
-	// version. Fails unless all nodes run and have the new version.
+	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
+	// the earlier version. Fails unless all nodes run and have the new version.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServiceServer()
 }

@@ -27,8 +27,8 @@ const (
 // The reason of an error. The comment of each reason is the cause that `quipu errors` prints.
 //
 // The gRPC status code alone says whether a retry can help: it can after UNAVAILABLE and
-// RESOURCE_EXHAUSTED, and it cannot after any other code of this list. The message of a status begins
-// with the reason, as in `UNKNOWN_TOPIC: topic "orders" does not exist`.
+// RESOURCE_EXHAUSTED, and it cannot after any other code of this list. The message of a status
+// begins with the reason, as in `UNKNOWN_TOPIC: topic "orders" does not exist`.
 //
 // A client may get a reason that it does not know. Handle it by its gRPC code.
 type ErrorReason int32
@@ -154,13 +154,15 @@ const (
 	ErrorReason_ERROR_REASON_TRANSACTION_ABORTED ErrorReason = 64
 	// Another transaction of the client must end first.
 	ErrorReason_ERROR_REASON_TRANSACTION_OPEN ErrorReason = 65
-	// The writer has sent a call with a higher number, which may have failed. This call has no effect.
+	// The writer has sent a call with a higher number, which may have failed. This call has no
+	// effect.
 	ErrorReason_ERROR_REASON_WRITE_NUMBER_PASSED ErrorReason = 66
 	// A record of a queue was delivered to another worker, so its receipt is not valid any more.
 	ErrorReason_ERROR_REASON_RECEIPT_LOST ErrorReason = 67
 	// A record does not fit into the messages that the client accepts.
 	ErrorReason_ERROR_REASON_MESSAGE_TOO_LARGE ErrorReason = 68
-	// The records are only in the bucket, and the node is still loading them or cannot reach the bucket.
+	// The records are only in the bucket, and the node is still loading them or cannot reach the
+	// bucket.
 	ErrorReason_ERROR_REASON_BUCKET_UNAVAILABLE ErrorReason = 69
 	// The group has removed the member, because the member or its node did not answer in time.
 	ErrorReason_ERROR_REASON_SESSION_EXPIRED ErrorReason = 70
@@ -336,7 +338,8 @@ type ErrorHandling struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The gRPC status code.
 	Code string `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`
-	// When to send the same request again, in milliseconds. Absent if that is not safe or does not help.
+	// When to send the same request again, in milliseconds. Absent if that is not safe or does not
+	// help.
 	RetryAfterMs *uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
 	// The next step for the user.
 	Remedy string `protobuf:"bytes,3,opt,name=remedy,proto3" json:"remedy,omitempty"`

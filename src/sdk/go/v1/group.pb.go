@@ -33,15 +33,15 @@ const (
 	GroupMode_GROUP_MODE_ORDERED GroupMode = 1
 	// Each record goes to one worker. Workers use QueueService, and the group has no members.
 	GroupMode_GROUP_MODE_QUEUE GroupMode = 2
-	// Like GROUP_MODE_QUEUE, but the records with the same key are delivered one after the other, in their
-	// order. A record that fails holds up only its key.
+	// Like GROUP_MODE_QUEUE, but the records with the same key are delivered one after the other, in
+	// their order. A record that fails holds up only its key.
 	GroupMode_GROUP_MODE_KEYED_QUEUE GroupMode = 3
-	// The members are Kafka clients, and one of them assigns the partitions. When they have left, clients of
-	// this API can join, which changes the mode to GROUP_MODE_ORDERED.
+	// The members are Kafka clients, and one of them assigns the partitions. When they have left,
+	// clients of this API can join, which changes the mode to GROUP_MODE_ORDERED.
 	GroupMode_GROUP_MODE_CLASSIC GroupMode = 4
 	// The group stands for a cluster that copies topics of this one. It has no members. Topics with
-	// `retention=consumed` keep the records that the other cluster and its groups have not read. If that
-	// cluster is gone for good, delete the group.
+	// `retention=consumed` keep the records that the other cluster and its groups have not read. If
+	// that cluster is gone for good, delete the group.
 	GroupMode_GROUP_MODE_LINK GroupMode = 5
 )
 
@@ -325,26 +325,26 @@ type CreateGroupRequest struct {
 	// The mode.
 	Mode GroupMode `protobuf:"varint,2,opt,name=mode,proto3,enum=quipu.v1.GroupMode" json:"mode,omitempty"`
 	// The topics that the group reads, 1 to 100. A `*` in a name matches any characters. Topics that
-	// are created later and match are read from their beginning. A queue delivers the records of the first
-	// topic before those of the next one.
+	// are created later and match are read from their beginning. A queue delivers the records of the
+	// first topic before those of the next one.
 	Topics []string `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The start offset in the existing partitions. Required.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The session timeout in milliseconds, 2,000 to 3,600,000. 0 means 30,000. A member loses its
 	// partitions if its process does not answer pings for this time. The timeout also limits the time
-	// for which a member with an instance id may be disconnected, and the time for which a member that
-	// sets `credit_bytes` may keep a revoked partition.
+	// for which a member with an instance id may be disconnected, and the time for which a member
+	// that sets `credit_bytes` may keep a revoked partition.
 	SessionTimeoutMs uint32 `protobuf:"varint,5,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
 	// Deletes the group after this time without members, in milliseconds. 0 means never. Commits of
 	// clients that are not members do not count. Must be 0 for queues.
 	IdleExpiryMs uint64 `protobuf:"varint,6,opt,name=idle_expiry_ms,json=idleExpiryMs,proto3" json:"idle_expiry_ms,omitempty"`
 	// Checks the request and creates nothing.
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// The number of failed deliveries after which a record of a queue is a dead letter, at most 1,000. 0 means
-	// 20.
+	// The number of failed deliveries after which a record of a queue is a dead letter, at most
+	// 1,000. 0 means 20.
 	MaxAttempts uint32 `protobuf:"varint,8,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// The group gets only the records that match this filter, for example `region = 'eu'`. At most 4,096
-	// bytes. Empty means all records.
+	// The group gets only the records that match this filter, for example `region = 'eu'`. At most
+	// 4,096 bytes. Empty means all records.
 	Filter string `protobuf:"bytes,9,opt,name=filter,proto3" json:"filter,omitempty"`
 	// A queue drops records of this age instead of delivering them, in milliseconds. 0 means never.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
@@ -475,8 +475,8 @@ func (x *CreateGroupRequest) GetWebhook() *Webhook {
 // fields that are not set keep their values.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// An http or https URL of at most 2,048 bytes. The server setting `webhook.allow` must include its
-	// address. In AlterGroup, the empty text removes the webhook.
+	// An http or https URL of at most 2,048 bytes. The server setting `webhook.allow` must include
+	// its address. In AlterGroup, the empty text removes the webhook.
 	Url *string `protobuf:"bytes,1,opt,name=url,proto3,oneof" json:"url,omitempty"`
 	// One or two secrets of Standard Webhooks: `whsec_` and 24 to 64 random bytes in base64. Each
 	// secret gives one signature.
@@ -550,7 +550,8 @@ func (x *Webhook) GetTimeoutMs() uint32 {
 // The settings of a webhook that are not secret.
 type WebhookSummary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The host and port of the URL. Empty if the queue has moved here from another cluster without its URL.
+	// The host and port of the URL. Empty if the queue has moved here from another cluster without
+	// its URL.
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
 	// The number of secrets.
 	SecretCount uint32 `protobuf:"varint,2,opt,name=secret_count,json=secretCount,proto3" json:"secret_count,omitempty"`
@@ -770,7 +771,8 @@ type Group struct {
 	Subscriptions []*Subscription `protobuf:"bytes,13,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
 	// The age at which records are dropped, in milliseconds. 0 means never. Only for queues.
 	TtlMs *uint64 `protobuf:"varint,14,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
-	// The number of failed records in a row that opens the circuit breaker. 0 means never. Only for queues.
+	// The number of failed records in a row that opens the circuit breaker. 0 means never. Only for
+	// queues.
 	BreakerFailures *uint32 `protobuf:"varint,15,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// The webhook, if the queue has one.
 	Webhook       *WebhookSummary `protobuf:"bytes,16,opt,name=webhook,proto3" json:"webhook,omitempty"`
@@ -937,10 +939,11 @@ type GroupMember struct {
 	PartitionCount uint32 `protobuf:"varint,6,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The IP address of the client.
 	Address string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
-	// The number of records in these partitions that the member has not committed. Only in the response of DescribeGroup.
+	// The number of records in these partitions that the member has not committed. Only in the
+	// response of DescribeGroup.
 	Lag uint64 `protobuf:"varint,8,opt,name=lag,proto3" json:"lag,omitempty"`
-	// The time since which the member has committed nothing in one of them, although there are records, in milliseconds
-	// since the Unix epoch. 0 if it advances.
+	// The time since which the member has committed nothing in one of them, although there are
+	// records, in milliseconds since the Unix epoch. 0 if it advances.
 	StalledSinceMs int64 `protobuf:"varint,9,opt,name=stalled_since_ms,json=stalledSinceMs,proto3" json:"stalled_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1308,7 +1311,8 @@ type GroupSummary struct {
 	Topics []string `protobuf:"bytes,4,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The number of members.
 	MemberCount uint32 `protobuf:"varint,5,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
-	// The number of records that the group has not committed, some seconds ago. Missing if it is not measured yet.
+	// The number of records that the group has not committed, some seconds ago. Missing if it is not
+	// measured yet.
 	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// The age of the oldest of these records, in milliseconds.
 	LagMs         *uint64 `protobuf:"varint,7,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
@@ -1721,8 +1725,8 @@ type UnsubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the queue.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The topic. It must not be the last topic of the queue. If the queue does not read the topic, the
-	// call changes nothing.
+	// The topic. It must not be the last topic of the queue. If the queue does not read the topic,
+	// the call changes nothing.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Removes the topic at once. The queue never delivers its unfinished records and dead letters.
 	// Required for a pattern.
@@ -1974,8 +1978,8 @@ type TraceEvent struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The kind of the event.
 	Kind TraceKind `protobuf:"varint,3,opt,name=kind,proto3,enum=quipu.v1.TraceKind" json:"kind,omitempty"`
-	// The number of the delivery in a queue, from 1. If a number is missing in the history, the lease of
-	// that delivery has ended without an answer.
+	// The number of the delivery in a queue, from 1. If a number is missing in the history, the lease
+	// of that delivery has ended without an answer.
 	Delivery uint32 `protobuf:"varint,4,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	// The reason that the worker has given.
 	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
@@ -2117,8 +2121,8 @@ type DeleteGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// Deletes the group even if it has members, or is a queue with unfinished records: leased, delayed and
-	// failed ones.
+	// Deletes the group even if it has members, or is a queue with unfinished records: leased,
+	// delayed and failed ones.
 	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2541,8 +2545,9 @@ type FetchOffsetsRequest struct {
 	PageSize uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The `next_page_token` of the previous response.
 	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// A queue learns the delivery time of a record when a worker reaches the record. Until then, the record counts for `lag`
-	// and not for `delayed`. With this field, the node reads up to 1,000 of the newest records of each partition to correct that.
+	// A queue learns the delivery time of a record when a worker reaches the record. Until then, the
+	// record counts for `lag` and not for `delayed`. With this field, the node reads up to 1,000 of
+	// the newest records of each partition to correct that.
 	FindDelayed   bool `protobuf:"varint,5,opt,name=find_delayed,json=findDelayed,proto3" json:"find_delayed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2646,17 +2651,19 @@ type GroupOffset struct {
 	Error *ErrorDetail `protobuf:"bytes,14,opt,name=error,proto3" json:"error,omitempty"`
 	// The number of records that workers have. Only for queues, whose `lag` includes them.
 	Leased *uint64 `protobuf:"varint,15,opt,name=leased,proto3,oneof" json:"leased,omitempty"`
-	// The number of records that wait for another delivery. Only for queues, whose `lag` includes them.
+	// The number of records that wait for another delivery. Only for queues, whose `lag` includes
+	// them.
 	Retrying *uint64 `protobuf:"varint,16,opt,name=retrying,proto3,oneof" json:"retrying,omitempty"`
 	// The number of records that wait for an operator. Only for queues. `lag` does not include them.
 	DeadLetters *uint64 `protobuf:"varint,17,opt,name=dead_letters,json=deadLetters,proto3,oneof" json:"dead_letters,omitempty"`
-	// The number of records that wait for their delivery time. Only for queues. `lag` does not include them.
+	// The number of records that wait for their delivery time. Only for queues. `lag` does not
+	// include them.
 	Delayed *uint64 `protobuf:"varint,18,opt,name=delayed,proto3,oneof" json:"delayed,omitempty"`
-	// True if the queue delivers no new records of the partition, because too many are unfinished: its own, or those of
-	// all queues of the partition. Only for queues.
+	// True if the queue delivers no new records of the partition, because too many are unfinished:
+	// its own, or those of all queues of the partition. Only for queues.
 	Full *bool `protobuf:"varint,21,opt,name=full,proto3,oneof" json:"full,omitempty"`
-	// True if the circuit breaker is open, so that the partition delivers one record in five seconds. Only
-	// for queues.
+	// True if the circuit breaker is open, so that the partition delivers one record in five seconds.
+	// Only for queues.
 	BreakerOpen   *bool `protobuf:"varint,22,opt,name=breaker_open,json=breakerOpen,proto3,oneof" json:"breaker_open,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2900,7 +2907,8 @@ type ResetOffsetsRequest struct {
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// The `next_page_token` of the previous response. Each call changes up to 5,000 offsets.
 	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Lets a queue keep its dead letters while it skips all other records. The target must be the latest offset.
+	// Lets a queue keep its dead letters while it skips all other records. The target must be the
+	// latest offset.
 	KeepDeadLetters bool `protobuf:"varint,6,opt,name=keep_dead_letters,json=keepDeadLetters,proto3" json:"keep_dead_letters,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2991,8 +2999,8 @@ type OffsetReset struct {
 	NewOffset uint64 `protobuf:"varint,4,opt,name=new_offset,json=newOffset,proto3" json:"new_offset,omitempty"`
 	// The reason why the offset was not changed.
 	Error *ErrorDetail `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
-	// The number of unfinished records of a queue before its old offset, which the reset forgets: leased, delayed
-	// and failed ones.
+	// The number of unfinished records of a queue before its old offset, which the reset forgets:
+	// leased, delayed and failed ones.
 	Unfinished    *uint64 `protobuf:"varint,6,opt,name=unfinished,proto3,oneof" json:"unfinished,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -53,9 +53,9 @@ type GroupServiceClient interface {
 	ListGroups(ctx context.Context, in *ListGroupsRequest, opts ...grpc.CallOption) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(ctx context.Context, in *AlterGroupRequest, opts ...grpc.CallOption) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies to
-	// all records that are stored after the call, and to earlier records that the group has not reached.
-	// Only an administrator may add a topic to a queue that has a webhook.
+	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+	// to all records that are stored after the call, and to earlier records that the group has not
+	// reached. Only an administrator may add a topic to a queue that has a webhook.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (*SubscribeResponse, error)
 	// Removes a topic from a queue. The queue still delivers the records that were stored before the
 	// call, and forgets the topic when they are finished.
@@ -210,9 +210,9 @@ type GroupServiceServer interface {
 	ListGroups(context.Context, *ListGroupsRequest) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(context.Context, *AlterGroupRequest) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies to
-	// all records that are stored after the call, and to earlier records that the group has not reached.
-	// Only an administrator may add a topic to a queue that has a webhook.
+	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+	// to all records that are stored after the call, and to earlier records that the group has not
+	// reached. Only an administrator may add a topic to a queue that has a webhook.
 	Subscribe(context.Context, *SubscribeRequest) (*SubscribeResponse, error)
 	// Removes a topic from a queue. The queue still delivers the records that were stored before the
 	// call, and forgets the topic when they are finished.

@@ -43,7 +43,8 @@ const (
 	MirrorState_MIRROR_STATE_TARGET_FULL MirrorState = 6
 	// The origin has deleted the topic. The copy is kept.
 	MirrorState_MIRROR_STATE_ORIGIN_DELETED MirrorState = 7
-	// The origin runs a newer version with entries that this cluster does not know, or its state is too large.
+	// The origin runs a newer version with entries that this cluster does not know, or its state is
+	// too large.
 	MirrorState_MIRROR_STATE_INCOMPATIBLE MirrorState = 8
 	// Entries arrive damaged, or the origin cannot read them.
 	MirrorState_MIRROR_STATE_DAMAGED MirrorState = 9
@@ -175,8 +176,8 @@ type HandOverStep int32
 const (
 	// Not set.
 	HandOverStep_HAND_OVER_STEP_UNSPECIFIED HandOverStep = 0
-	// Seals the topics: they accept no records for some seconds, so that the other cluster gets the last
-	// ones. If no COMPLETE follows, they accept records again.
+	// Seals the topics: they accept no records for some seconds, so that the other cluster gets the
+	// last ones. If no COMPLETE follows, they accept records again.
 	HandOverStep_HAND_OVER_STEP_SEAL HandOverStep = 1
 	// The other cluster has all records and owns the topics from now on.
 	HandOverStep_HAND_OVER_STEP_COMPLETE HandOverStep = 2
@@ -247,8 +248,8 @@ type Link struct {
 	Rename string `protobuf:"bytes,7,opt,name=rename,proto3" json:"rename,omitempty"`
 	// The maximum number of bytes per second that the cluster receives. 0 means no limit.
 	RateBytes uint64 `protobuf:"varint,8,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
-	// Names of copied topics whose copies were deleted. The link does not create them again. It forgets
-	// them when the origin has no topics of these names.
+	// Names of copied topics whose copies were deleted. The link does not create them again. It
+	// forgets them when the origin has no topics of these names.
 	DeletedTopics []string `protobuf:"bytes,9,rep,name=deleted_topics,json=deletedTopics,proto3" json:"deleted_topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -472,8 +473,8 @@ type OriginAccess struct {
 	// The certificates that the client trusts, in PEM form: the `ca.crt` of the origin.
 	Ca string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
 	// The token of a user of the origin. The user needs PERMISSION_READ for the copied topics,
-	// PERMISSION_GROUP for the group `link.` with the id of this cluster, and PERMISSION_MANAGE to move the
-	// topics.
+	// PERMISSION_GROUP for the group `link.` with the id of this cluster, and PERMISSION_MANAGE to
+	// move the topics.
 	Token         string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -940,19 +941,21 @@ type PromoteLinkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The names of the topics.
 	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The number of records that were not copied at the last contact with the origin. Without `force`,
-	// they are copied before the topics move. Absent if it is unknown.
+	// The number of records that were not copied at the last contact with the origin. Without
+	// `force`, they are copied before the topics move. Absent if it is unknown.
 	MissingRecords *uint64 `protobuf:"varint,2,opt,name=missing_records,json=missingRecords,proto3,oneof" json:"missing_records,omitempty"`
 	// The age of the first record that is missing or may be missing, in milliseconds.
 	MissingMs uint64 `protobuf:"varint,3,opt,name=missing_ms,json=missingMs,proto3" json:"missing_ms,omitempty"`
-	// Groups of the origin that do not continue here, because this cluster has a group of the same name.
+	// Groups of the origin that do not continue here, because this cluster has a group of the same
+	// name.
 	ExistingGroups []string `protobuf:"bytes,4,rep,name=existing_groups,json=existingGroups,proto3" json:"existing_groups,omitempty"`
 	// True if the origin answers. Then the topics can move without `force` and without a loss.
 	OriginAnswers bool `protobuf:"varint,5,opt,name=origin_answers,json=originAnswers,proto3" json:"origin_answers,omitempty"`
-	// True if this cluster has all records, but the connection broke before the origin confirmed the new
-	// owner. The topics open here as soon as the origin answers. If it is lost, use `force`.
+	// True if this cluster has all records, but the connection broke before the origin confirmed the
+	// new owner. The topics open here as soon as the origin answers. If it is lost, use `force`.
 	Unconfirmed bool `protobuf:"varint,6,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
-	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets `webhook`.
+	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets
+	// `webhook`.
 	QueuesWithoutWebhook []string `protobuf:"bytes,7,rep,name=queues_without_webhook,json=queuesWithoutWebhook,proto3" json:"queues_without_webhook,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
@@ -1042,8 +1045,8 @@ type DeleteLinkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the link. With `forget`, it can also be the id of a cluster without a link.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The origin is gone for good. This cluster keeps no records for it, and no longer asks it whether it
-	// has taken over topics. Refused while the origin answers.
+	// The origin is gone for good. This cluster keeps no records for it, and no longer asks it
+	// whether it has taken over topics. Refused while the origin answers.
 	Forget        bool `protobuf:"varint,2,opt,name=forget,proto3" json:"forget,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1096,8 +1099,8 @@ func (x *DeleteLinkRequest) GetForget() bool {
 // Response of DeleteLink.
 type DeleteLinkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The reason why the origin could not be told. It then still keeps records for this cluster until its
-	// consumer group `group` is deleted there.
+	// The reason why the origin could not be told. It then still keeps records for this cluster until
+	// its consumer group `group` is deleted there.
 	OriginError *ErrorDetail `protobuf:"bytes,1,opt,name=origin_error,json=originError,proto3" json:"origin_error,omitempty"`
 	// The name of the group in the origin.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
@@ -1171,11 +1174,11 @@ type MirroredPartition struct {
 	EndOffset uint64 `protobuf:"varint,4,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
 	// The last known first offset that is not committed in the origin.
 	OriginHighWatermark uint64 `protobuf:"varint,5,opt,name=origin_high_watermark,json=originHighWatermark,proto3" json:"origin_high_watermark,omitempty"`
-	// How much newer the origin is: its clock minus the append time of the last copied record. 0 if no
-	// record is missing.
+	// How much newer the origin is: its clock minus the append time of the last copied record. 0 if
+	// no record is missing.
 	LagMs uint64 `protobuf:"varint,6,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
-	// The time since the last answer of the origin. Absent if there was none since this node leads the
-	// partition.
+	// The time since the last answer of the origin. Absent if there was none since this node leads
+	// the partition.
 	LastContactMs *uint64 `protobuf:"varint,7,opt,name=last_contact_ms,json=lastContactMs,proto3,oneof" json:"last_contact_ms,omitempty"`
 	// The size of the entries that this node has copied.
 	ReceivedBytes uint64 `protobuf:"varint,8,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
@@ -1189,8 +1192,8 @@ type MirroredPartition struct {
 	MissedOffset uint64 `protobuf:"varint,12,opt,name=missed_offset,json=missedOffset,proto3" json:"missed_offset,omitempty"`
 	// The time at which this was last noticed, in milliseconds since the Unix epoch.
 	MissedTimeMs int64 `protobuf:"varint,13,opt,name=missed_time_ms,json=missedTimeMs,proto3" json:"missed_time_ms,omitempty"`
-	// Records that a consumer group of the origin has not read, and that this cluster has deleted. The group would skip
-	// them if the topic moved. Absent if there are none.
+	// Records that a consumer group of the origin has not read, and that this cluster has deleted.
+	// The group would skip them if the topic moved. Absent if there are none.
 	Skipped       *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1512,8 +1515,8 @@ type DescribeLinkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The link.
 	Link *Link `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
-	// The partitions of this page, by topic and number. Partitions without a leader in this cluster are
-	// missing.
+	// The partitions of this page, by topic and number. Partitions without a leader in this cluster
+	// are missing.
 	Partitions []*MirroredPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The groups of the origin with committed offsets, by name. They follow after the last partition.
 	Groups []*OriginGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
@@ -1616,8 +1619,8 @@ type DescribeOriginRequest struct {
 	PageToken string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The id of the requesting cluster, if it shares topics with this one.
 	ClusterId string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Addresses of its nodes for clients. This cluster uses them to find out whether it still owns its
-	// topics.
+	// Addresses of its nodes for clients. This cluster uses them to find out whether it still owns
+	// its topics.
 	Addresses []string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"`
 	// Includes the URLs and secrets of webhooks in the definitions of queues.
 	WithWebhooks  bool `protobuf:"varint,4,opt,name=with_webhooks,json=withWebhooks,proto3" json:"with_webhooks,omitempty"`
@@ -1698,8 +1701,8 @@ type OriginTopic struct {
 	Role TopicRole `protobuf:"varint,5,opt,name=role,proto3,enum=quipu.v1.TopicRole" json:"role,omitempty"`
 	// Increases with each change of the role.
 	RoleVersion uint64 `protobuf:"varint,6,opt,name=role_version,json=roleVersion,proto3" json:"role_version,omitempty"`
-	// The number of owners that the topic has had, in all clusters. Of two owners, the one with the higher
-	// number keeps the topic, or with the higher cluster id.
+	// The number of owners that the topic has had, in all clusters. Of two owners, the one with the
+	// higher number keeps the topic, or with the higher cluster id.
 	OwnerEpoch uint64 `protobuf:"varint,7,opt,name=owner_epoch,json=ownerEpoch,proto3" json:"owner_epoch,omitempty"`
 	// The id that the topic has in common with its copies.
 	RootId string `protobuf:"bytes,8,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
@@ -1944,8 +1947,8 @@ type DescribeOriginResponse struct {
 	Servers []string `protobuf:"bytes,5,rep,name=servers,proto3" json:"servers,omitempty"`
 	// Other clusters that share topics with this one.
 	Partners []*RemoteCluster `protobuf:"bytes,6,rep,name=partners,proto3" json:"partners,omitempty"`
-	// True if the response has all topics. False if the newest ones can be missing, because the node does not
-	// reach a majority of its cluster.
+	// True if the response has all topics. False if the newest ones can be missing, because the node
+	// does not reach a majority of its cluster.
 	Complete      bool `protobuf:"varint,7,opt,name=complete,proto3" json:"complete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2405,8 +2408,8 @@ type CopyProgress struct {
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The first offset that is not copied.
 	EndOffset uint64 `protobuf:"varint,3,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
-	// The first offset that the other cluster needs, because it is not copied or a group there has not
-	// read it. Absent if it has not changed.
+	// The first offset that the other cluster needs, because it is not copied or a group there has
+	// not read it. Absent if it has not changed.
 	NeededOffset  *uint64 `protobuf:"varint,4,opt,name=needed_offset,json=neededOffset,proto3,oneof" json:"needed_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2656,10 +2659,11 @@ type PullRequest struct {
 	// The position to continue from, as returned by `PullStart` or computed from the entries since
 	// then. Empty to read from the first entry.
 	After []byte `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
-	// The end of the receiver's log, if it has records that are not from this log. The response continues
-	// there if both logs have the same records.
+	// The end of the receiver's log, if it has records that are not from this log. The response
+	// continues there if both logs have the same records.
 	End *LogEnd `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// Records that delete their key can be missing in the copy before this offset, because the origin had deleted them.
+	// Records that delete their key can be missing in the copy before this offset, because the origin
+	// had deleted them.
 	DeletedBefore uint64 `protobuf:"varint,6,opt,name=deleted_before,json=deletedBefore,proto3" json:"deleted_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2801,11 +2805,11 @@ func (x *LogEnd) GetLogId() string {
 	return ""
 }
 
-// The position and state before the next entry. The first response has it for a new copy. It is sent
-// again if entries were deleted before they were read.
+// The position and state before the next entry. The first response has it for a new copy. It is
+// sent again if entries were deleted before they were read.
 //
-// If compaction has left records of deleted entries, a start without an entry comes first. These records follow as
-// entries of their own, and then another start.
+// If compaction has left records of deleted entries, a start without an entry comes first. These
+// records follow as entries of their own, and then another start.
 type PullStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The position, opaque to other programs.
@@ -2814,7 +2818,8 @@ type PullStart struct {
 	State []byte `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// True for the last piece.
 	IsComplete bool `protobuf:"varint,3,opt,name=is_complete,json=isComplete,proto3" json:"is_complete,omitempty"`
-	// The first offset that the origin has not deleted. Compaction has removed the records that are missing after it.
+	// The first offset that the origin has not deleted. Compaction has removed the records that are
+	// missing after it.
 	LogStartOffset uint64 `protobuf:"varint,4,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -44,8 +44,8 @@ type LinkServiceClient interface {
 	DescribeLink(ctx context.Context, in *DescribeLinkRequest, opts ...grpc.CallOption) (*DescribeLinkResponse, error)
 	// Changes a link.
 	AlterLink(ctx context.Context, in *AlterLinkRequest, opts ...grpc.CallOption) (*AlterLinkResponse, error)
-	// Moves copied topics to this cluster. First, the origin stops to accept records and the copies get
-	// the last ones, so no record is lost. Producers and consumer groups continue here.
+	// Moves copied topics to this cluster. First, the origin stops to accept records and the copies
+	// get the last ones, so no record is lost. Producers and consumer groups continue here.
 	PromoteLink(ctx context.Context, in *PromoteLinkRequest, opts ...grpc.CallOption) (*PromoteLinkResponse, error)
 	// Deletes a link. Its topics stay, read-only. A new link to the same cluster continues them.
 	DeleteLink(ctx context.Context, in *DeleteLinkRequest, opts ...grpc.CallOption) (*DeleteLinkResponse, error)
@@ -134,8 +134,8 @@ type LinkServiceServer interface {
 	DescribeLink(context.Context, *DescribeLinkRequest) (*DescribeLinkResponse, error)
 	// Changes a link.
 	AlterLink(context.Context, *AlterLinkRequest) (*AlterLinkResponse, error)
-	// Moves copied topics to this cluster. First, the origin stops to accept records and the copies get
-	// the last ones, so no record is lost. Producers and consumer groups continue here.
+	// Moves copied topics to this cluster. First, the origin stops to accept records and the copies
+	// get the last ones, so no record is lost. Producers and consumer groups continue here.
 	PromoteLink(context.Context, *PromoteLinkRequest) (*PromoteLinkResponse, error)
 	// Deletes a link. Its topics stay, read-only. A new link to the same cluster continues them.
 	DeleteLink(context.Context, *DeleteLinkRequest) (*DeleteLinkResponse, error)

@@ -378,8 +378,8 @@ type ProduceRequest struct {
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The index of the partition. Without it, the server places each record: by the hash of its key
 	// modulo the number of partitions, or at random if it has no key. Clients that place records
-	// themselves use the same rule. The hash consists of the lower 31 bits of MurmurHash2 with the seed
-	// 0x9747b28c, as in Kafka's Java clients.
+	// themselves use the same rule. The hash consists of the lower 31 bits of MurmurHash2 with the
+	// seed 0x9747b28c, as in Kafka's Java clients.
 	Partition *uint32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The batch.
 	Batch *RecordBatch `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
@@ -390,9 +390,10 @@ type ProduceRequest struct {
 	// Stores the batch once, however often it is sent. Without it, a repeated request can store the
 	// batch again.
 	Producer *ProducerSequence `protobuf:"bytes,7,opt,name=producer,proto3" json:"producer,omitempty"`
-	// Stores a single record once within five minutes, whichever client repeats the request. Then the response has the offset
-	// of the first record, even if the content differs. Ids count within a partition. If the record has no key, and the
-	// request no partition, the id selects one. At most 1,024 bytes.
+	// Stores a single record once within five minutes, whichever client repeats the request. Then the
+	// response has the offset of the first record, even if the content differs. Ids count within a
+	// partition. If the record has no key, and the request no partition, the id selects one. At most
+	// 1,024 bytes.
 	MessageId string `protobuf:"bytes,8,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Only nodes set this, when they forward the batch of a Kafka client.
 	Kafka KafkaBatch `protobuf:"varint,9,opt,name=kafka,proto3,enum=quipu.v1.KafkaBatch" json:"kafka,omitempty"`
@@ -1223,8 +1224,8 @@ type ConsumeJoin struct {
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The member id from an earlier stream, to continue as the same member. Empty for a new member.
-	// If the group has removed the member meanwhile, the client joins as a new member, and `joined` has
-	// another id.
+	// If the group has removed the member meanwhile, the client joins as a new member, and `joined`
+	// has another id.
 	MemberId string `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// An id of the client that survives its restarts, at most 249 bytes. Optional. A member with an
 	// instance id keeps its partitions while it is disconnected for less than the session timeout. A
@@ -1243,14 +1244,14 @@ type ConsumeJoin struct {
 	ProcessingTimeoutMs uint32 `protobuf:"varint,7,opt,name=processing_timeout_ms,json=processingTimeoutMs,proto3" json:"processing_timeout_ms,omitempty"`
 	// The number of bytes that the server may send before it needs further credit, 64 KiB to 64 MiB.
 	//
-	// With 0, commits pace the member instead: the server begins with one record, and then keeps about
-	// one second of work uncommitted. Such a member must commit each `data` message, on the stream or in
-	// a transaction. A member that commits less often needs credit.
+	// With 0, commits pace the member instead: the server begins with one record, and then keeps
+	// about one second of work uncommitted. Such a member must commit each `data` message, on the
+	// stream or in a transaction. A member that commits less often needs credit.
 	CreditBytes uint32 `protobuf:"varint,8,opt,name=credit_bytes,json=creditBytes,proto3" json:"credit_bytes,omitempty"`
 	// See ConsumeAssign.stored_batches. Needs `credit_bytes`.
 	StoredBatches bool `protobuf:"varint,11,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	// The `group_id` of the error TOPIC_MOVED, after which the client connects to another cluster. The
-	// stream ends with UNKNOWN_GROUP if that cluster has not taken over the group. Optional.
+	// The `group_id` of the error TOPIC_MOVED, after which the client connects to another cluster.
+	// The stream ends with UNKNOWN_GROUP if that cluster has not taken over the group. Optional.
 	GroupId       string `protobuf:"bytes,10,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1437,7 +1438,8 @@ type ConsumeAssign struct {
 	// The id of the topic, a UUID. Optional.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The partitions with their start offsets, at most 1,000. Empty means all partitions of the
-	// topic, each from `start`. Without `end`, that includes the partitions that the topic gets later.
+	// topic, each from `start`. Without `end`, that includes the partitions that the topic gets
+	// later.
 	Partitions []*PartitionStart `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The start offset if `partitions` is empty.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
@@ -1450,8 +1452,9 @@ type ConsumeAssign struct {
 	// have reached their ends. An offset beyond the end of a partition counts as that end. Without
 	// `end`, the stream waits for new records forever.
 	End *OffsetSpec `protobuf:"bytes,7,opt,name=end,proto3" json:"end,omitempty"`
-	// Sends `batches` instead of `records`. That is faster, and compressed batches stay compressed. But
-	// the client must decode `StoredBatch.compacted`, and each codec that producers of the topic use.
+	// Sends `batches` instead of `records`. That is faster, and compressed batches stay compressed.
+	// But the client must decode `StoredBatch.compacted`, and each codec that producers of the topic
+	// use.
 	StoredBatches bool `protobuf:"varint,8,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
 	// Also reads all partitions above the highest one in `partitions`, from their first records. A
 	// further `assigned` message announces them, also if the topic gets them later. Set this when you
@@ -1674,7 +1677,8 @@ type ConsumeCommit struct {
 	// number. At most 64 such commits can be unanswered.
 	//
 	// With 0, the server does not answer, and a commit that fails ends the stream with its error. The
-	// server ignores offsets of assignments that the member has lost, and offsets below the committed one.
+	// server ignores offsets of assignments that the member has lost, and offsets below the committed
+	// one.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The offsets, at most 1,000.
 	Offsets       []*AssignmentCommit `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
@@ -2165,8 +2169,8 @@ type ConsumeJoined struct {
 	SessionTimeoutMs uint32 `protobuf:"varint,3,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
 	// The longest time between two messages of the server, in milliseconds.
 	HeartbeatIntervalMs uint32 `protobuf:"varint,4,opt,name=heartbeat_interval_ms,json=heartbeatIntervalMs,proto3" json:"heartbeat_interval_ms,omitempty"`
-	// The time after which other members get the partitions of a disconnected member, in milliseconds. It is shorter than
-	// the session timeout if the member has no instance id.
+	// The time after which other members get the partitions of a disconnected member, in
+	// milliseconds. It is shorter than the session timeout if the member has no instance id.
 	DisconnectTimeoutMs uint32 `protobuf:"varint,5,opt,name=disconnect_timeout_ms,json=disconnectTimeoutMs,proto3" json:"disconnect_timeout_ms,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -2536,8 +2540,8 @@ type ConsumeData struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignment.
 	AssignmentId uint64 `protobuf:"varint,1,opt,name=assignment_id,json=assignmentId,proto3" json:"assignment_id,omitempty"`
-	// The records in the order of their offsets, at most 500. Can be empty, for example if no record has
-	// matched the filter of the group.
+	// The records in the order of their offsets, at most 500. Can be empty, for example if no record
+	// has matched the filter of the group.
 	Records []*StoredRecord `protobuf:"bytes,8,rep,name=records,proto3" json:"records,omitempty"`
 	// The batches in order, if the stream began with `stored_batches`.
 	Batches []*StoredBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
@@ -3204,8 +3208,9 @@ type PartitionOffset struct {
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The leader epoch of the leader that answered.
 	LeaderEpoch uint64 `protobuf:"varint,5,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
-	// The offset after all acknowledged records. It is above the high watermark while a transaction is
-	// open. A reader that has reached it has all transactions that were committed before this call.
+	// The offset after all acknowledged records. It is above the high watermark while a transaction
+	// is open. A reader that has reached it has all transactions that were committed before this
+	// call.
 	AcknowledgedEnd uint64 `protobuf:"varint,6,opt,name=acknowledged_end,json=acknowledgedEnd,proto3" json:"acknowledged_end,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -43,12 +43,12 @@ const (
 //     for a node that has lost power. The manual has the options for each language.
 //   - Deadlines. Set one for each unary call, for example 10 s. Streams have none.
 //   - Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-//     DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To store
-//     them only once, use TransactionService.Write with `writer` and `number`.
+//     DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
+//     store them only once, use TransactionService.Write with `writer` and `number`.
 //   - Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
 //     default of the server's `limits.streams_per_connection_max`.
-//   - Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB, raise the
-//     limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+//   - Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
+//     raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
 //   - Errors. See ErrorDetail.
 type LogServiceClient interface {
 	// Appends a record batch to a partition, or its records to several partitions by their keys. The
@@ -74,12 +74,12 @@ type LogServiceClient interface {
 	// client names. The first request decides.
 	//
 	// A simple member sends `join`, processes the `records` of each `data` message, and commits the
-	// `next_offset` of the message. Nothing else is necessary. The server measures how fast the member
-	// commits, and sends about one second of work ahead. It gives a partition to another member only
-	// after the last record that it has sent is committed.
+	// `next_offset` of the message. Nothing else is necessary. The server measures how fast the
+	// member commits, and sends about one second of work ahead. It gives a partition to another
+	// member only after the last record that it has sent is committed.
 	//
-	// The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows a
-	// retry, call Consume again.
+	// The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows
+	// a retry, call Consume again.
 	Consume(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ConsumeRequest, ConsumeResponse], error)
 	// Looks up offsets by position or by time. The leader answers after it has confirmed that it
 	// still leads. So everything that was acknowledged before the call is below `high_watermark`.
@@ -179,12 +179,12 @@ func (c *logServiceClient) InitProducer(ctx context.Context, in *InitProducerReq
 //     for a node that has lost power. The manual has the options for each language.
 //   - Deadlines. Set one for each unary call, for example 10 s. Streams have none.
 //   - Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-//     DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To store
-//     them only once, use TransactionService.Write with `writer` and `number`.
+//     DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
+//     store them only once, use TransactionService.Write with `writer` and `number`.
 //   - Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
 //     default of the server's `limits.streams_per_connection_max`.
-//   - Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB, raise the
-//     limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+//   - Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
+//     raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
 //   - Errors. See ErrorDetail.
 type LogServiceServer interface {
 	// Appends a record batch to a partition, or its records to several partitions by their keys. The
@@ -210,12 +210,12 @@ type LogServiceServer interface {
 	// client names. The first request decides.
 	//
 	// A simple member sends `join`, processes the `records` of each `data` message, and commits the
-	// `next_offset` of the message. Nothing else is necessary. The server measures how fast the member
-	// commits, and sends about one second of work ahead. It gives a partition to another member only
-	// after the last record that it has sent is committed.
+	// `next_offset` of the message. Nothing else is necessary. The server measures how fast the
+	// member commits, and sends about one second of work ahead. It gives a partition to another
+	// member only after the last record that it has sent is committed.
 	//
-	// The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows a
-	// retry, call Consume again.
+	// The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows
+	// a retry, call Consume again.
 	Consume(grpc.BidiStreamingServer[ConsumeRequest, ConsumeResponse]) error
 	// Looks up offsets by position or by time. The leader answers after it has confirmed that it
 	// still leads. So everything that was acknowledged before the call is below `high_watermark`.

@@ -28,28 +28,28 @@ type ReceiveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the queue.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The maximum number of records, at most 1,000. 0 means 1, so that no record waits in one worker while
-	// another one is idle. A record that has failed before comes alone.
+	// The maximum number of records, at most 1,000. 0 means 1, so that no record waits in one worker
+	// while another one is idle. A record that has failed before comes alone.
 	MaxRecords uint32 `protobuf:"varint,2,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// The length of the lease in milliseconds, 1,000 to 43,200,000. 0 means 30,000.
 	LeaseMs uint64 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// The maximum time to wait for records in milliseconds. By default 20,000. Values above 30,000
 	// count as 30,000.
 	WaitMs *uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
-	// A random number. If the response was lost, a repeated call with the same number gets the same records.
-	// Without one, they come again after their lease.
+	// A random number. If the response was lost, a repeated call with the same number gets the same
+	// records. Without one, they come again after their lease.
 	CallId uint64 `protobuf:"varint,5,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
 	// The same as `repetition = 1`. A client that sets `repetition` does not need this field.
 	IsRepeated bool `protobuf:"varint,6,opt,name=is_repeated,json=isRepeated,proto3" json:"is_repeated,omitempty"`
-	// The id of the queue, for a worker that looks for it in another cluster. That one can have another queue with the
-	// same name. By default any.
+	// The id of the queue, for a worker that looks for it in another cluster. That one can have
+	// another queue with the same name. By default any.
 	GroupId string `protobuf:"bytes,7,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The number of earlier calls with the same `call_id`: 0 for the first call, and 1 for its first
 	// retry. If a node executes an earlier call late, this number keeps that call from taking the
 	// records back.
 	Repetition uint32 `protobuf:"varint,8,opt,name=repetition,proto3" json:"repetition,omitempty"`
-	// Returns dead letters, and does not wait for any. They stay dead letters until they are finished, also after their
-	// lease or a Nack.
+	// Returns dead letters, and does not wait for any. They stay dead letters until they are
+	// finished, also after their lease or a Nack.
 	DeadLetters   bool `protobuf:"varint,9,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -255,8 +255,9 @@ type ReceiveResponse struct {
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// The id of the queue.
 	GroupId string `protobuf:"bytes,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// The reason why a wait of a second or more ended without a record, if the queue is full. The call has succeeded. Call
-	// again as usual: records that were delivered before or are delayed still come.
+	// The reason why a wait of a second or more ended without a record, if the queue is full. The
+	// call has succeeded. Call again as usual: records that were delivered before or are delayed
+	// still come.
 	QueueFull     *ErrorDetail `protobuf:"bytes,21,opt,name=queue_full,json=queueFull,proto3" json:"queue_full,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -362,8 +363,8 @@ func (x *AckRequest) GetReceipts() []string {
 // Response of Ack.
 type AckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts of records that were delivered again, or whose queue was reset or deleted. The worker has
-	// nothing to do.
+	// The receipts of records that were delivered again, or whose queue was reset or deleted. The
+	// worker has nothing to do.
 	Lost          []string `protobuf:"bytes,1,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -413,8 +414,8 @@ type NackRequest struct {
 	Receipts []string `protobuf:"bytes,1,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// The reason, for operators. The first 200 bytes are stored.
 	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	// The time until the next delivery in milliseconds, at most 43,200,000. By default it grows with the
-	// number of failures.
+	// The time until the next delivery in milliseconds, at most 43,200,000. By default it grows with
+	// the number of failures.
 	RetryAfterMs *uint64 `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
 	// The delivery does not count as a failure, for example because the worker stops.
 	Postpone bool `protobuf:"varint,4,opt,name=postpone,proto3" json:"postpone,omitempty"`
@@ -541,11 +542,12 @@ type ExtendRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipts of the records, at most 1,000.
 	Receipts []string `protobuf:"bytes,1,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The time from now on until the leases end, in milliseconds, 1,000 to 43,200,000. 0 means 30,000. A lease that ends
-	// later stays as it is. To return a record at once, use Nack.
+	// The time from now on until the leases end, in milliseconds, 1,000 to 43,200,000. 0 means
+	// 30,000. A lease that ends later stays as it is. To return a record at once, use Nack.
 	LeaseMs uint64 `protobuf:"varint,2,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// Also makes leases shorter. If the record is not finished by then, it comes again, which counts as a failure. A
-	// lease that was shortened once can only become longer. After an error, the earlier end may count.
+	// Also makes leases shorter. If the record is not finished by then, it comes again, which counts
+	// as a failure. A lease that was shortened once can only become longer. After an error, the
+	// earlier end may count.
 	MayShorten    bool `protobuf:"varint,3,opt,name=may_shorten,json=mayShorten,proto3" json:"may_shorten,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -605,8 +607,8 @@ func (x *ExtendRequest) GetMayShorten() bool {
 // Response of Extend.
 type ExtendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts of records that the worker does not have any more: another worker has got them, or they are finished
-	// or returned. The leases of all others were extended.
+	// The receipts of records that the worker does not have any more: another worker has got them, or
+	// they are finished or returned. The leases of all others were extended.
 	Lost          []string `protobuf:"bytes,1,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -942,7 +944,8 @@ type FailedRecordFilter struct {
 	Partition *uint32 `protobuf:"varint,5,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The offset of a single record. By default all.
 	Offset *uint64 `protobuf:"varint,6,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
-	// Selects the records whose last failure was at this time or before, in milliseconds since 1970. By default all.
+	// Selects the records whose last failure was at this time or before, in milliseconds since 1970.
+	// By default all.
 	FailedUntilMs *int64 `protobuf:"varint,7,opt,name=failed_until_ms,json=failedUntilMs,proto3,oneof" json:"failed_until_ms,omitempty"`
 	// Selects only the records whose error is equal to `error`, which can be empty.
 	ExactError    bool `protobuf:"varint,8,opt,name=exact_error,json=exactError,proto3" json:"exact_error,omitempty"`
@@ -1351,10 +1354,11 @@ type RedriveRecordsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of records that are delivered again.
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
-	// The number of selected records that retention has deleted. No worker can get them, so they are no dead letters any
-	// more.
+	// The number of selected records that retention has deleted. No worker can get them, so they are
+	// no dead letters any more.
 	Deleted uint64 `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The number of selected records whose time to live has ended. They stay as they are, because the queue would drop them.
+	// The number of selected records whose time to live has ended. They stay as they are, because the
+	// queue would drop them.
 	Expired       uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1480,8 +1484,8 @@ type DropRecordsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of records.
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
-	// The time of their last failure, for `FailedRecordFilter.failed_until_ms`. So a second request does not drop records
-	// that have failed since the first one.
+	// The time of their last failure, for `FailedRecordFilter.failed_until_ms`. So a second request
+	// does not drop records that have failed since the first one.
 	LastFailedMs  int64 `protobuf:"varint,2,opt,name=last_failed_ms,json=lastFailedMs,proto3" json:"last_failed_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -35,27 +35,27 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Gives the records of a queue to workers, each record to one worker at a time. Any node answers any
-// call, and all calls can be repeated.
+// Gives the records of a queue to workers, each record to one worker at a time. Any node answers
+// any call, and all calls can be repeated.
 //
-// A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which other
-// groups can read as well.
+// A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
+// other groups can read as well.
 type QueueServiceClient interface {
-	// Leases records to the caller. No other worker gets them until the lease ends. A record comes again if
-	// its worker has not acknowledged it by then. If there are no records, the call waits for some. The
-	// wait ends early if the node stops.
+	// Leases records to the caller. No other worker gets them until the lease ends. A record comes
+	// again if its worker has not acknowledged it by then. If there are no records, the call waits
+	// for some. The wait ends early if the node stops.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
 	// Finishes records. They do not come again.
 	Ack(ctx context.Context, in *AckRequest, opts ...grpc.CallOption) (*AckResponse, error)
-	// Returns records that the worker could not process. They come again after a delay, which grows with
-	// each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
+	// Returns records that the worker could not process. They come again after a delay, which grows
+	// with each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
 	Nack(ctx context.Context, in *NackRequest, opts ...grpc.CallOption) (*NackResponse, error)
-	// Extends the leases of records, counted from this call on. A worker that needs longer than its lease calls it again
-	// and again. After an error, or without a response, the former lease counts.
+	// Extends the leases of records, counted from this call on. A worker that needs longer than its
+	// lease calls it again and again. After an error, or without a response, the former lease counts.
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*ExtendResponse, error)
 	// Carries Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A worker
-	// sends an Ack and its next Receive without waiting in between, so that the cluster can store both
-	// with one write to its disks.
+	// sends an Ack and its next Receive without waiting in between, so that the cluster can store
+	// both with one write to its disks.
 	//
 	// Requests start in their order, but responses can arrive in any order. While 256 requests have
 	// no response, the node reads no further requests. If the worker closes its side of the stream,
@@ -65,8 +65,8 @@ type QueueServiceClient interface {
 	// Leases do not depend on the stream. If the stream fails, open another stream at any node, and
 	// repeat the requests that have no response. Each single request is safe to repeat.
 	Work(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WorkRequest, WorkResponse], error)
-	// Lists the dead letters of a queue: records that no worker could process. They stay where they are
-	// until an operator delivers them again or drops them, or until retention deletes them.
+	// Lists the dead letters of a queue: records that no worker could process. They stay where they
+	// are until an operator delivers them again or drops them, or until retention deletes them.
 	ListFailedRecords(ctx context.Context, in *ListFailedRecordsRequest, opts ...grpc.CallOption) (*ListFailedRecordsResponse, error)
 	// Delivers failed records again, at once and with a new count of failures.
 	RedriveRecords(ctx context.Context, in *RedriveRecordsRequest, opts ...grpc.CallOption) (*RedriveRecordsResponse, error)
@@ -169,27 +169,27 @@ func (c *queueServiceClient) DropRecords(ctx context.Context, in *DropRecordsReq
 // All implementations must embed UnimplementedQueueServiceServer
 // for forward compatibility.
 //
-// Gives the records of a queue to workers, each record to one worker at a time. Any node answers any
-// call, and all calls can be repeated.
+// Gives the records of a queue to workers, each record to one worker at a time. Any node answers
+// any call, and all calls can be repeated.
 //
-// A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which other
-// groups can read as well.
+// A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
+// other groups can read as well.
 type QueueServiceServer interface {
-	// Leases records to the caller. No other worker gets them until the lease ends. A record comes again if
-	// its worker has not acknowledged it by then. If there are no records, the call waits for some. The
-	// wait ends early if the node stops.
+	// Leases records to the caller. No other worker gets them until the lease ends. A record comes
+	// again if its worker has not acknowledged it by then. If there are no records, the call waits
+	// for some. The wait ends early if the node stops.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
 	// Finishes records. They do not come again.
 	Ack(context.Context, *AckRequest) (*AckResponse, error)
-	// Returns records that the worker could not process. They come again after a delay, which grows with
-	// each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
+	// Returns records that the worker could not process. They come again after a delay, which grows
+	// with each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
 	Nack(context.Context, *NackRequest) (*NackResponse, error)
-	// Extends the leases of records, counted from this call on. A worker that needs longer than its lease calls it again
-	// and again. After an error, or without a response, the former lease counts.
+	// Extends the leases of records, counted from this call on. A worker that needs longer than its
+	// lease calls it again and again. After an error, or without a response, the former lease counts.
 	Extend(context.Context, *ExtendRequest) (*ExtendResponse, error)
 	// Carries Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A worker
-	// sends an Ack and its next Receive without waiting in between, so that the cluster can store both
-	// with one write to its disks.
+	// sends an Ack and its next Receive without waiting in between, so that the cluster can store
+	// both with one write to its disks.
 	//
 	// Requests start in their order, but responses can arrive in any order. While 256 requests have
 	// no response, the node reads no further requests. If the worker closes its side of the stream,
@@ -199,8 +199,8 @@ type QueueServiceServer interface {
 	// Leases do not depend on the stream. If the stream fails, open another stream at any node, and
 	// repeat the requests that have no response. Each single request is safe to repeat.
 	Work(grpc.BidiStreamingServer[WorkRequest, WorkResponse]) error
-	// Lists the dead letters of a queue: records that no worker could process. They stay where they are
-	// until an operator delivers them again or drops them, or until retention deletes them.
+	// Lists the dead letters of a queue: records that no worker could process. They stay where they
+	// are until an operator delivers them again or drops them, or until retention deletes them.
 	ListFailedRecords(context.Context, *ListFailedRecordsRequest) (*ListFailedRecordsResponse, error)
 	// Delivers failed records again, at once and with a new count of failures.
 	RedriveRecords(context.Context, *RedriveRecordsRequest) (*RedriveRecordsResponse, error)

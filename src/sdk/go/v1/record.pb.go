@@ -217,7 +217,8 @@ type StoredRecord struct {
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The time of the event by the producer's clock, in milliseconds since the Unix epoch.
 	EventTimeMs *int64 `protobuf:"varint,4,opt,name=event_time_ms,json=eventTimeMs,proto3,oneof" json:"event_time_ms,omitempty"`
-	// The offset. Compaction, filters and aborted transactions leave gaps between the offsets of records.
+	// The offset. Compaction, filters and aborted transactions leave gaps between the offsets of
+	// records.
 	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The time when the leader appended the record, in milliseconds since the Unix epoch. It never
 	// decreases within a partition.
@@ -315,9 +316,9 @@ type RecordBatch struct {
 	UncompressedBytes uint32 `protobuf:"varint,4,opt,name=uncompressed_bytes,json=uncompressedBytes,proto3" json:"uncompressed_bytes,omitempty"`
 	// An encoded plain RecordBatch, compressed with `codec`.
 	Compressed []byte `protobuf:"bytes,5,opt,name=compressed,proto3" json:"compressed,omitempty"`
-	// For each record of a plain batch, the difference between its offset and `StoredBatch.base_offset`. Only
-	// `StoredBatch.compacted` has them, and if it is compressed, the batch within it. The server rejects them from
-	// producers.
+	// For each record of a plain batch, the difference between its offset and
+	// `StoredBatch.base_offset`. Only `StoredBatch.compacted` has them, and if it is compressed, the
+	// batch within it. The server rejects them from producers.
 	OffsetDeltas  []uint32 `protobuf:"varint,6,rep,packed,name=offset_deltas,json=offsetDeltas,proto3" json:"offset_deltas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -395,7 +396,8 @@ func (x *RecordBatch) GetOffsetDeltas() []uint32 {
 	return nil
 }
 
-// A batch as the log stores it, for readers that set `stored_batches`. It has either `batch` or `compacted`.
+// A batch as the log stores it, for readers that set `stored_batches`. It has either `batch` or
+// `compacted`.
 type StoredBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The offset of the first record. In `batch`, the other records have the next offsets.
@@ -411,8 +413,8 @@ type StoredBatch struct {
 	Crc uint32 `protobuf:"fixed32,5,opt,name=crc,proto3" json:"crc,omitempty"`
 	// The batch as its producer sent it.
 	Batch *RecordBatch `protobuf:"bytes,6,opt,name=batch,proto3" json:"batch,omitempty"`
-	// Records that are left after compaction by key, in topics with `cleanup.policy=compact`. Their offsets have gaps:
-	// see `RecordBatch.offset_deltas`.
+	// Records that are left after compaction by key, in topics with `cleanup.policy=compact`. Their
+	// offsets have gaps: see `RecordBatch.offset_deltas`.
 	Compacted     *RecordBatch `protobuf:"bytes,7,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

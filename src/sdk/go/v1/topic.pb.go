@@ -92,7 +92,8 @@ const (
 	CopyState_COPY_STATE_STOPPED CopyState = 2
 	// The node has moved the copy to the directory `quarantine`.
 	CopyState_COPY_STATE_QUARANTINED CopyState = 3
-	// The copy contradicts the log of a leader. It can lack records that this leader has acknowledged.
+	// The copy contradicts the log of a leader. It can lack records that this leader has
+	// acknowledged.
 	CopyState_COPY_STATE_DIVERGED CopyState = 4
 )
 
@@ -413,8 +414,8 @@ type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The index in the topic, from 0.
 	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// The node that leads the partition. 0 if the partition is offline: it accepts no records, because
-	// no leader has a majority of the replicas.
+	// The node that leads the partition. 0 if the partition is offline: it accepts no records,
+	// because no leader has a majority of the replicas.
 	LeaderId uint64 `protobuf:"varint,2,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
 	// The leader epoch.
 	LeaderEpoch uint64 `protobuf:"varint,3,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
@@ -430,8 +431,8 @@ type Partition struct {
 	LogId string `protobuf:"bytes,8,opt,name=log_id,json=logId,proto3" json:"log_id,omitempty"`
 	// The replicas that could not take over.
 	UnavailableReplicas []*UnavailableReplica `protobuf:"bytes,9,rep,name=unavailable_replicas,json=unavailableReplicas,proto3" json:"unavailable_replicas,omitempty"`
-	// The size of the log in one replica, up to some seconds ago. Only in the response of DescribeTopic, and only if a node
-	// with a replica answers.
+	// The size of the log in one replica, up to some seconds ago. Only in the response of
+	// DescribeTopic, and only if a node with a replica answers.
 	SizeBytes *uint64 `protobuf:"varint,10,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
 	// The size of all replicas together.
 	AllReplicasBytes *uint64 `protobuf:"varint,11,opt,name=all_replicas_bytes,json=allReplicasBytes,proto3,oneof" json:"all_replicas_bytes,omitempty"`
@@ -705,7 +706,8 @@ func (x *DescribeTopicResponse) GetTopic() *Topic {
 // Request of ListTopics.
 type ListTopicsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Returns only topics whose names begin with this prefix. Internal topics need a prefix that begins with `__quipu`.
+	// Returns only topics whose names begin with this prefix. Internal topics need a prefix that
+	// begins with `__quipu`.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The maximum number of topics in the response, at most 10,000. 0 means 1,000.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1617,7 +1619,8 @@ type PartitionCopy struct {
 	// The number of entries that the node has stored after the last one that it can still read.
 	LostEntries uint64 `protobuf:"varint,10,opt,name=lost_entries,json=lostEntries,proto3" json:"lost_entries,omitempty"`
 	// The leader epoch of the last entry. The copy with the highest one has all acknowledged records
-	// that any copy has; among equal ones that have not diverged, the copy with the highest `end_index`.
+	// that any copy has; among equal ones that have not diverged, the copy with the highest
+	// `end_index`.
 	EndLeaderEpoch uint64 `protobuf:"varint,11,opt,name=end_leader_epoch,json=endLeaderEpoch,proto3" json:"end_leader_epoch,omitempty"`
 	// The index of the last entry in the log. Some entries contain no records.
 	EndIndex uint64 `protobuf:"varint,12,opt,name=end_index,json=endIndex,proto3" json:"end_index,omitempty"`

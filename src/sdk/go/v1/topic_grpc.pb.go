@@ -48,13 +48,15 @@ type TopicServiceClient interface {
 	// Changes the configuration of a topic.
 	AlterTopic(ctx context.Context, in *AlterTopicRequest, opts ...grpc.CallOption) (*AlterTopicResponse, error)
 	// Adds partitions to a topic. Records with the same key can then go to another partition than
-	// before. Keyed queues still keep their order. For that, all former partitions must have a leader.
+	// before. Keyed queues still keep their order. For that, all former partitions must have a
+	// leader.
 	AddPartitions(ctx context.Context, in *AddPartitionsRequest, opts ...grpc.CallOption) (*AddPartitionsResponse, error)
 	// Deletes a topic and all its records permanently.
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(ctx context.Context, in *DeleteRecordsRequest, opts ...grpc.CallOption) (*DeleteRecordsResponse, error)
-	// Deletes all records that a topic has when the call arrives. The topic, its settings and its groups stay.
+	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
+	// groups stay.
 	DeleteAllRecords(ctx context.Context, in *DeleteAllRecordsRequest, opts ...grpc.CallOption) (*DeleteAllRecordsResponse, error)
 	// Describes the copy of a partition on the node that answers. The node reads the copy to check
 	// it.
@@ -187,13 +189,15 @@ type TopicServiceServer interface {
 	// Changes the configuration of a topic.
 	AlterTopic(context.Context, *AlterTopicRequest) (*AlterTopicResponse, error)
 	// Adds partitions to a topic. Records with the same key can then go to another partition than
-	// before. Keyed queues still keep their order. For that, all former partitions must have a leader.
+	// before. Keyed queues still keep their order. For that, all former partitions must have a
+	// leader.
 	AddPartitions(context.Context, *AddPartitionsRequest) (*AddPartitionsResponse, error)
 	// Deletes a topic and all its records permanently.
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(context.Context, *DeleteRecordsRequest) (*DeleteRecordsResponse, error)
-	// Deletes all records that a topic has when the call arrives. The topic, its settings and its groups stay.
+	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
+	// groups stay.
 	DeleteAllRecords(context.Context, *DeleteAllRecordsRequest) (*DeleteAllRecordsResponse, error)
 	// Describes the copy of a partition on the node that answers. The node reads the copy to check
 	// it.

@@ -23,7 +23,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Request of Write. At least one of the first three fields is necessary. All together name at most 1,000 partitions.
+// Request of Write. At least one of the first three fields is necessary. All together name at most
+// 1,000 partitions.
 type WriteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records, without `acks`, `producer` and `message_id`.
@@ -32,11 +33,13 @@ type WriteRequest struct {
 	Offsets []*CommitOffsetsRequest `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// The receipts of records of queues. They do not come again.
 	Acks []*AckRequest `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
-	// The name of the client, at most 249 bytes. Optional. With it, a repeated call has no further effect and returns the same
-	// offsets. A new call aborts an earlier one with the same name that still runs. Each user has its own names.
+	// The name of the client, at most 249 bytes. Optional. With it, a repeated call has no further
+	// effect and returns the same offsets. A new call aborts an earlier one with the same name that
+	// still runs. Each user has its own names.
 	Writer string `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
-	// Increases with each call of the writer, for example the id of the last row of an outbox. A call with a lower number fails,
-	// even if the call with the higher number has failed and stored nothing.
+	// Increases with each call of the writer, for example the id of the last row of an outbox. A call
+	// with a lower number fails, even if the call with the higher number has failed and stored
+	// nothing.
 	Number        uint64 `protobuf:"varint,5,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -183,9 +186,9 @@ func (x *WrittenBatch) GetRecordCount() uint32 {
 // Response of Write.
 type WriteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stored batches, in the order of the requests. The records of a request without a partition are in one batch or more
-	// for each partition. Empty if `is_repeated` is true and the call has other batches than the
-	// earlier call, for example because the topic has got more partitions.
+	// The stored batches, in the order of the requests. The records of a request without a partition
+	// are in one batch or more for each partition. Empty if `is_repeated` is true and the call has
+	// other batches than the earlier call, for example because the topic has got more partitions.
 	Batches []*WrittenBatch `protobuf:"bytes,1,rep,name=batches,proto3" json:"batches,omitempty"`
 	// True if an earlier call with the same number has stored them.
 	IsRepeated    bool `protobuf:"varint,2,opt,name=is_repeated,json=isRepeated,proto3" json:"is_repeated,omitempty"`

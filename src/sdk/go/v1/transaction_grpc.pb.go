@@ -34,18 +34,19 @@ const (
 //
 // All readers get committed records only. Until a transaction ends, they wait at its first record.
 type TransactionServiceClient interface {
-	// Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When the call returns,
-	// readers see everything.
+	// Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When
+	// the call returns, readers see everything.
 	//
-	// With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat the same request
-	// until it succeeds, and then send the next batch with the next number.
+	// With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat
+	// the same request until it succeeds, and then send the next batch with the next number.
 	//
-	// A program that reads records and stores results repeats nothing if it commits the offsets here. After an error, it reads
-	// the committed offsets again and continues there.
+	// A program that reads records and stores results repeats nothing if it commits the offsets here.
+	// After an error, it reads the committed offsets again and continues there.
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Lists the transactions that are open, or whose outcome a partition does not have yet.
 	ListTransactions(ctx context.Context, in *ListTransactionsRequest, opts ...grpc.CallOption) (*ListTransactionsResponse, error)
-	// Aborts the open transaction of a transactional id. The client that uses the id gets an error and has to start again.
+	// Aborts the open transaction of a transactional id. The client that uses the id gets an error
+	// and has to start again.
 	AbortTransaction(ctx context.Context, in *AbortTransactionRequest, opts ...grpc.CallOption) (*AbortTransactionResponse, error)
 }
 
@@ -95,18 +96,19 @@ func (c *transactionServiceClient) AbortTransaction(ctx context.Context, in *Abo
 //
 // All readers get committed records only. Until a transaction ends, they wait at its first record.
 type TransactionServiceServer interface {
-	// Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When the call returns,
-	// readers see everything.
+	// Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When
+	// the call returns, readers see everything.
 	//
-	// With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat the same request
-	// until it succeeds, and then send the next batch with the next number.
+	// With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat
+	// the same request until it succeeds, and then send the next batch with the next number.
 	//
-	// A program that reads records and stores results repeats nothing if it commits the offsets here. After an error, it reads
-	// the committed offsets again and continues there.
+	// A program that reads records and stores results repeats nothing if it commits the offsets here.
+	// After an error, it reads the committed offsets again and continues there.
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
 	// Lists the transactions that are open, or whose outcome a partition does not have yet.
 	ListTransactions(context.Context, *ListTransactionsRequest) (*ListTransactionsResponse, error)
-	// Aborts the open transaction of a transactional id. The client that uses the id gets an error and has to start again.
+	// Aborts the open transaction of a transactional id. The client that uses the id gets an error
+	// and has to start again.
 	AbortTransaction(context.Context, *AbortTransactionRequest) (*AbortTransactionResponse, error)
 	mustEmbedUnimplementedTransactionServiceServer()
 }

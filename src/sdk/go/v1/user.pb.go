@@ -152,8 +152,8 @@ func (x *Token) GetHasScramKeys() bool {
 	return false
 }
 
-// The limits of a user. The value 0 stands for no limit. In a request, a missing field keeps its value. All limits except
-// `partitions` and `groups` apply on each node.
+// The limits of a user. The value 0 stands for no limit. In a request, a missing field keeps its
+// value. All limits except `partitions` and `groups` apply on each node.
 type Quota struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bytes per second that the user may write, at least 65,536.
@@ -343,8 +343,8 @@ type NewToken struct {
 	Sha256 []byte `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// See `Token`.
 	ExpiresMs int64 `protobuf:"varint,2,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
-	// Optional: the StoredKey of SCRAM-SHA-256 (RFC 5802), followed by the ServerKey. The password is the
-	// token, the salt is `quipu_` and the name of the user, and the iteration count is 4,096.
+	// Optional: the StoredKey of SCRAM-SHA-256 (RFC 5802), followed by the ServerKey. The password is
+	// the token, the salt is `quipu_` and the name of the user, and the iteration count is 4,096.
 	ScramSha256 []byte `protobuf:"bytes,3,opt,name=scram_sha256,json=scramSha256,proto3" json:"scram_sha256,omitempty"`
 	// Optional: the same keys for SCRAM-SHA-512.
 	ScramSha512   []byte `protobuf:"bytes,4,opt,name=scram_sha512,json=scramSha512,proto3" json:"scram_sha512,omitempty"`

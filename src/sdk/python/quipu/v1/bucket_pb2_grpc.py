@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class BucketServiceStub(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket from their environment.
+    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
+    from their environment.
     """
 
     def __init__(self, channel):
@@ -63,11 +64,13 @@ class BucketServiceStub(object):
 
 
 class BucketServiceServicer(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket from their environment.
+    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
+    from their environment.
     """
 
     def SetBucket(self, request, context):
-        """Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that it can use the bucket.
+        """Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that
+        it can use the bucket.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,16 +84,18 @@ class BucketServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def VerifyBucket(self, request, context):
-        """Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
-        last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+        """Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token`
+        until that is empty. The last response says what restores would lack. In their own bucket, the
+        nodes then upload again what their disks have.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-        nothing. It replaces an earlier restore that is stuck with an error.
+        """Starts to restore topics as they were at some time. The cluster continues the restore by
+        itself. A restore overwrites nothing. It replaces an earlier restore that is stuck with an
+        error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,7 +145,8 @@ def add_BucketServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BucketService(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket from their environment.
+    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
+    from their environment.
     """
 
     @staticmethod

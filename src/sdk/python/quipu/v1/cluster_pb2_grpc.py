@@ -126,8 +126,9 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FindProblems(self, request, context):
-        """Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some seconds for changes of
-        leaders and for replicas that catch up. All callers share the result for up to 5 seconds.
+        """Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
+        seconds for changes of leaders and for replicas that catch up. All callers share the result for
+        up to 5 seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -162,7 +163,8 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResumeNode(self, request, context):
-        """Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
+        """Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
+        left stay away.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -191,8 +193,8 @@ class ClusterServiceServicer(object):
 
     def RecoverMetadata(self, request, context):
         """Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-        replicas. Changes that only other replicas have are lost. Fails while the metadata has a leader,
-        or while a majority of its replicas runs.
+        replicas. Changes that only other replicas have are lost. Fails while the metadata has a
+        leader, or while a majority of its replicas runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -207,8 +209,8 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FinalizeUpgrade(self, request, context):
-        """Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to the earlier
-        version. Fails unless all nodes run and have the new version.
+        """Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
+        the earlier version. Fails unless all nodes run and have the new version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -135,9 +135,9 @@ class GroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies to
-        all records that are stored after the call, and to earlier records that the group has not reached.
-        Only an administrator may add a topic to a queue that has a webhook.
+        """Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+        to all records that are stored after the call, and to earlier records that the group has not
+        reached. Only an administrator may add a topic to a queue that has a webhook.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -101,8 +101,8 @@ class LinkServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PromoteLink(self, request, context):
-        """Moves copied topics to this cluster. First, the origin stops to accept records and the copies get
-        the last ones, so no record is lost. Producers and consumer groups continue here.
+        """Moves copied topics to this cluster. First, the origin stops to accept records and the copies
+        get the last ones, so no record is lost. Producers and consumer groups continue here.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -36,12 +36,12 @@ class LogServiceStub(object):
     for a node that has lost power. The manual has the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
     * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To store
-    them only once, use TransactionService.Write with `writer` and `number`.
+    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
+    store them only once, use TransactionService.Write with `writer` and `number`.
     * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB, raise the
-    limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
+    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 
@@ -94,12 +94,12 @@ class LogServiceServicer(object):
     for a node that has lost power. The manual has the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
     * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To store
-    them only once, use TransactionService.Write with `writer` and `number`.
+    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
+    store them only once, use TransactionService.Write with `writer` and `number`.
     * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB, raise the
-    limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
+    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 
@@ -142,12 +142,12 @@ class LogServiceServicer(object):
         client names. The first request decides.
 
         A simple member sends `join`, processes the `records` of each `data` message, and commits the
-        `next_offset` of the message. Nothing else is necessary. The server measures how fast the member
-        commits, and sends about one second of work ahead. It gives a partition to another member only
-        after the last record that it has sent is committed.
+        `next_offset` of the message. Nothing else is necessary. The server measures how fast the
+        member commits, and sends about one second of work ahead. It gives a partition to another
+        member only after the last record that it has sent is committed.
 
-        The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows a
-        retry, call Consume again.
+        The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows
+        a retry, call Consume again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,12 +223,12 @@ class LogService(object):
     for a node that has lost power. The manual has the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
     * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To store
-    them only once, use TransactionService.Write with `writer` and `number`.
+    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
+    store them only once, use TransactionService.Write with `writer` and `number`.
     * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB, raise the
-    limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
+    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 

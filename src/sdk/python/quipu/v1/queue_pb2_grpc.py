@@ -26,11 +26,11 @@ if _version_not_supported:
 
 
 class QueueServiceStub(object):
-    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers any
-    call, and all calls can be repeated.
+    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers
+    any call, and all calls can be repeated.
 
-    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which other
-    groups can read as well.
+    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
+    other groups can read as well.
     """
 
     def __init__(self, channel):
@@ -82,17 +82,17 @@ class QueueServiceStub(object):
 
 
 class QueueServiceServicer(object):
-    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers any
-    call, and all calls can be repeated.
+    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers
+    any call, and all calls can be repeated.
 
-    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which other
-    groups can read as well.
+    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
+    other groups can read as well.
     """
 
     def Receive(self, request, context):
-        """Leases records to the caller. No other worker gets them until the lease ends. A record comes again if
-        its worker has not acknowledged it by then. If there are no records, the call waits for some. The
-        wait ends early if the node stops.
+        """Leases records to the caller. No other worker gets them until the lease ends. A record comes
+        again if its worker has not acknowledged it by then. If there are no records, the call waits
+        for some. The wait ends early if the node stops.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,16 +106,16 @@ class QueueServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Nack(self, request, context):
-        """Returns records that the worker could not process. They come again after a delay, which grows with
-        each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
+        """Returns records that the worker could not process. They come again after a delay, which grows
+        with each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Extend(self, request, context):
-        """Extends the leases of records, counted from this call on. A worker that needs longer than its lease calls it again
-        and again. After an error, or without a response, the former lease counts.
+        """Extends the leases of records, counted from this call on. A worker that needs longer than its
+        lease calls it again and again. After an error, or without a response, the former lease counts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,8 +123,8 @@ class QueueServiceServicer(object):
 
     def Work(self, request_iterator, context):
         """Carries Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A worker
-        sends an Ack and its next Receive without waiting in between, so that the cluster can store both
-        with one write to its disks.
+        sends an Ack and its next Receive without waiting in between, so that the cluster can store
+        both with one write to its disks.
 
         Requests start in their order, but responses can arrive in any order. While 256 requests have
         no response, the node reads no further requests. If the worker closes its side of the stream,
@@ -139,8 +139,8 @@ class QueueServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListFailedRecords(self, request, context):
-        """Lists the dead letters of a queue: records that no worker could process. They stay where they are
-        until an operator delivers them again or drops them, or until retention deletes them.
+        """Lists the dead letters of a queue: records that no worker could process. They stay where they
+        are until an operator delivers them again or drops them, or until retention deletes them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -212,11 +212,11 @@ def add_QueueServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class QueueService(object):
-    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers any
-    call, and all calls can be repeated.
+    """Gives the records of a queue to workers, each record to one worker at a time. Any node answers
+    any call, and all calls can be repeated.
 
-    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which other
-    groups can read as well.
+    A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
+    other groups can read as well.
     """
 
     @staticmethod

@@ -121,7 +121,8 @@ class TopicServiceServicer(object):
 
     def AddPartitions(self, request, context):
         """Adds partitions to a topic. Records with the same key can then go to another partition than
-        before. Keyed queues still keep their order. For that, all former partitions must have a leader.
+        before. Keyed queues still keep their order. For that, all former partitions must have a
+        leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -142,7 +143,8 @@ class TopicServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAllRecords(self, request, context):
-        """Deletes all records that a topic has when the call arrives. The topic, its settings and its groups stay.
+        """Deletes all records that a topic has when the call arrives. The topic, its settings and its
+        groups stay.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -61,14 +61,14 @@ class TransactionServiceServicer(object):
     """
 
     def Write(self, request, context):
-        """Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When the call returns,
-        readers see everything.
+        """Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When
+        the call returns, readers see everything.
 
-        With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat the same request
-        until it succeeds, and then send the next batch with the next number.
+        With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat
+        the same request until it succeeds, and then send the next batch with the next number.
 
-        A program that reads records and stores results repeats nothing if it commits the offsets here. After an error, it reads
-        the committed offsets again and continues there.
+        A program that reads records and stores results repeats nothing if it commits the offsets here.
+        After an error, it reads the committed offsets again and continues there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -82,7 +82,8 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AbortTransaction(self, request, context):
-        """Aborts the open transaction of a transactional id. The client that uses the id gets an error and has to start again.
+        """Aborts the open transaction of a transactional id. The client that uses the id gets an error
+        and has to start again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
