@@ -158,6 +158,7 @@ impl Context {
     /// Returns the reason why a topic does not accept records.
     pub fn read_only_error(&self, topic: &str) -> Error {
         let state = self.node().state();
+        // With `NoLeader`, the client tries again, and then learns that the topic was deleted.
         let Some(found) = state.topic_named(topic) else { return Error::NoLeader };
         if let Some(successor) = found.successor() {
             let servers = state.cluster(successor).map(|cluster| cluster.servers.join(","));
@@ -175,9 +176,12 @@ impl Context {
                 Error::ReadOnlyMirror { topic: topic.to_owned(), addresses }
             }
             None if self.accepts_records(&state, found) => {
-                // The partition has not changed its role yet.
+                // The metadata shows an ordinary topic, but the partition has not changed its role
+                // yet.
                 Error::NoLeader
             }
+            // The topic is moving to another cluster. Or this node has not checked since its start
+            // whether another cluster has taken the topic over.
             _ => Error::TopicMoving(topic.to_owned()),
         }
     }

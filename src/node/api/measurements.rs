@@ -96,7 +96,7 @@ pub(crate) async fn collect(context: &Context) -> Result<Arc<Measurements>, Erro
         let state = context.local_state()?;
         let others = state.nodes().map(Node::node_id).filter(|id| *id != own);
         let alive = others.filter(|id| context.node().liveness().is_heard(*id));
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let responses = alive.map(async |node| {
             let response = context.forward(node, GetMeasurementsRequest {}, call);
             timeout(NODE_TIMEOUT, response).await.ok()?.ok()
@@ -106,6 +106,7 @@ pub(crate) async fn collect(context: &Context) -> Result<Arc<Measurements>, Erro
         join_all(responses).await.into_iter().flatten().for_each(|node| all.add(node));
         Ok(all)
     };
+    // Only its age makes a shared result outdated, so the check of its content is always true.
     context.all_measurements().get(SHARED_FOR, |_| true, compute).await
 }
 

@@ -279,7 +279,7 @@ impl Scan {
         if self.key.find(&newest).is_none_or(|(.., current)| current != used) {
             return Ok(());
         }
-        let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+        let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
         let applied =
             execute_one(&self.context, self.key.log(), Command::AddRecords(command), call).await?;
         let added = applied.leased.unwrap_or_default();
@@ -340,5 +340,5 @@ async fn read(
 }
 
 fn call() -> RequestContext {
-    RequestContext::for_stream_item(CallSource::INTERNAL)
+    RequestContext::with_default_timeout(CallSource::INTERNAL)
 }

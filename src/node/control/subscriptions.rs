@@ -61,7 +61,7 @@ async fn remove_subscriptions(context: &Context, state: &State) -> Failures {
                 continue;
             }
             removals.push(async move {
-                let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+                let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
                 let removed = remove_if_finished(context, state, queue, ending, call).await;
                 removed.map_err(|error| Failures::about(format!("group {}", queue.name), error))
             });
@@ -99,7 +99,7 @@ async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures>
 async fn is_needed_by_copies(context: &Context, state: &State, topic: &Topic) -> bool {
     let partitions: Vec<_> = partitions::partitions_of(topic).collect();
     for link in state.groups().iter().filter(|group| reads(group, topic)) {
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let starts = partitions::starts(link, &partitions);
         for found in lag::inspect(context, link.id, starts, call).await {
             let Ok(found) = found else {

@@ -69,8 +69,10 @@ impl Client {
             user.pass_on(&mut request);
         }
         let deadline = Instant::now() + timeout;
-        let call =
-            RequestContext { deadline, ..RequestContext::for_stream_item(CallSource::INTERNAL) };
+        let call = RequestContext {
+            deadline,
+            ..RequestContext::with_default_timeout(CallSource::INTERNAL)
+        };
         let response = self.server.context.forward(node, request, call).await?;
         Ok(response.response)
     }

@@ -186,7 +186,11 @@ impl Admission {
         Caller::admit_kafka(access, api.name(), self.address, credential).await.map(Some)
     }
 
-    /// Checks the result of a login, and makes it the login of the connection.
+    /// Checks the result of a login, and makes it the login of the connection. The connection then
+    /// counts for the quota of its user.
+    ///
+    /// Takes a failed login, too, so that the audit log gets the refusal. While TLS is optional, a
+    /// failed login is accepted, as a caller without a user.
     async fn accept(&mut self, credential: Result<Credential<'_>, Error>) -> Result<(), Error> {
         let caller = self.caller(Api::SaslAuthenticate, credential.map(Some)).await?;
         Caller::throttle(caller.as_deref()).connect(&self.slots)?;

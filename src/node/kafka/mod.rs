@@ -210,5 +210,9 @@ fn call(timeout_ms: i32) -> RequestContext {
     };
     let deadline = Instant::now() + timeout;
     let source = CallSource::LOCAL_ONLY;
-    RequestContext { deadline, timeout: Some(timeout), ..RequestContext::for_stream_item(source) }
+    RequestContext {
+        deadline,
+        timeout: Some(timeout),
+        ..RequestContext::with_default_timeout(source)
+    }
 }

@@ -134,7 +134,7 @@ pub(super) async fn copies_of_all_nodes(
     let link = find(&state, link)?;
     let name = link.name.clone();
     let request = api::DescribeLinkRequest { name, ..Default::default() };
-    let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
     let own = describe_own(context, &state, &link).await;
     let others = others(context, &request, call).await;
     Ok(each_once([own].into_iter().chain(others).flat_map(|node| node.partitions).collect()))

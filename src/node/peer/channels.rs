@@ -197,7 +197,7 @@ mod tests {
     async fn a_call_that_could_not_connect_was_never_sent() {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let channel = Channels::default().get(NodeId(1), &port.to_string()).unwrap();
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let error = forward(channel, FetchRequest::default(), call).await.unwrap_err();
         assert!(!error.was_sent, "{error:?}");
     }
@@ -230,7 +230,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(end_connection(listener));
         let channel = Channels::default().get(NodeId(1), &address).unwrap();
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let error = forward(channel, FetchRequest::default(), call).await.unwrap_err();
         assert!(!error.was_sent, "{error:?}");
     }

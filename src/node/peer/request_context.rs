@@ -41,7 +41,7 @@ impl RequestContext {
     /// Reads a call's header.
     pub fn of(header: &HeaderMap) -> Self {
         let timeout = timeout_of(header);
-        let call = Self { timeout, ..Self::for_stream_item(CallSource::of(header)) };
+        let call = Self { timeout, ..Self::with_default_timeout(CallSource::of(header)) };
         call.within(timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
     }
 
@@ -66,8 +66,9 @@ impl RequestContext {
         Self { deadline: Instant::now() + (timeout - response_time), ..self }
     }
 
-    /// Creates the context of a stream's item, with the time limit of a call of its own.
-    pub fn for_stream_item(source: CallSource) -> Self {
+    /// Creates a context with the default time limit, for work without a deadline of a client: an
+    /// item of a stream, or a call that the node makes itself.
+    pub fn with_default_timeout(source: CallSource) -> Self {
         let CallSource { may_forward, trace, accepted_bytes } = source;
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         Self { deadline, timeout: None, may_forward, trace, accepted_bytes }

@@ -203,9 +203,12 @@ impl Ports {
         }
     }
 
-    /// Waits for running calls, but not longer than `limit`.
+    /// Closes the ports. Waits for the connections of peers, of Kafka clients and of the HTTP port,
+    /// but not longer than `limit`. [`Self::release_clients`] has waited for the other clients.
     pub(super) async fn stop(mut self, limit: Duration) {
+        // Ends the HTTP port.
         self.shutdown.stop();
+        // Ends the peer port, the Kafka connections and the reload of TLS files.
         self.stop.send_replace(true);
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         // Streams that do not end in time are aborted.

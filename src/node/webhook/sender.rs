@@ -345,5 +345,5 @@ fn retry_after(response: &Parts) -> Option<Duration> {
 }
 
 fn call() -> RequestContext {
-    RequestContext::for_stream_item(CallSource::INTERNAL)
+    RequestContext::with_default_timeout(CallSource::INTERNAL)
 }

@@ -25,7 +25,7 @@ async fn only_a_leader_says_that_a_partition_has_no_records_for_a_worker() {
     let channels = Channels::new(NodeTls::open(&tls::of_nodes(), "").unwrap().map(Arc::new));
     let ask = async |node: u64| {
         let address = cluster.nodes[node as usize - 1].config.peer_listen.to_string();
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         peer::forward(channels.get(NodeId(node), &address).unwrap(), find.clone(), call).await
     };
     let found = wait_for("an answer of the leader", async || ask(leader).await.ok()).await;

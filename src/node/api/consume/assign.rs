@@ -109,7 +109,7 @@ async fn wait_for_addition(
         partitions: partitions.collect(),
         ..ConsumeAssign::default()
     };
-    assign(context, &request, RequestContext::for_stream_item(origin)).await
+    assign(context, &request, RequestContext::with_default_timeout(origin)).await
 }
 
 /// Describes a partition as the response does.

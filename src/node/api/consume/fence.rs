@@ -102,7 +102,7 @@ async fn fence_partition(
 }
 
 fn call() -> RequestContext {
-    RequestContext::for_stream_item(CallSource::INTERNAL)
+    RequestContext::with_default_timeout(CallSource::INTERNAL)
 }
 
 /// Repeats a request to one partition until it succeeds or fails for good.

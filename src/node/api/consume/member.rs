@@ -516,7 +516,7 @@ impl Member {
         let member = self.id;
         let commits = request.offsets.iter().map(|offset| self.commit_of(offset)).collect();
         self.committing = Some(Box::pin(async move {
-            let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+            let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
             let outcomes = commit(&context, &group, member, commits, call).await;
             let assignment_ids = request.offsets.iter().map(|offset| offset.assignment_id);
             (request.request_id, assignment_ids.zip(outcomes).collect())
@@ -588,7 +588,7 @@ impl Member {
             sleep(pause).await;
             let logs = uncommitted.iter().map(|(_, log, _)| (*log, 0)).collect();
             // A partition without a leader must not hold up the others for long.
-            let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+            let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
             let call = RequestContext { deadline: Instant::now() + POLL_PAUSE_MAX, ..call };
             let found = lag::measure(&context, group, logs, call).await;
             let mut offsets = Vec::new();

@@ -322,7 +322,7 @@ impl MultiFetcher {
             let request = request(part, bytes, Duration::ZERO);
             let context = self.context.clone();
             let client = self.client.clone();
-            let call = RequestContext::for_stream_item(self.origin);
+            let call = RequestContext::with_default_timeout(self.origin);
             let group = self.group;
             let read = async move {
                 let topic = request.topic.clone();
@@ -441,7 +441,7 @@ impl MultiFetcher {
         let request = request(part, 1, REMOTE_WAIT);
         let client = self.client.clone();
         self.wait(key, async move {
-            let call = RequestContext::for_stream_item(origin);
+            let call = RequestContext::with_default_timeout(origin);
             // The response is dropped: the partition is read again, with the current credit.
             if fetch::fetch(&context, request, call, &client).await.is_err() {
                 sleep(RETRY_DELAY).await;
@@ -526,7 +526,7 @@ async fn wait_for_replica(
             // A replica that seems to work is compared with its leader only now and then.
             continue;
         }
-        let call = RequestContext::for_stream_item(origin).for_node();
+        let call = RequestContext::with_default_timeout(origin).for_node();
         let found = fetch::fetch(&context, request.clone(), call, &Disconnect::new()).await;
         if found.is_ok_and(|found| !found.batches.is_empty()) {
             return true;

@@ -156,7 +156,7 @@ impl Stream {
         origin: CallSource,
     ) -> Result<(), Error> {
         let feed = self.fetcher(origin, request.credit_bytes)?;
-        let call = RequestContext::for_stream_item(origin);
+        let call = RequestContext::with_default_timeout(origin);
         let assigned = assign::assign(&self.context, &request, call).await?;
         let additions = assign::additions(&self.context, &request, &assigned, origin);
         let mut running = Running::new(self, feed, form_of(request.stored_batches, origin));

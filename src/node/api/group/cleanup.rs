@@ -48,7 +48,7 @@ pub(crate) async fn delete_orphaned_offsets(context: &Context) -> Result<(), Fai
         orphans.push((log, group));
     }
     let commands = orphans.iter().map(|(log, group)| (*log, Command::DeleteGroup(*group)));
-    let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
     let outcomes = execute(context, commands.collect(), call).await;
     let mut failures = Failures::default();
     for ((log, _), outcome) in orphans.into_iter().zip(outcomes) {

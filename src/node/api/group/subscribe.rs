@@ -68,7 +68,7 @@ async fn try_subscribe(
 ) -> Result<(), Error> {
     let topic = &request.topic;
     let (state, group) = find(context, &request.group).await?;
-    let known = existing(context, &group, topic)?;
+    let known = subscription_to_change(context, &group, topic)?;
     let is_new = known.is_none();
     // `is_added` marks a topic that the queue was created without. It affects only the priority.
     let mut subscription =
@@ -168,7 +168,9 @@ async fn try_unsubscribe(
 ) -> Result<(), Error> {
     let (state, group) = find(context, &request.group).await?;
     require_queue(&group)?;
-    let Some(subscription) = existing(context, &group, &request.topic)? else { return Ok(()) };
+    let Some(subscription) = subscription_to_change(context, &group, &request.topic)? else {
+        return Ok(());
+    };
     let partitions = only_through(&state, &group, &request.topic);
     if request.force || partitions.is_empty() {
         // The resets only free the memory of open records, so the call succeeds without them.
@@ -233,9 +235,17 @@ pub(crate) async fn remove_if_finished(
     propose(context, queue, subscription.clone(), true).await
 }
 
-/// Returns the subscription for a topic or pattern of a group. `None` if the group does not read
-/// the topic.
-fn existing(context: &Context, group: &Group, topic: &str) -> Result<Option<Subscription>, Error> {
+/// Returns the subscription for a topic or pattern of a group, with default settings if the group
+/// stores none. Returns `None` if the group does not read the topic.
+///
+/// # Errors
+/// The subscription cannot be changed here: the group has moved to another cluster, reads the topic
+/// in another cluster, belongs to a link, or reads the topic only through a pattern.
+fn subscription_to_change(
+    context: &Context,
+    group: &Group,
+    topic: &str,
+) -> Result<Option<Subscription>, Error> {
     check_cluster(context, group)?;
     // If only some topics have moved, both clusters have the group. A change counts only in the
     // cluster of its topic.

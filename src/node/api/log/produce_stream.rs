@@ -271,7 +271,7 @@ impl ProduceStream {
             return self.end(Error::Draining);
         }
         self.in_flight += 1;
-        let call = RequestContext::for_stream_item(self.origin);
+        let call = RequestContext::with_default_timeout(self.origin);
         let ProduceStreamRequest { request_id, produce } = match request {
             StreamRequest::Complete(request) => request,
             StreamRequest::Rejected { request_id, topic, partition, error } => {

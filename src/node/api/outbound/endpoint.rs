@@ -70,14 +70,15 @@ impl AllowList {
         match tunneled(address) {
             // Without a gateway, the packets go to the IPv6 address, which only `public` can cover.
             Some(inner) => {
-                self.allows_plain(inner.into()) && (self.has_public || self.allows_plain(address))
+                self.allows_directly(inner.into())
+                    && (self.has_public || self.allows_directly(address))
             }
-            None => self.allows_plain(address),
+            None => self.allows_directly(address),
         }
     }
 
     /// Returns true if the list allows the address itself, without regard to tunnels.
-    fn allows_plain(&self, address: IpAddr) -> bool {
+    fn allows_directly(&self, address: IpAddr) -> bool {
         if let Some(sensitive) = SENSITIVE.iter().find(|network| network.contains(&address)) {
             // A wide entry like 0.0.0.0/0 must not expose the credentials of a cloud. So only an
             // entry within the sensitive network counts.

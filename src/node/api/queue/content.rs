@@ -105,7 +105,7 @@ pub(crate) async fn keep(
             return Ok(());
         }
         for open in open.into_iter().take_while(|open| open.offset < end) {
-            let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+            let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
             from = open.offset + 1;
             let Some(content) = read(context, partition, open.offset, call).await? else {
                 continue;
@@ -125,7 +125,7 @@ pub(crate) async fn keep(
         }
         if !keep.deliveries.is_empty() {
             let command = (partition.target.log, Command::SettleRecords(keep));
-            let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+            let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
             let kept = execute(context, vec![command], call).await;
             for result in kept {
                 result?;

@@ -92,7 +92,7 @@ pub(crate) async fn drop_oldest(
     if !Expiry::of(context, queue).has_expired(stored_ms, None) {
         return Ok(false);
     }
-    let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
     if drop_open(context, queue, partition, first, call).await? > 0 {
         return Ok(true);
     }

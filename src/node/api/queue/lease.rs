@@ -71,7 +71,7 @@ pub(super) async fn deliver(
             Ok((lease, deliveries)) => {
                 if sender.send(Ok(deliveries)).is_err() {
                     // The call's deadline may have passed, so this command gets a new one.
-                    let call = RequestContext::for_stream_item(call.source());
+                    let call = RequestContext::with_default_timeout(call.source());
                     let returned = lease.offsets().map(|offset| (offset, Verdict::Return));
                     lease.settle(&context, returned.collect(), call).await;
                 }

@@ -120,7 +120,7 @@ impl WorkStream {
     async fn call(&self, session: &Session, request: Call) -> Result<Outcome, Error> {
         let context = &self.context;
         let _permit = context.admit(&self.stream.holder)?;
-        let call = RequestContext::for_stream_item(self.stream.source);
+        let call = RequestContext::with_default_timeout(self.stream.source);
         Ok(match request {
             Call::Receive(request) => Outcome::Receive(self.receive(session, request).await?),
             Call::Ack(request) => Outcome::Ack(settle::ack(context, request, call).await?),
@@ -143,7 +143,7 @@ impl WorkStream {
                 waited = throttle.wait_to_read(WAIT_MAX) => waited?,
                 () = session.ending.cancelled() => return Ok(ReceiveResponse::default()),
             }
-            let call = RequestContext::for_stream_item(self.stream.source);
+            let call = RequestContext::with_default_timeout(self.stream.source);
             let received =
                 receive::receive(&self.context, &self.orders, session, &request, call).await?;
             throttle.count_read(received.encoded_len());

@@ -154,8 +154,8 @@ fn command_of(end: &TransactionEnd) -> Command {
     Command::EndTransaction(end)
 }
 
-/// Like [`deliver`], but returns when all partitions have the outcome, or after a second. Continues
-/// in the background.
+/// Runs the steps of [`deliver`] in the background. Waits until each partition has the outcome or
+/// has failed, but at most for a second. Does not wait for the confirmation at the coordinator.
 pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: TransactionEnd) {
     if end.log_ids.is_empty() {
         return;
@@ -165,7 +165,8 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
     tokio::spawn(async move {
         let Delivered { confirm, .. } = end_in_partitions(&context, &end, own_call()).await;
         // The client's next transaction cannot begin until the coordinator has the confirmation.
-        // So `join` starts the confirmation first, and then releases the caller.
+        // So `join` starts the confirmation first, and then releases the caller. If the next
+        // transaction still arrives first, the coordinator returns the last outcome again.
         let confirmed = confirm_end(&context, coordinator, confirm, own_call());
         join(confirmed, async { drop(delivering) }).await;
     });
@@ -175,7 +176,7 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
 
 /// Returns the context of a call that the node makes itself.
 pub(crate) fn own_call() -> RequestContext {
-    RequestContext::for_stream_item(CallSource::INTERNAL)
+    RequestContext::with_default_timeout(CallSource::INTERNAL)
 }
 
 /// Returns true if the cluster has the topic of a log.

@@ -38,7 +38,8 @@ pub(crate) async fn list(
     Ok(response)
 }
 
-/// Returns the transactions of all coordinators that are not finished.
+/// Returns the transactions of all coordinators that are open, or whose outcome not all partitions
+/// have confirmed. Fails if a coordinator does not answer.
 pub(crate) async fn unfinished(
     context: &Context,
     call: RequestContext,

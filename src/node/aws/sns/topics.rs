@@ -154,7 +154,7 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
     let queues = subscribers(&state, "").filter(|(_, subscription)| subscription.topic == topic);
     for group in queues.map(|(queue, _)| queue.name.clone()).collect::<Vec<_>>() {
         let request = api::UnsubscribeRequest { group, topic: topic.clone(), force: false };
-        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let Err(error) = unsubscribe(&caller.context, request, call).await else { continue };
         // A queue that was deleted, or that has no other topic, must not keep the other queues
         // subscribed.

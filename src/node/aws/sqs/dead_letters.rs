@@ -166,7 +166,7 @@ async fn note_task(caller: &Caller, name: &str, task: &FinishedTask) {
     let text = serde_json::to_string(task).expect("the keys are text");
     let set = HashMap::from([(LAST_MOVE_TASK.to_owned(), text)]);
     let request = AlterTopicRequest { name: name.to_owned(), set, reset: Vec::new() };
-    let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
     if let Err(error) = topic::alter(&caller.context, request, call).await {
         tracing::info!(%error, queue = name, "cannot store the result of a message move task");
     }
