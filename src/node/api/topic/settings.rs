@@ -29,8 +29,15 @@ pub struct Setting {
 /// The place of a setting in the metadata. Prefer `Text`, unless each request reads the setting.
 #[derive(Debug)]
 enum Storage {
-    /// A field of [`TopicConfig`]. `set` returns false if the value is invalid.
-    Field { set: fn(&mut TopicConfig, &str) -> bool, show: fn(&TopicConfig) -> String },
+    /// A field of [`TopicConfig`].
+    Field {
+        /// Returns false if the value is invalid.
+        set: fn(&mut TopicConfig, &str) -> bool,
+        /// Returns the value in effect, also if the field is unset.
+        show: fn(&TopicConfig) -> String,
+        /// Copies the field from the defaults of the server, in which it may be unset.
+        reset: fn(&mut TopicConfig, &TopicConfig),
+    },
     /// An entry of [`Topic::settings`]. `parse` returns the text to store, if the value is valid.
     Text { parse: fn(&str) -> Option<String>, default: fn() -> String },
 }
@@ -52,6 +59,7 @@ pub const SETTINGS: &[Setting] = &[
                 matches!(value, "fsync" | "memory")
             },
             show: |config| if config.is_memory { "memory" } else { "fsync" }.to_owned(),
+            reset: |config, defaults| config.is_memory = defaults.is_memory,
         },
     },
     Setting {
@@ -71,6 +79,10 @@ pub const SETTINGS: &[Setting] = &[
                 TopicConfig { is_kept_until_consumed: true, .. } => "consumed".to_owned(),
                 _ => "time".to_owned(),
             },
+            reset: |config, defaults| {
+                config.is_kept_until_consumed = defaults.is_kept_until_consumed;
+                config.needs_subscribers = defaults.needs_subscribers;
+            },
         },
     },
     Setting {
@@ -81,6 +93,7 @@ pub const SETTINGS: &[Setting] = &[
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_ms, Unit::Milliseconds, value),
             show: |config| show_limit(config.retention_ms),
+            reset: |config, defaults| config.retention_ms = defaults.retention_ms,
         },
     },
     Setting {
@@ -91,16 +104,18 @@ pub const SETTINGS: &[Setting] = &[
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_bytes, Unit::Bytes, value),
             show: |config| show_limit(config.retention_bytes),
+            reset: |config, defaults| config.retention_bytes = defaults.retention_bytes,
         },
     },
     Setting {
-        name: RECORD_BYTES,
+        name: "max.record.bytes",
         is_in_kafka: false,
         help: "Maximum size of a record. If unset, it grows with a max.message.bytes above 1MiB",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.record_bytes_max, value, RECORD_BYTES_MAX),
             show: |config| record_bytes_max(config).to_string(),
+            reset: |config, defaults| config.record_bytes_max = defaults.record_bytes_max,
         },
     },
     Setting {
@@ -111,6 +126,7 @@ pub const SETTINGS: &[Setting] = &[
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.batch_bytes_max, value, BATCH_BYTES_MAX),
             show: |config| config.batch_bytes_max.unwrap_or(BATCH_BYTES).to_string(),
+            reset: |config, defaults| config.batch_bytes_max = defaults.batch_bytes_max,
         },
     },
     Setting {
@@ -207,7 +223,6 @@ pub const SETTINGS: &[Setting] = &[
     },
 ];
 
-const RECORD_BYTES: &str = "max.record.bytes";
 pub(crate) const COMPRESSION_TYPE: &str = "compression.type";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 pub(crate) const REMOTE_STORAGE: &str = "remote.storage.enable";
@@ -349,12 +364,8 @@ impl Settings {
         defaults: &TopicConfig,
     ) -> Result<Self, Error> {
         for name in names {
-            if canonical_name(name) == RECORD_BYTES {
-                // The shown value is a number even if the limit is unset, and would fix the limit.
-                self.config.record_bytes_max = defaults.record_bytes_max;
-            } else if let Some(Setting { storage: Storage::Field { show, .. }, .. }) = row_of(name)?
-            {
-                self.set(name, &show(defaults))?;
+            if let Some(Setting { storage: Storage::Field { reset, .. }, .. }) = row_of(name)? {
+                reset(&mut self.config, defaults);
             }
             self.texts.remove(canonical_name(name));
         }
@@ -454,10 +465,14 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_records_grows_with_that_of_batches_after_a_reset() {
-        let settings = parse(&[(RECORD_BYTES, "100"), ("max.message.bytes", "4MiB")]).unwrap();
-        let reset = settings.without(&[RECORD_BYTES.to_owned()], &TopicConfig::default());
-        assert_eq!(reset.unwrap(), parse(&[("max.message.bytes", "4MiB")]).unwrap());
+    fn a_reset_leaves_a_setting_unset() {
+        // The limit of records grows with that of batches only if the first is unset and the second
+        // is set. So a default that is stored as a value would change the limit.
+        for row in SETTINGS {
+            let settings = parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
+            let reset = settings.without(&[row.name.to_owned()], &TopicConfig::default());
+            assert_eq!(reset.unwrap(), Settings::default(), "{}", row.name);
+        }
     }
 
     #[test]
