@@ -14,7 +14,10 @@ use quipu::client::{
 use quipu::config::ServerConfig;
 use quipu::proto::error::reason_of;
 use quipu::proto::internal::peer_service_client::PeerServiceClient;
-use quipu::proto::internal::{GetIdentityRequest, HeartbeatRequest, ProposeRequest};
+use quipu::proto::internal::{
+    BootstrapClusterRequest, CopyRecordsRequest, DescribeReplicaRequest, GetIdentityRequest,
+    HeartbeatRequest, ProposeRequest, TransferLeadershipRequest,
+};
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{self as api, ErrorReason, Permission, SilenceCause};
 use quipu::server::Server;
@@ -389,8 +392,20 @@ async fn the_peer_port_serves_no_stranger_once_all_nodes_have_tls() {
 
     let mut stranger = PeerServiceClient::new(connect_lazy(&endpoint, None));
     let cluster_id = Some(cluster.server(0).node().cluster().into());
-    let refused = stranger.propose(ProposeRequest { cluster_id, ..Default::default() }).await;
-    assert_eq!(reason_of(&refused.unwrap_err()), Some(ErrorReason::TlsRequired));
+    let copy = CopyRecordsRequest { cluster_id, ..Default::default() };
+    let describe = DescribeReplicaRequest { cluster_id, ..Default::default() };
+    let transfer = TransferLeadershipRequest { cluster_id, ..Default::default() };
+    let heartbeat = HeartbeatRequest { cluster_id, node: 9, ..Default::default() };
+    for refused in [
+        stranger.propose(ProposeRequest { cluster_id, ..Default::default() }).await.unwrap_err(),
+        stranger.copy_records(copy).await.unwrap_err(),
+        stranger.describe_replica(describe).await.unwrap_err(),
+        stranger.transfer_leadership(transfer).await.unwrap_err(),
+        stranger.heartbeat(heartbeat).await.unwrap_err(),
+        stranger.bootstrap_cluster(BootstrapClusterRequest::default()).await.unwrap_err(),
+    ] {
+        assert_eq!(reason_of(&refused), Some(ErrorReason::TlsRequired), "{refused}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -68,6 +68,12 @@ impl PeerServer {
     /// Serves a call of `PeerService`, or a stream of Raft messages.
     pub async fn answer(self, request: http::Request<Body>) -> http::Response<Body> {
         let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
+        // `GetIdentity` stays open: it changes nothing, and returns only ids and addresses.
+        let is_open = request.uri().path() == GetIdentityRequest::PATH;
+        if !is_encrypted && !is_open && self.expects_only_tls() {
+            // These calls check no permissions, although they read records and move leaders.
+            return tls_required("all nodes of this cluster use TLS: set `tls.dir`").into_http();
+        }
         let response = if request.uri().path() == EXCHANGE {
             let ended = self.exchange(request, is_encrypted).await;
             ended.map(|()| stream::response(empty::<Result<Frame, _>>(), None))
@@ -353,9 +359,6 @@ impl PeerServer {
         }
         if !is_encrypted && let Some(kind) = command.as_ref().and_then(|all| all.kind.as_ref()) {
             self.check_unencrypted_command(&node, kind)?;
-        }
-        if !is_encrypted && self.expects_only_tls() {
-            return Err(tls_required("all nodes of this cluster use TLS: set `tls.dir`"));
         }
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();
