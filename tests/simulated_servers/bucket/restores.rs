@@ -469,15 +469,23 @@ async fn records_that_are_only_in_tails_outlast_the_history() {
     site.cluster.node(1).kill();
     site.cluster.node(1).config.limits.bucket.object_interval = Duration::from_secs(3_600);
     site.cluster.start_all().await;
-    for first in [0, 5, 10] {
-        sleep(Duration::from_secs(10)).await;
-        // The first tails with the last records fail.
-        site.store.state().failures = if first == 10 { 1000 } else { 0 };
-        produce(&site.client, TOPIC, first..first + 5).await;
-    }
+    sleep(Duration::from_secs(10)).await;
+    produce(&site.client, TOPIC, 0..5).await;
+    sleep(Duration::from_secs(10)).await;
+    let earlier = site.store.paths("tails/");
+    produce(&site.client, TOPIC, 5..10).await;
+    sleep(Duration::from_secs(10)).await;
+    let mut needed = site.store.paths("tails/");
+    needed.retain(|tail| !earlier.contains(tail));
+    // The first tails with the last records fail.
+    site.store.state().failures = 1000;
+    produce(&site.client, TOPIC, 10..15).await;
     sleep(Duration::from_secs(10)).await;
     site.store.state().failures = 0;
     sleep(Duration::from_secs(200)).await;
+    // A node that misses a tail uploads its records again, so a restore would not show a deletion.
+    let kept = site.store.paths("tails/");
+    assert!(needed.iter().all(|tail| kept.contains(tail)), "only {kept:?} of {needed:?} are left");
     site.expect_backup().await;
 }
 
