@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use quipu_engine::storage::fs::Fs as _;
 use quipu_engine::storage::fs::os::{OsFs, read_whole, replace};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::connection::{SYSTEM_AUTHORITIES, parse_server, read_token};
 use super::output::{Format, Output, Table};
@@ -67,7 +68,8 @@ Examples:
   quipu context use prod
   quipu topic list --context staging
 
-JSON: list [{name, servers, ca, token, is_selected}]; token is the path of the file";
+JSON: list [{name, servers, ca, token, is_selected}]; token is the path of the file
+      add {added}, use {selected}, remove {removed}";
 
 /// The name does not belong to a context.
 #[derive(Debug, thiserror::Error)]
@@ -142,7 +144,7 @@ impl Contexts {
         // A list of strings in JSON is one in TOML, too.
         let list = |servers: &[String]| serde_json::to_string(servers).expect("strings are valid");
         let line = |key: &str, path: &Option<String>| match path {
-            Some(path) => format!("{key} = {}\n", serde_json::json!(path)),
+            Some(path) => format!("{key} = {}\n", json!(path)),
             None => String::new(),
         };
         let selected = self.selected.iter().map(|name| format!("selected = \"{name}\"\n"));
@@ -191,13 +193,14 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
             let cluster = Cluster { servers: servers.clone(), ca, token };
             contexts.contexts.insert(name.clone(), cluster);
             contexts.save()?;
-            output.line(&format!("added {name}; select it with `quipu context use {name}`"))?;
+            let text = format!("added {name}; select it with `quipu context use {name}`");
+            output.result(&json!({ "added": name }), &text)?;
         }
         Subcommand::Use { name } => {
             contexts.get(name)?;
             contexts.selected = Some(name.clone());
             contexts.save()?;
-            output.line(&format!("selected {name}"))?;
+            output.result(&json!({ "selected": name }), &format!("selected {name}"))?;
             let is_set =
                 |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
             if let Some(variable) = ["QUIPU_SERVER", "QUIPU_CONTEXT"].into_iter().find(is_set) {
@@ -209,7 +212,7 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
             contexts.contexts.remove(name);
             contexts.selected.take_if(|selected| selected == name);
             contexts.save()?;
-            output.line(&format!("removed {name}"))?;
+            output.result(&json!({ "removed": name }), &format!("removed {name}"))?;
         }
     }
     Ok(ExitStatus::Good)

@@ -283,7 +283,8 @@ async fn a_context_selects_a_cluster() {
     let home = tempfile::tempdir().unwrap();
     let home = [("XDG_CONFIG_HOME", home.path().to_str().unwrap()), ("QUIPU_SERVER", "")];
     let run = async |args: &[&str]| quipu_with(&fake, &home, args).await;
-    out(&run(&["context", "add", "test", &fake.servers()]).await);
+    let added = json(&run(&["context", "add", "test", &fake.servers(), "-o", "json"]).await);
+    assert_eq!(added["added"], "test");
     out(&run(&["topic", "list", "--context", "test"]).await);
     out(&run(&["context", "use", "test"]).await);
     assert!(out(&run(&["topic", "list"]).await).contains(TOPIC));
