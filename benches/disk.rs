@@ -122,5 +122,5 @@ fn write_files(root: &Path, synced_bytes: usize) -> Work {
     });
     let took = started.elapsed();
     fs::remove_dir_all(&root).unwrap();
-    Work { operations: (written / NODES / LOAD.record_bytes) as u64, took }
+    Work::new((written / NODES / LOAD.record_bytes) as u64, took)
 }

@@ -174,7 +174,7 @@ async fn work(clients: &[Client], batch: usize) -> Work {
 async fn lap(start: impl FnOnce(Instant) -> JoinSet<u64>) -> Work {
     let started = Instant::now();
     let operations = start(started + LAP).join_all().await.into_iter().sum();
-    Work { operations, took: started.elapsed() }
+    Work::new(operations, started.elapsed())
 }
 
 /// Stores, receives and acknowledges records. Returns the number of acknowledged ones.

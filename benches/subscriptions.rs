@@ -159,7 +159,7 @@ async fn search(nodes: &Nodes) -> Work {
         quipu_testing::http1::get(nodes.addresses[0].parse().unwrap(), &path).await.status,
         200
     );
-    Work { operations: RECORDS, took: started.elapsed() }
+    Work::new(RECORDS, started.elapsed())
 }
 
 /// Finds the last record with a filtered queue.
@@ -170,7 +170,7 @@ async fn scan(client: &Client, filter: &str) -> Work {
     while client.call(receive.clone()).await.unwrap().deliveries.is_empty() {}
     let took = started.elapsed();
     client.delete_group(&group, true).await.unwrap();
-    Work { operations: RECORDS, took }
+    Work::new(RECORDS, took)
 }
 
 /// Lets the webhook of a new queue, or else workers, process records for a lap.
@@ -184,7 +184,7 @@ async fn lap(client: &Client, queue: CreateGroupRequest) -> Work {
     let operations = PROCESSED.load(Ordering::Relaxed);
     drop(workers);
     client.delete_group(&queue.name, true).await.unwrap();
-    Work { operations, took: LAP }
+    Work::new(operations, LAP)
 }
 
 /// Processes one record at a time.

@@ -1,8 +1,18 @@
 //! Draws the races of one run as bars, for the README and the manual.
 
-use crate::comparison::Scoreboard;
+use crate::comparison::{Line, Scoreboard};
 
-/// The races, each with its heading.
+/// The races of Kafka's Java client with its defaults, each with its heading.
+const FLOODS: [(&str, &str); 2] = [
+    ("flood/partitions=16/keys=false", "Without keys, 16 partitions"),
+    ("flood/partitions=100/keys=true", "With keys, 100 partitions"),
+];
+const STEADY_LOADS: [(&str, &str); 3] = [
+    ("steady/partitions=6/rate=500", "500 records per second, 6 partitions"),
+    ("steady/partitions=100/rate=2000", "2,000 records per second, 100 partitions"),
+    ("steady/partitions=100/rate=5000", "5,000 records per second, 100 partitions"),
+];
+/// The races in which each server has its own clients.
 const RACES: [(&str, &str); 7] = [
     ("streams/partitions=16", "Produce without keys, 16 partitions"),
     ("keys/partitions=256", "Produce with keys, 256 partitions"),
@@ -23,36 +33,81 @@ const SIDES: [(&str, &str); 5] = [
 /// Lengths in pixels.
 const ROW: u32 = 19;
 const BAR_START: f64 = 140.0;
-const BAR_MAX: f64 = 350.0;
+const BAR_MAX: f64 = 290.0;
+
+/// A bar: its value, and the text after it.
+type Bar = (f64, String);
 
 /// Returns an SVG image. Each race has its own scale.
 pub(crate) fn draw(board: &Scoreboard) -> String {
-    let text =
-        |x: f64, y: u32, content: &str| format!("<text x='{x:.0}' y='{y}'>{content}</text>\n");
-    let mut y = ROW;
-    let mut shapes = text(10.0, y, "Records per second with three replicas. Longer is better.");
-    for (race, heading) in RACES {
-        let rates = board.rates(race);
-        let Some(best) = rates.iter().map(|(_, rate)| *rate).reduce(f64::max) else { continue };
-        y += ROW * 3 / 2;
-        shapes += &text(10.0, y, &format!("<tspan font-weight='bold'>{heading}</tspan>"));
-        for (side, label) in SIDES {
-            let Some((_, rate)) = rates.iter().find(|(name, _)| *name == side) else { continue };
-            y += ROW;
-            let top = y - 12;
-            let width = BAR_MAX * rate / best;
-            let color = if side.starts_with("quipu") { "#c2410c" } else { "#9ca3af" };
-            shapes += &text(10.0, y, label);
-            shapes += &format!(
-                "<rect x='{BAR_START}' y='{top}' width='{width:.0}' height='14' fill='{color}'/>\n"
-            );
-            shapes += &text(BAR_START + width + 6.0, y, &format!("{:.1}k", rate / 1e3));
-        }
-    }
+    let mut chart = Chart { board, shapes: String::new(), y: 0 };
+    let title = "Kafka's Java client with its defaults: records per second. Longer is better.";
+    chart.add_section(title, &FLOODS, rate);
+    let title = "The same client: median time from producer to consumer. Shorter is better.";
+    chart.add_section(title, &STEADY_LOADS, latency);
+    let title = "Each server with its own clients: records per second. Longer is better.";
+    chart.add_section(title, &RACES, rate);
+    let Chart { shapes, y, .. } = chart;
     let height = y + ROW;
     format!(
         "<svg xmlns='http://www.w3.org/2000/svg' width='560' viewBox='0 0 560 {height}' \
          font-family='sans-serif' font-size='13'>\n\
          <rect width='100%' height='100%' fill='white'/>\n{shapes}</svg>\n"
     )
+}
+
+fn rate(line: &Line) -> Option<Bar> {
+    let rate = 1e9 / line.nanos?;
+    Some((rate, format!("{:.1}k", rate / 1e3)))
+}
+
+fn latency(line: &Line) -> Option<Bar> {
+    let latency = line.latency?;
+    let [median, p99] = [latency.median, latency.p99].map(|time| time.as_secs_f64() * 1e3);
+    Some((median, format!("{median:.1} ms (p99: {p99:.0})")))
+}
+
+/// An image that grows downwards.
+struct Chart<'a> {
+    board: &'a Scoreboard,
+    shapes: String,
+    /// The baseline of the last row.
+    y: u32,
+}
+
+impl Chart<'_> {
+    /// Adds a title, and below it the races that have run.
+    fn add_section(&mut self, title: &str, races: &[(&str, &str)], bar: fn(&Line) -> Option<Bar>) {
+        self.y += if self.y == 0 { ROW } else { 2 * ROW };
+        self.add_text(10.0, &format!("<tspan font-style='italic'>{title}</tspan>"));
+        for (race, heading) in races {
+            let mut bars = Vec::new();
+            for (side, label) in SIDES {
+                if let Some((value, text)) = self.board.line(race, side).and_then(bar) {
+                    bars.push((label, value, text));
+                }
+            }
+            let Some(longest) = bars.iter().map(|bar| bar.1).reduce(f64::max) else { continue };
+            self.y += ROW * 3 / 2;
+            self.add_text(10.0, &format!("<tspan font-weight='bold'>{heading}</tspan>"));
+            for (label, value, text) in bars {
+                self.add_bar(label, BAR_MAX * value / longest, &text);
+            }
+        }
+    }
+
+    fn add_bar(&mut self, label: &str, width: f64, text: &str) {
+        self.y += ROW;
+        let top = self.y - 12;
+        let color = if label.starts_with("Quipu") { "#c2410c" } else { "#9ca3af" };
+        self.add_text(10.0, label);
+        self.shapes += &format!(
+            "<rect x='{BAR_START}' y='{top}' width='{width:.0}' height='14' fill='{color}'/>\n"
+        );
+        self.add_text(BAR_START + width + 6.0, text);
+    }
+
+    fn add_text(&mut self, x: f64, content: &str) {
+        self.shapes += &format!("<text x='{x:.0}' y='{}'>{content}</text>\n", self.y);
+    }
 }

@@ -11,6 +11,7 @@
 mod chart;
 #[path = "../support/comparison.rs"]
 mod comparison;
+mod defaults;
 #[path = "../support/directory.rs"]
 mod directory;
 mod kafka;
@@ -68,7 +69,8 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 14] = [
+const PARTS: [(&str, Part); 15] = [
+    ("defaults", defaults::compare),
     ("streams", streams),
     ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
     ("keys-1000", |board, directory, runtime| keys(board, directory, runtime, 1_000)),
@@ -449,7 +451,7 @@ fn pause_of_quipu(root: &Path, runtime: &Runtime) -> Work {
     std::thread::sleep(KILL_AFTER);
     nodes.kill(1);
     let pauses = runtime.block_on(tasks.join_all());
-    Work { operations: 1, took: pauses.into_iter().max().expect("there are partitions") }
+    Work::new(1, pauses.into_iter().max().expect("there are partitions"))
 }
 
 fn comparison(group: &'static str, parameters: impl Into<String>, target: f64) -> Comparison {

@@ -9,7 +9,7 @@ use quipu::batch::Record;
 use quipu::client::{Consumer, DeliveryFuture, Producer};
 use tokio::task::JoinSet;
 
-use crate::comparison::Work;
+use crate::comparison::{Latency, Work};
 use crate::processes::{Pipes, Process};
 use crate::stream::noise::random_bytes as noise;
 
@@ -100,8 +100,15 @@ impl Driver {
             self.driver.try_read_line().inspect_err(|log| eprintln!("a driver ended: {log}"));
         let line = line.ok()?;
         let numbers: Vec<u64> = line.split(' ').filter_map(|text| text.parse().ok()).collect();
-        let [operations, nanos] = numbers[..] else { panic!("the driver printed {line}") };
-        Some(Work { operations, took: Duration::from_nanos(nanos) })
+        let [operations, nanos, ref rest @ ..] = numbers[..] else {
+            panic!("the driver printed {line}")
+        };
+        let mut work = Work::new(operations, Duration::from_nanos(nanos));
+        if let [median, p99] = *rest {
+            let [median, p99] = [median, p99].map(Duration::from_nanos);
+            work.latency = Some(Latency { median, p99 });
+        }
+        Some(work)
     }
 }
 
@@ -129,7 +136,7 @@ pub(crate) async fn send_with(
         })
         .collect();
     let operations = tasks.join_all().await.into_iter().sum();
-    Work { operations, took: started.elapsed() }
+    Work::new(operations, started.elapsed())
 }
 
 /// Sends one record at a time, and waits until each consumer has it. Counts the deliveries.
@@ -150,7 +157,7 @@ pub(crate) async fn fan_out(
         }
         stored.await.expect("a record is acknowledged");
     }
-    Work { operations, took: started.elapsed() }
+    Work::new(operations, started.elapsed())
 }
 
 /// Sends one record after another to a partition until `end`. Returns the longest time without an

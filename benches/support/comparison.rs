@@ -52,6 +52,46 @@ pub(crate) type Lap<'a> = &'a mut dyn FnMut() -> Duration;
 pub(crate) struct Work {
     pub(crate) operations: u64,
     pub(crate) took: Duration,
+    /// The latency of single operations, if the lap measures it.
+    pub(crate) latency: Option<Latency>,
+}
+
+impl Work {
+    /// Creates the work of a lap that measures no latency.
+    #[allow(dead_code, reason = "most benches compare two sides")]
+    pub(crate) fn new(operations: u64, took: Duration) -> Self {
+        Self { operations, took, latency: None }
+    }
+
+    fn nanos_each(&self) -> f64 {
+        self.took.as_secs_f64() * 1e9 / self.operations as f64
+    }
+}
+
+/// The median and the 99th percentile of the time that an operation takes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Latency {
+    pub(crate) median: Duration,
+    pub(crate) p99: Duration,
+}
+
+impl Latency {
+    /// Returns the median of each figure over some laps, if they have latencies.
+    fn of(laps: &[Work]) -> Option<Self> {
+        let latencies = laps.iter().filter_map(|lap| lap.latency);
+        let (mut medians, mut p99s): (Vec<_>, Vec<_>) =
+            latencies.map(|latency| (latency.median, latency.p99)).unzip();
+        if medians.is_empty() {
+            return None;
+        }
+        Some(Self { median: median(&mut medians), p99: median(&mut p99s) })
+    }
+
+    fn in_words(latency: Option<Self>) -> String {
+        let Some(Self { median, p99 }) = latency else { return String::new() };
+        let [median, p99] = [median, p99].map(|time| time.as_secs_f64() * 1e3);
+        format!("  latency: median {median:.1} ms, p99 {p99:.1} ms")
+    }
 }
 
 /// Does as much work as possible in a lap of the given duration. Returns `None` after a permanent
@@ -65,10 +105,12 @@ pub(crate) struct Scoreboard {
     figures: Vec<Figure>,
 }
 
-struct Line {
+/// The result of one side of a comparison.
+pub(crate) struct Line {
     id: String,
-    /// The median; `None` if the side failed.
-    nanos: Option<f64>,
+    /// The median time for an operation; `None` if the side failed.
+    pub(crate) nanos: Option<f64>,
+    pub(crate) latency: Option<Latency>,
     bytes_per_second: Option<f64>,
     ratio: Option<f64>,
     target: Option<f64>,
@@ -106,9 +148,10 @@ impl Scoreboard {
             });
         }
         group.finish();
-        let nanos = |lap: Duration| lap.as_secs_f64() * 1e9 / comparison.operations as f64;
-        let pace = |laps: Vec<Duration>| laps.into_iter().map(nanos).collect();
-        self.note(comparison, sides, laps.into_iter().map(pace).collect());
+        let work = |took| Work::new(comparison.operations, took);
+        let laps: Vec<Vec<_>> =
+            laps.into_iter().map(|side| side.into_iter().map(work).collect()).collect();
+        self.note(comparison, sides, &laps);
     }
 
     /// Compares sides with very different speeds, so all laps have the same duration. After a first
@@ -124,46 +167,49 @@ impl Scoreboard {
         sides: &mut [(&str, TimedLap<'_>)],
         rounds: usize,
     ) {
-        let mut paces = vec![Vec::new(); sides.len()];
+        let mut laps = vec![Vec::new(); sides.len()];
         let mut failed = vec![false; sides.len()];
         for round in 0..=rounds {
-            let sides = sides.iter_mut().zip(paces.iter_mut().zip(&mut failed));
-            for ((name, lap), (paces, has_failed)) in sides.filter(|(_, (_, failed))| !**failed) {
+            for (n, (name, lap)) in sides.iter_mut().enumerate() {
+                if failed[n] {
+                    continue;
+                }
                 rest();
-                let Some(Work { operations, took }) = lap() else {
-                    eprintln!("{} {round}/{rounds}: {name} failed", comparison.group);
-                    paces.clear();
-                    *has_failed = true;
+                let label = format!("{} {round}/{rounds}: {name}", comparison.group);
+                let Some(work) = lap() else {
+                    eprintln!("{label} failed");
+                    laps[n].clear();
+                    failed[n] = true;
                     continue;
                 };
-                let per_second = operations as f64 / took.as_secs_f64();
-                let each = in_words(1e9 / per_second);
-                eprintln!(
-                    "{} {round}/{rounds}: {name} {per_second:.0}/s, {each}",
-                    comparison.group
-                );
+                let nanos = work.nanos_each();
+                let latency = Latency::in_words(work.latency);
+                eprintln!("{label} {:.0}/s, {}{latency}", 1e9 / nanos, in_words(nanos));
                 if round > 0 {
-                    paces.push(1e9 / per_second);
+                    laps[n].push(work);
                 }
             }
         }
-        self.note(comparison, sides, paces);
+        self.note(comparison, sides, &laps);
     }
 
-    /// Records the nanoseconds per operation in each lap of each side. A side without laps has
-    /// failed.
-    fn note<L>(&mut self, comparison: &Comparison, sides: &[(&str, L)], mut paces: Vec<Vec<f64>>) {
-        if paces.iter().all(Vec::is_empty) {
+    /// Records the laps of each side. A side without laps has failed.
+    fn note<L>(&mut self, comparison: &Comparison, sides: &[(&str, L)], laps: &[Vec<Work>]) {
+        if laps.iter().all(Vec::is_empty) {
             return;
         }
-        let median = |paces: &mut Vec<f64>| (!paces.is_empty()).then(|| median(paces));
-        let medians: Vec<Option<f64>> = paces.iter_mut().map(median).collect();
+        let median_nanos = |laps: &Vec<Work>| {
+            let mut nanos: Vec<f64> = laps.iter().map(Work::nanos_each).collect();
+            (!nanos.is_empty()).then(|| median(&mut nanos))
+        };
+        let medians: Vec<Option<f64>> = laps.iter().map(median_nanos).collect();
         let operation_bytes = comparison.bytes as f64 / comparison.operations as f64;
         for (n, (name, _)) in sides.iter().enumerate() {
             let is_ours = name.starts_with("quipu");
             self.lines.push(Line {
                 id: format!("{}/{}/{name}", comparison.group, comparison.parameters),
                 nanos: medians[n],
+                latency: Latency::of(&laps[n]),
                 bytes_per_second: medians[n]
                     .filter(|_| comparison.bytes > 0)
                     .map(|nanos| operation_bytes * 1e9 / nanos),
@@ -173,13 +219,10 @@ impl Scoreboard {
         }
     }
 
-    /// Returns the operations per second of each side of a race like `keys/partitions=256`.
+    /// Returns the result of a side in a race like `keys/partitions=256`.
     #[allow(dead_code, reason = "one bench draws a chart")]
-    pub(crate) fn rates(&self, race: &str) -> Vec<(&str, f64)> {
-        let sides = self.lines.iter().filter_map(|line| {
-            Some((line.id.strip_prefix(race)?.strip_prefix('/')?, 1e9 / line.nanos?))
-        });
-        sides.collect()
+    pub(crate) fn line(&self, race: &str, side: &str) -> Option<&Line> {
+        self.lines.iter().find(|line| line.id == format!("{race}/{side}"))
     }
 
     /// Records a single measured value and its limit.
@@ -209,7 +252,7 @@ impl Scoreboard {
             };
             let missed = line.target.zip(line.ratio).is_some_and(|(target, ratio)| ratio < target);
             println!(
-                "{:<52}{:>12}{:>9}{:>10}{:>8}{}",
+                "{:<52}{:>12}{:>9}{:>10}{:>8}{}{}",
                 line.id,
                 line.nanos.map_or_else(|| "failed".to_owned(), in_words),
                 line.bytes_per_second
@@ -217,6 +260,7 @@ impl Scoreboard {
                 percent(line.ratio),
                 percent(line.target),
                 if missed { "  missed" } else { "" },
+                Latency::in_words(line.latency),
             );
         }
         for Figure { id, value, unit, at_most } in &self.figures {
@@ -237,6 +281,8 @@ impl Scoreboard {
             json!({
                 "id": line.id,
                 "nanos": line.nanos,
+                "median_nanos": line.latency.map(|latency| latency.median.as_nanos() as u64),
+                "p99_nanos": line.latency.map(|latency| latency.p99.as_nanos() as u64),
                 "bytes_per_second": line.bytes_per_second,
                 "of_floor": line.ratio,
                 "target": line.target,

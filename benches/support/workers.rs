@@ -66,7 +66,7 @@ impl Workers {
             let worker = ClosedLoop { producer, stream, partition: n as u32, load: self.load };
             tasks.spawn(worker.run(started + time, asks_ahead));
         }
-        Work { operations: tasks.join_all().await.into_iter().sum(), took: started.elapsed() }
+        Work::new(tasks.join_all().await.into_iter().sum(), started.elapsed())
     }
 
     /// Stores a backlog. Then measures how long workers with the default settings need for it.
@@ -97,7 +97,7 @@ impl Workers {
         }
         progress.1.notified().await;
         futures_util::future::try_join_all(workers.iter().map(Worker::close)).await.unwrap();
-        Work { operations: records, took: started.elapsed() }
+        Work::new(records, started.elapsed())
     }
 }
 

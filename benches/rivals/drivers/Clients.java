@@ -1,5 +1,6 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.nio.ByteBuffer;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
@@ -11,12 +12,17 @@ import java.util.Random;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.concurrent.locks.LockSupport;
+import org.HdrHistogram.ConcurrentHistogram;
+import org.HdrHistogram.Histogram;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.producer.Callback;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.apache.kafka.common.serialization.LongSerializer;
 import org.apache.kafka.common.serialization.StringDeserializer;
@@ -29,13 +35,20 @@ import org.apache.kafka.common.serialization.StringSerializer;
  * Clients transactions PRODUCERS RECORDS SERVERS
  * Clients table KEYS UPDATES SERVERS
  * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
+ * Clients flood PARTITIONS HAS_KEYS RECORD_BYTES SERVERS
+ * Clients steady PARTITIONS RECORDS_PER_SECOND RECORD_BYTES SERVERS
  * </pre>
  *
- * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. For a
+ * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. The
+ * last two loads add the median and the 99th percentile of their latencies, in nanoseconds. For a
  * table, `lap 0` prints the size of a replica.
  */
 public class Clients {
     static String servers;
+    /** Each load has a topic of its own, so that several loads can use the same servers. */
+    static String topic;
+    /** The latencies of the current lap in nanoseconds. */
+    static final Histogram latencies = new ConcurrentHistogram(Duration.ofMinutes(5).toNanos(), 3);
 
     /** Works until `end`, a value of `System.nanoTime`. Returns the number of operations. */
     interface Lap {
@@ -46,19 +59,38 @@ public class Clients {
         int last = arguments.length - 1;
         int[] numbers = Arrays.stream(arguments, 1, last).mapToInt(Integer::parseInt).toArray();
         servers = arguments[last];
+        topic = String.join("-", Arrays.copyOf(arguments, last));
+        // Only the main thread would end the program otherwise.
+        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
         Lap lap = switch (arguments[0]) {
             case "transactions" -> transactions(numbers[0], numbers[1]);
             case "table" -> table(numbers[0], numbers[1]);
             case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
+            case "flood" -> flood(numbers[0], numbers[1] > 0, numbers[2]);
+            case "steady" -> steady(numbers[0], numbers[1], numbers[2]);
             default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
         };
         System.out.println("ready");
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
         for (String line; (line = input.readLine()) != null; ) {
+            latencies.reset();
             long start = System.nanoTime();
             long operations =
                     lap.run(start, start + 1_000_000 * Long.parseLong(line.split(" ")[1]));
-            System.out.println(operations + " " + (System.nanoTime() - start));
+            String result = operations + " " + (System.nanoTime() - start);
+            if (latencies.getTotalCount() > 0) {
+                result += " " + latencies.getValueAtPercentile(50);
+                result += " " + latencies.getValueAtPercentile(99);
+            }
+            System.out.println(result);
+        }
+    }
+
+    /** Ends the program if there is an error. */
+    static void fail(Throwable error) {
+        if (error != null) {
+            error.printStackTrace();
+            System.exit(1);
         }
     }
 
@@ -68,7 +100,7 @@ public class Clients {
                 Thread.sleep(200);
             }
             admin.createTopics(
-                    List.of(new NewTopic("load", partitions, (short) 3).configs(settings)))
+                    List.of(new NewTopic(topic, partitions, (short) 3).configs(settings)))
                     .all().get();
         }
     }
@@ -111,7 +143,7 @@ public class Clients {
                 for (; System.nanoTime() < end; count++) {
                     producer.beginTransaction();
                     for (int n = 0; n < records; n++) {
-                        producer.send(new ProducerRecord<>("load", n % 2, null, value));
+                        producer.send(new ProducerRecord<>(topic, n % 2, null, value));
                     }
                     producer.commitTransaction();
                 }
@@ -128,19 +160,11 @@ public class Clients {
      */
     static Lap keys(int partitions, int producers, int recordBytes, int inFlight) throws Exception {
         createTopic(partitions, Map.of());
-        byte[] value = new byte[recordBytes];
-        new Random(1).nextBytes(value);
+        byte[] value = randomBytes(recordBytes);
         List<Lap> laps = new ArrayList<>();
         while (laps.size() < producers) {
             long firstKey = (long) laps.size() << 32;
-            var producer =
-                    new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
-            // If a later batch overtakes the first batch of a producer in a new partition, Kafka
-            // refuses the first one for ever.
-            for (int partition = 0; partition < partitions; partition++) {
-                producer.send(new ProducerRecord<>("load", partition, null, value));
-            }
-            producer.flush();
+            var producer = defaultProducer(partitions);
             laps.add((start, end) -> {
                 var waiting = new ArrayDeque<Future<?>>();
                 long count = 0;
@@ -149,7 +173,7 @@ public class Clients {
                         waiting.remove().get();
                     }
                     waiting.add(
-                            producer.send(new ProducerRecord<>("load", firstKey + count, value)));
+                            producer.send(new ProducerRecord<>(topic, firstKey + count, value)));
                 }
                 while (!waiting.isEmpty()) {
                     waiting.remove().get();
@@ -158,6 +182,104 @@ public class Clients {
             });
         }
         return together(laps);
+    }
+
+    /**
+     * One producer sends as fast as its buffer allows. The latency ends at the acknowledgement, and
+     * most of it is the time in that buffer.
+     */
+    static Lap flood(int partitions, boolean hasKeys, int recordBytes) throws Exception {
+        createTopic(partitions, Map.of());
+        byte[] value = randomBytes(recordBytes);
+        var producer = defaultProducer(partitions);
+        return (start, end) -> {
+            long count = 0;
+            for (; System.nanoTime() < end; count++) {
+                long sent = System.nanoTime();
+                Callback onAcknowledged = (metadata, error) -> {
+                    fail(error);
+                    latencies.recordValue(System.nanoTime() - sent);
+                };
+                Long key = hasKeys ? count : null;
+                producer.send(new ProducerRecord<>(topic, key, value), onAcknowledged);
+            }
+            producer.flush();
+            return count;
+        };
+    }
+
+    /**
+     * One producer sends records with keys at a fixed rate, and one consumer reads them. The
+     * latency ends at the consumer. It begins when the record is due, so a producer that falls
+     * behind hides no delay.
+     */
+    static Lap steady(int partitions, int recordsPerSecond, int recordBytes) throws Exception {
+        createTopic(partitions, Map.of());
+        byte[] noise = randomBytes(recordBytes);
+        var producer = defaultProducer(partitions);
+        var consumer = consumerAtEnd(partitions);
+        long interval = 1_000_000_000L / recordsPerSecond;
+        Lap produce = (start, end) -> {
+            for (long key = 0; key < (end - start) / interval; key++) {
+                long due = start + key * interval;
+                while (System.nanoTime() < due) {
+                    LockSupport.parkNanos(due - System.nanoTime());
+                }
+                byte[] value = ByteBuffer.wrap(noise.clone()).putLong(due).array();
+                producer.send(
+                        new ProducerRecord<>(topic, key, value), (metadata, error) -> fail(error));
+            }
+            return 0;
+        };
+        Lap consume = (start, end) -> {
+            long count = 0;
+            while (count < (end - start) / interval) {
+                for (var record : consumer.poll(Duration.ofSeconds(1))) {
+                    long due = ByteBuffer.wrap(record.value()).getLong();
+                    latencies.recordValue(System.nanoTime() - due);
+                    count++;
+                }
+            }
+            return count;
+        };
+        return together(List.of(produce, consume));
+    }
+
+    static byte[] randomBytes(int length) {
+        byte[] bytes = new byte[length];
+        new Random(1).nextBytes(bytes);
+        return bytes;
+    }
+
+    /** Returns a producer with the default settings that has stored a record in each partition. */
+    static KafkaProducer<Long, byte[]> defaultProducer(int partitions) {
+        var producer =
+                new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
+        // If a later batch overtakes the first batch of a producer in a new partition, Kafka
+        // refuses the first one for ever.
+        for (int partition = 0; partition < partitions; partition++) {
+            producer.send(new ProducerRecord<>(topic, partition, null, new byte[0]));
+        }
+        producer.flush();
+        return producer;
+    }
+
+    /**
+     * Returns a consumer with the default settings at the end of all partitions. It commits offsets
+     * like a member of a group. It does not join the group, because it is suspended between laps.
+     */
+    static KafkaConsumer<byte[], byte[]> consumerAtEnd(int partitions) {
+        Map<String, Object> config = config();
+        config.put("group.id", topic);
+        var bytes = new ByteArrayDeserializer();
+        var consumer = new KafkaConsumer<>(config, bytes, bytes);
+        List<TopicPartition> all = new ArrayList<>();
+        for (int partition = 0; partition < partitions; partition++) {
+            all.add(new TopicPartition(topic, partition));
+        }
+        consumer.assign(all);
+        consumer.endOffsets(all).forEach(consumer::seek);
+        return consumer;
     }
 
     static Lap table(int keys, int updates) throws Exception {
@@ -174,11 +296,11 @@ public class Clients {
                 String value = "{\"account\":" + key + ",\"balance\":" + random.nextInt()
                         + ",\"session\":\"" + Long.toHexString(random.nextLong())
                         + "\",\"currency\":\"EUR\",\"state\":\"active\"}";
-                producer.send(new ProducerRecord<>("load", "account-" + key, value));
+                producer.send(new ProducerRecord<>(topic, "account-" + key, value));
             }
             do {
                 // Kafka compacts a segment only after a record has begun the next one.
-                producer.send(new ProducerRecord<>("load", "last", "")).get();
+                producer.send(new ProducerRecord<>(topic, "last", "")).get();
                 Thread.sleep(200);
             } while (!hasAtMost(keys + 100));
         }
@@ -190,12 +312,12 @@ public class Clients {
             var directories =
                     admin.describeLogDirs(List.of(1)).allDescriptions().get().get(1).values();
             return directories.iterator().next().replicaInfos()
-                    .get(new TopicPartition("load", 0)).size();
+                    .get(new TopicPartition(topic, 0)).size();
         }
     }
 
     static boolean hasAtMost(int records) {
-        List<TopicPartition> partitions = List.of(new TopicPartition("load", 0));
+        List<TopicPartition> partitions = List.of(new TopicPartition(topic, 0));
         try (var consumer =
                 new KafkaConsumer<>(config(), new StringDeserializer(), new StringDeserializer())) {
             consumer.assign(partitions);
