@@ -31,12 +31,20 @@ use super::{ClientConfig, Error, ErrorDetail};
 
 /// Size limit of a message.
 const MESSAGE_BYTES_MAX: usize = 40 << 20;
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Frame size for a slow network, where responses to pings would wait too long for a large frame.
-/// It halves the speed of a consumer in a fast one.
-const SLOW_FRAME_BYTES_MAX: u32 = 16 << 10;
+const FAST_NETWORK: Http2Sizes = Http2Sizes {
+    stream_window_bytes: 4 << 20,
+    connection_window_bytes: 16 << 20,
+    frame_bytes_max: 1 << 20,
+};
+const SLOW_NETWORK: Http2Sizes = Http2Sizes {
+    // A stream gets one window in about three round trips if packets are lost. With round trips of
+    // 100 ms, 4 MiB allowed 115 Mbit/s, and 16 MiB allow 370.
+    stream_window_bytes: 16 << 20,
+    connection_window_bytes: 32 << 20,
+    // Responses to pings would wait too long for a large frame. In a fast network, this size halves
+    // the speed of a consumer.
+    frame_bytes_max: 16 << 10,
+};
 /// A client that tolerates a longer silence is in a slow network.
 const FAST_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// With the value `off`, a node rejects requests for partitions that it does not lead.
@@ -189,6 +197,13 @@ pub(super) struct Nodes {
     state: Arc<Mutex<State>>,
     /// Held while a topology is fetched, so that concurrent callers share one request.
     pub(super) fetching: tokio::sync::Mutex<()>,
+}
+
+/// The flow-control windows and the frame size with which a connection receives.
+struct Http2Sizes {
+    stream_window_bytes: u32,
+    connection_window_bytes: u32,
+    frame_bytes_max: u32,
 }
 
 /// The properties of all connections.
@@ -525,13 +540,13 @@ impl State {
 }
 
 fn endpoint(address: &str, config: &ConnectionConfig) -> Option<Endpoint> {
-    let is_slow = config.silence_max > FAST_SILENCE_MAX;
+    let sizes = if config.silence_max > FAST_SILENCE_MAX { SLOW_NETWORK } else { FAST_NETWORK };
     let endpoint = Endpoint::from(uri(address)?)
         .connect_timeout(config.connect_timeout)
         .tcp_nodelay(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(if is_slow { SLOW_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX })
+        .initial_stream_window_size(sizes.stream_window_bytes)
+        .initial_connection_window_size(sizes.connection_window_bytes)
+        .max_frame_size(sizes.frame_bytes_max)
         .http2_keep_alive_interval(config.silence_max / 3)
         .keep_alive_timeout(config.silence_max * 2 / 3);
     Some(endpoint)

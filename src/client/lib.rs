@@ -85,7 +85,8 @@ pub struct ClientConfig {
     pub connect_timeout: Duration,
     /// The time after which a connection without any response, not even to HTTP/2 pings, is closed.
     /// The client then uses other nodes. Set 10 s for networks with a high latency or a low
-    /// bandwidth: above 5 s, the client also receives smaller frames. Default: 3 s.
+    /// bandwidth: above 5 s, the client also receives smaller frames, and up to 32 MiB ahead
+    /// instead of 16. Default: 3 s.
     pub silence_max: Duration,
     /// The certificate authorities that the client trusts. With them, it uses TLS. Default: none.
     pub tls: Option<Tls>,
