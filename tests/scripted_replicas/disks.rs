@@ -374,6 +374,22 @@ fn lazy_records_never_replace_later_records() {
     assert_eq!(recorded(node), Some(closed));
 }
 
+/// Without the watermark, the loss of all recent entries would look like a torn write.
+#[test]
+fn a_log_that_is_never_idle_gets_a_watermark() {
+    let mut cluster = Cluster::new(1);
+    cluster.put(b"synced");
+    cluster.node(1).is_sync_paused = true;
+    cluster.node(1).append(1_000, b"not synced");
+    cluster.run(10);
+    let node = cluster.node(1);
+    node.disk.run_maintenance(&node.syncer).unwrap();
+    let log = node.disk.log(GROUP).unwrap();
+    assert!(log.synced_index() < log.tip().index);
+    let recorded = node.disk.dir().journal().get(GROUP, RecordKind::Watermark);
+    assert_eq!(recorded, log.watermark().unwrap().unwrap().value);
+}
+
 #[test]
 fn truncation_discards_lazy_records() {
     let mut cluster = Cluster::new(1);

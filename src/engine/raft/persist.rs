@@ -38,8 +38,9 @@ pub struct Disk {
     stalled: BTreeMap<LogId, VecDeque<WriteBatch>>,
     /// The latest lazy record of each group.
     late_records: BTreeMap<LogId, Change>,
-    /// Logs with new entries since their watermark was last recorded.
-    written: BTreeSet<LogId>,
+    /// Logs with entries after their recorded watermark, each with its synced index at the last
+    /// check.
+    written: BTreeMap<LogId, u64>,
     /// Logs that exceeded their size limit at the last check.
     shrinking: BTreeSet<LogId>,
     /// Missing entries of each log, as last reported to the shard.
@@ -58,7 +59,7 @@ impl Disk {
             logs: FxHashMap::default(),
             stalled: BTreeMap::new(),
             late_records: BTreeMap::new(),
-            written: BTreeSet::new(),
+            written: BTreeMap::new(),
             shrinking: BTreeSet::new(),
             missing_entries: BTreeMap::new(),
             skipped: BTreeMap::new(),
@@ -304,21 +305,23 @@ impl Disk {
         Ok(())
     }
 
-    /// Records the watermarks of idle logs and all lazy records, and syncs the journal if needed.
+    /// Records the new watermarks of logs and all lazy records, and syncs the journal if needed.
     /// Should be called every 100 to 300 ms.
     ///
     /// # Errors
     /// As [`Self::perform`].
     pub fn run_maintenance(&mut self, syncer: &Syncer) -> storage::Result<()> {
         self.dir.check()?;
-        let logs = &self.logs;
-        let is_idle =
-            |group: &LogId| logs.get(group).is_none_or(|log| log.synced_index() == log.tip().index);
-        let (idle, busy) = std::mem::take(&mut self.written).into_iter().partition(is_idle);
-        self.written = busy;
-        let idle: BTreeSet<LogId> = idle;
         let mut marks = Vec::new();
-        for log in idle.iter().filter_map(|group| logs.get(group)) {
+        for (group, synced_before) in std::mem::take(&mut self.written) {
+            let Some(log) = self.logs.get(&group) else { continue };
+            let synced_index = log.synced_index();
+            if synced_index < log.tip().index {
+                self.written.insert(group, synced_index);
+                if synced_index == synced_before {
+                    continue;
+                }
+            }
             match log.watermark() {
                 Ok(mark) => marks.extend(mark),
                 Err(storage::Error::Corrupt(_)) => {}
@@ -327,7 +330,8 @@ impl Disk {
         }
         marks.extend(std::mem::take(&mut self.late_records).into_values());
         // DURABILITY: without the watermarks, corruption of the last synced entries could look like
-        // a torn tail.
+        // a torn tail. A busy log needs them, too: its later entries are no proof if they are all
+        // in the same damaged file of the redo log.
         self.record_late(&marks)?;
         for log in self.shrinking.iter().filter_map(|group| self.logs.get(group)) {
             if log.needs_sync_to_reclaim() {
@@ -372,7 +376,7 @@ impl Disk {
                     log.truncate_suffix(*first_index, *committed_index, checkpoint.as_deref())?;
                 }
                 WriteOp::Append(entries) => {
-                    self.written.insert(group);
+                    self.written.entry(group).or_insert(log.synced_index());
                     append(shard, log, entries)?;
                 }
                 WriteOp::Record(kind, value) | WriteOp::RecordLazily(kind, value) => {
@@ -391,7 +395,7 @@ impl Disk {
         let is_overgrown =
             |group: &LogId| self.logs.get(group).is_some_and(Log::is_over_size_limit);
         let before = std::mem::take(&mut self.shrinking);
-        let checked = self.written.iter().chain(&before).copied();
+        let checked = self.written.keys().chain(&before).copied();
         self.shrinking = checked.filter(is_overgrown).collect();
         self.shrinking.iter().copied().collect()
     }
