@@ -60,6 +60,8 @@ pub(crate) fn config() -> Config {
         emergency_reserve_bytes: 128 * 1024,
         sync_threads: 2,
         syncfs_threshold: 4,
+        redo_file_bytes: 24 * 1024,
+        redo_append_bytes_max: 12 * 1024,
         ..Config::tiny()
     }
 }

@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 50] = [
+const ZERO_WHEN_HEALTHY: [&str; 51] = [
     "quipu_task_failures",
     // `tests/simulated_servers/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",
@@ -56,6 +56,7 @@ const ZERO_WHEN_HEALTHY: [&str; 50] = [
     "quipu_link_topics_not_copied",
     "quipu_storage_failed",
     "quipu_storage_truncated_bytes",
+    "quipu_storage_redo_bypasses",
     "quipu_log_lines_dropped",
     "quipu_storage_disk_free_limit_bytes",
     "quipu_cluster_partitions_offline",

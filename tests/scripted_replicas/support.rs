@@ -45,7 +45,9 @@ fn small() -> Config {
 
 pub fn open_dir(fs: &SimFs) -> Arc<DataDir> {
     let fs = Arc::new(fs.clone());
-    Arc::new(DataDir::open(fs, Path::new("/data"), storage::Config::tiny()).unwrap())
+    // Scripts damage the entries in segments. A replay of the redo log would repair them.
+    let config = storage::Config { redo_file_bytes: 0, ..storage::Config::tiny() };
+    Arc::new(DataDir::open(fs, Path::new("/data"), config).unwrap())
 }
 
 pub fn replica(node: u64) -> ReplicaId {

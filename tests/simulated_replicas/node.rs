@@ -361,6 +361,7 @@ impl RunningNode {
             moved.extend(self.retain_one(group, false)?);
         }
         self.disk.run_maintenance(&self.syncer)?;
+        self.disk.dir().run_maintenance();
         Ok(moved)
     }
 

@@ -13,7 +13,7 @@ use quipu::raft::{Membership, create_replica};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Change, Compacted, Config, DataDir, Entry, Kind, Log, Origin, RecordKind};
 use quipu::types::{LogId, NodeId, ReplicaId};
-use quipu_testing::logs::append;
+use quipu_testing::logs::{append, sync_round};
 use uuid::Uuid;
 
 const PAGE: &str = include_str!("../../src/docs/internals/storage-format.md");
@@ -170,6 +170,36 @@ fn the_page_describes_a_compacted_file() {
         ];
         assert_eq!(compare("Compacted file", extent, &of_extent), 52);
     }
+}
+
+#[test]
+fn the_page_describes_a_frame_of_the_redo_log() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, mut log, _) = new_replica(root.path());
+    log.sync().unwrap();
+    let segment = log.reader().segments()[0].clone();
+    let start = segment.end() as usize;
+    append(&mut log, 1, 8).unwrap();
+    sync_round(&dir, [&log]).unwrap();
+
+    let files = fs::read_dir(root.path().join("redo")).unwrap().map(Result::unwrap);
+    let file = files.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let name = file.file_name().into_string().unwrap();
+    let salt = u128::from_str_radix(name.strip_suffix("-1.redo").unwrap(), 16).unwrap();
+    let bytes = fs::read(file.path()).unwrap();
+    let of_frame = [
+        Some(salt),
+        checksum(0, &[&bytes[12..72 + 88]]),
+        Some(88),
+        Some(number(LOG.0.as_bytes())),
+        Some(number(&segment.header().salt)),
+        Some(2),
+        Some(1),
+        Some(start as u128),
+    ];
+    assert_eq!(compare("Redo log", &bytes, &of_frame), 72);
+    let path = root.path().join("logs").join(LOG.to_string()).join(segment.header().file_name());
+    assert_eq!(bytes[72..][..88], fs::read(path).unwrap()[start..][..88]);
 }
 
 fn check_segment(bytes: &[u8], id: Option<u128>, members: &Membership) {

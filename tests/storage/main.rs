@@ -15,6 +15,7 @@ mod model;
 mod permissions;
 mod real_input;
 mod recovery;
+mod redo;
 mod repair;
 mod test_fs;
 mod threads;

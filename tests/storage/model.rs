@@ -40,6 +40,10 @@ struct Seen {
     no_space: u32,
     rolled: u32,
     dropped: u32,
+    /// Starts after a crash with frames in the redo log.
+    replayed: u32,
+    /// Rounds that found the redo log full.
+    bypassed: u32,
 }
 
 fn config(seed: u64) -> Config {
@@ -47,6 +51,8 @@ fn config(seed: u64) -> Config {
         segment_bytes: [6 * 1024, 8 * 1024, 20 * 1024][seed as usize % 3],
         spare_segments_max: seed as usize % 2,
         syncfs_threshold: if seed.is_multiple_of(5) { 1 } else { 9 },
+        redo_file_bytes: [2 * 1024, 3 * 1024, 16 * 1024, 0][seed as usize % 7 % 4],
+        redo_append_bytes_max: 4 * 1024,
         journal_rewrite_bytes: 2048,
         ..Config::tiny()
     }
@@ -91,7 +97,8 @@ impl Model {
             58..61 => self.roll(),
             61..66 => self.truncate(),
             66..72 => self.retain(),
-            72..82 => self.look_up(),
+            72..79 => self.look_up(),
+            79..82 => self.dir().run_maintenance(),
             82..86 => self.crash(ShutdownKind::MachineCrash),
             86..89 => self.crash(ShutdownKind::ProcessCrash),
             89..92 => self.restart(),
@@ -139,7 +146,8 @@ impl Model {
 
     fn sync(&mut self) {
         let last = self.log().tip().index;
-        assert_eq!(self.log().sync().unwrap(), last);
+        self.try_sync().unwrap();
+        assert_eq!(self.log().synced_index(), last);
         self.now.floor = last;
         self.before.clear();
         if self.random.chance(30) {
@@ -150,6 +158,14 @@ impl Model {
             self.starts.drain(..self.starts.len() - 1);
             self.log().reclaim().unwrap();
         }
+    }
+
+    /// Syncs the segments, or runs a round, which can use the redo log instead.
+    fn try_sync(&mut self) -> Result<(), Error> {
+        if self.random.chance(25) {
+            return self.log().sync().map(drop);
+        }
+        sync_round(self.dir(), &self.log)
     }
 
     fn roll(&mut self) {
@@ -215,6 +231,9 @@ impl Model {
     }
 
     fn crash(&mut self, class: ShutdownKind) {
+        let redo = self.dir().redo_counts();
+        self.seen.replayed += u32::from(redo.written_bytes > 0);
+        self.seen.bypassed += redo.bypasses as u32;
         self.log = None;
         self.dir = None;
         if class == ShutdownKind::MachineCrash {
@@ -290,7 +309,7 @@ impl Model {
     fn fail_sync(&mut self) {
         self.append();
         self.fs.fail_sync(0);
-        assert!(self.log().sync().is_err());
+        assert!(self.try_sync().is_err());
         self.seen.failed += 1;
         self.check_writes_fail();
         let class = if self.random.chance(50) {
@@ -405,10 +424,12 @@ fn a_log_behaves_like_a_vector_despite_disk_faults() {
         total.no_space += seen.no_space;
         total.rolled += seen.rolled;
         total.dropped += seen.dropped;
+        total.replayed += seen.replayed;
+        total.bypassed += seen.bypassed;
     }
     if is_whole_run {
         let all = [total.torn, total.truncations_undone, total.clean, total.failed];
-        let more = [total.no_space, total.rolled, total.dropped];
+        let more = [total.no_space, total.rolled, total.dropped, total.replayed, total.bypassed];
         assert!(
             all.iter().chain(&more).all(|count| *count > 20),
             "some events are too rare: {total:?}"

@@ -2,12 +2,12 @@
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use quipu::storage::fs::{Fs as _, OpenMode};
 use quipu::storage::{
-    Access, Config, DataDir, Entry, Kind, Log, LogReader, RecoveryReport, Result, Tip,
+    Access, Config, DataDir, Entry, Kind, Log, LogReader, RecoveryReport, Result, SyncRequest, Tip,
 };
 use quipu::types::LogId;
 use uuid::Uuid;
@@ -78,6 +78,17 @@ pub fn append_all(log: &mut Log, mut entries: &mut [Entry]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Syncs logs in one round, as a server does. Unlike [`Log::sync`], a round uses the redo log. The
+/// directory must have no threads.
+pub fn sync_round<'a>(dir: &DataDir, logs: impl IntoIterator<Item = &'a Log>) -> Result<()> {
+    let (sender, results) = mpsc::sync_channel(1);
+    let syncer = dir.start_syncer(Box::new(move |round| sender.send(round.map(drop)).unwrap()))?;
+    let request = |log: &Log| SyncRequest { log: Some(log.syncer_handle()), token: 0 };
+    syncer.submit_all(logs.into_iter().map(request));
+    assert!(syncer.run_round(), "a round needs a log");
+    results.recv().unwrap()
 }
 
 /// Rolls the log with a test checkpoint.

@@ -17,11 +17,12 @@ use rustix::process::Signal;
 
 use crate::{Process, TIMEOUT, Wait, command, free_address, program, tls};
 
-/// Arguments for small segments, one shard and no reserved disk space.
-const TEST_SETTINGS: [&str; 4] = [
+/// Arguments for small segments, a small redo log, one shard and no reserved disk space.
+const TEST_SETTINGS: [&str; 5] = [
     "--storage-disk-free-limit=0",
     "--storage-emergency-reserve=0",
     "--storage-segment-size=1MiB",
+    "--storage-redo-log-size=128KiB",
     "--shards=1",
 ];
 /// A thread that waits for a frozen disk does not stop at all.

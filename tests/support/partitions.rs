@@ -107,7 +107,8 @@ pub fn real_files() -> [Arc<dyn Fs>; 3] {
     [1, 2, 3].map(|_| -> Arc<dyn Fs> { Arc::new(OsFs::new()) })
 }
 
-fn open_dir(root: &Path, node: NodeId, setup: &Setup) -> DataDir {
+/// Opens the data directory of a node below `root`.
+pub fn open_dir(root: &Path, node: NodeId, setup: &Setup) -> DataDir {
     let fs = setup.fs[node.0 as usize - 1].clone();
     let config = setup.storage.clone();
     DataDir::open(fs, &root.join(node.to_string()), config).unwrap()

@@ -45,6 +45,7 @@ pub fn settings(
         append_buffer_bytes: 64 * 1024 * 1024,
         storage: storage::Config {
             segment_bytes: 1024 * 1024,
+            redo_file_bytes: 64 * 1024,
             disk_free_limit_bytes: 0,
             emergency_reserve_bytes: 0,
             ..storage::Config::default()

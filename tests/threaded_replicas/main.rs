@@ -19,7 +19,7 @@ use quipu::raft::{Durability, Operation};
 use quipu::storage::fs::Fs;
 use quipu::storage::{Access, Kind, TRANSACTIONAL};
 use quipu::types::NodeId;
-use quipu_testing::partitions::{Partitions, Setup, batch, partition, read_all};
+use quipu_testing::partitions::{Partitions, Setup, batch, open_dir, partition, read_all};
 use quipu_testing::sim_fs::SimFs;
 use quipu_testing::{block_until, temp_dir};
 
@@ -307,6 +307,8 @@ async fn nodes_with_different_corruption_repair_each_other() {
     }
     drop(cluster);
     for (node, values) in [(1, [20, 590]), (2, [120, 592]), (3, [220, 594])] {
+        // The replay of the redo log would repair the records, so it comes first.
+        open_dir(root.path(), NodeId(node), &setup).close().unwrap();
         values.into_iter().for_each(|value| corrupt(root.path(), node, value));
     }
     let cluster = Partitions::start(root.path(), &setup);

@@ -171,8 +171,8 @@ impl Maintenance {
         &self.store.segments.context
     }
 
-    /// Gives segments their final names, deletes one batch of retired files, and restores the
-    /// reserve file.
+    /// Gives segments their final names, reclaims the redo log, deletes one batch of retired files,
+    /// and restores the reserve file.
     pub(super) fn run_once(&self) {
         if self.context().failure.check().is_err() {
             return;
@@ -181,6 +181,7 @@ impl Maintenance {
         let done = self
             .check_names()
             .and_then(|()| self.store.name_segments())
+            .and_then(|()| self.store.segments.redo.reclaim())
             .and_then(|()| self.store.deletions.remove_batch(pool))
             .and_then(|()| pool.free_space())
             .and_then(|()| self.restore_reserve());

@@ -31,6 +31,11 @@ pub struct Config {
     /// take 0.35 and 0.29 ms, 8 take 0.9 and 0.5 ms, 64 take 7.2 and 2.0 ms. The limit is not 3,
     /// because `syncfs` also writes all other dirty data of the file system.
     pub syncfs_threshold: usize,
+    /// Maximum length of each of the two files of the redo log. With 0, all syncs go to segments.
+    pub redo_file_bytes: u64,
+    /// A log with at most this many unsynced bytes is synced through the redo log. These bytes are
+    /// written twice, which for a larger append costs more than the sync of its own file.
+    pub redo_append_bytes_max: u64,
     /// The meta journal is rewritten when it reaches this length and most of it is outdated.
     pub journal_rewrite_bytes: u64,
 }
@@ -48,6 +53,8 @@ impl Default for Config {
             emergency_reserve_bytes: 64 * 1024 * 1024,
             sync_threads: 2,
             syncfs_threshold: 8,
+            redo_file_bytes: 16 * 1024 * 1024,
+            redo_append_bytes_max: 16 * 1024,
             journal_rewrite_bytes: 16 * 1024 * 1024,
         }
     }
@@ -57,6 +64,11 @@ impl Config {
     /// Returns true if the directory runs threads of its own.
     pub(super) fn has_threads(&self) -> bool {
         self.sync_threads > 0
+    }
+
+    /// Returns the length to which a file grows from `bytes`: fourfold, up to a limit per step.
+    pub(super) fn next_length(&self, bytes: u64) -> u64 {
+        bytes + (3 * bytes).min(self.preallocate_step_bytes_max)
     }
 
     /// Returns sizes so small that a few appends roll segments and grow files.
@@ -72,6 +84,8 @@ impl Config {
             emergency_reserve_bytes: 0,
             sync_threads: 0,
             syncfs_threshold: 8,
+            redo_file_bytes: 6 * 1024,
+            redo_append_bytes_max: 2 * 1024,
             journal_rewrite_bytes: 16 * 1024,
         }
     }

@@ -31,6 +31,8 @@ pub(super) struct Context {
     /// Counts changes to the known and suspected corruption of all logs.
     pub(super) corruption_changes: Arc<AtomicU64>,
     pub(super) syncs: DurationHistogram,
+    /// Held during [`Self::sync_filesystem`].
+    pub(super) syncing_filesystem: Mutex<()>,
     /// Lock of the data directory. Released when the directory is closed.
     pub(super) lock: Mutex<Option<Box<dyn Lock>>>,
 }
@@ -91,6 +93,19 @@ impl Context {
     /// Any error is final: the data directory takes no more writes.
     pub(super) fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.fs.sync_dir(dir).map_err(|error| self.fail("sync", dir, error))
+    }
+
+    /// Makes everything on the file system durable.
+    ///
+    /// DURABILITY: Linux reports a write error to only one of two concurrent calls. So the calls
+    /// run one after the other, and none succeeds after a failed one.
+    ///
+    /// # Errors
+    /// Any error is final: the data directory takes no more writes.
+    pub(super) fn sync_filesystem(&self) -> Result<()> {
+        let _syncing = self.syncing_filesystem.lock().expect("no thread panics with the lock");
+        self.failure.check()?;
+        self.fs.sync_filesystem(&self.root).map_err(|error| self.fail("sync", &self.root, error))
     }
 
     /// Renames a file or directory, and makes the change durable in both parent directories. After

@@ -5,6 +5,7 @@
 //! .lock            locked by the running process
 //! meta/            the meta journal, in two copies
 //! logs/<log id>/   the segments of one log and their indices
+//! redo/            small appends whose segments are not synced yet
 //! spare/           old segment files for new segments
 //! quarantine/      unknown logs and files, kept for the operator
 //! reserve          space for the journal on a full disk
@@ -31,8 +32,8 @@ use super::log::Log;
 use super::log_store::LogStore;
 use super::open::{self, free_path};
 use super::recovery::{RecoveryReport, ShutdownKind};
-use super::segment_store::{SegmentCache, SegmentStore};
-use super::spare_files::SegmentPool;
+use super::redo::RedoCounts;
+use super::segment_store::SegmentStore;
 use super::sync::{SyncCallback, Syncer, sync_logs};
 use crate::telemetry::DurationHistogram;
 
@@ -57,6 +58,7 @@ impl DataDir {
     /// # Errors
     /// [`Error::NotADataDirectory`] if `root` has other contents, [`Error::FutureVersion`] or
     /// [`Error::InUse`]: nothing was changed. [`Error::JournalLost`] if the node's votes are lost.
+    /// [`Error::RedoLost`] if its last entries are lost.
     pub fn open(fs: Arc<dyn Fs>, root: &Path, config: Config) -> Result<Self> {
         let level = read_marker(&*fs, root)?;
         let is_new = level.is_none();
@@ -91,11 +93,10 @@ impl DataDir {
             failure,
             corruption_changes: Arc::default(),
             syncs: DurationHistogram::default(),
+            syncing_filesystem: Mutex::default(),
             lock: Mutex::new(Some(lock)),
         });
-        let pool = SegmentPool::open(&context)?;
-        let open_segments = SegmentCache::new(context.config.open_segments_max);
-        let segments = Arc::new(SegmentStore::new(context.clone(), pool, open_segments));
+        let segments = Arc::new(SegmentStore::new(&context, &journal)?);
         let store = Arc::new(LogStore::new(segments, Arc::new(journal)));
         let directory = Self {
             context,
@@ -196,6 +197,11 @@ impl DataDir {
         self.context.syncs.clone()
     }
 
+    /// Returns the work of the redo log since the start.
+    pub fn redo_counts(&self) -> RedoCounts {
+        self.store.segments.redo.counts()
+    }
+
     /// Returns a counter of changes to the corruption state of all logs. While it is unchanged,
     /// callers need not check any log.
     pub fn corruption_changes(&self) -> u64 {
@@ -270,6 +276,7 @@ impl DataDir {
         self.context.failure.check()?;
         let started = Instant::now();
         self.store.deletions.forget(id);
+        self.store.segments.redo.release(id)?;
         let dir = self.context.log_dir(id);
         match self.context.fs.list(&dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -325,6 +332,7 @@ impl DataDir {
     /// The system's error.
     pub fn quarantine_log(&self, id: LogId) -> Result<PathBuf> {
         self.stop_work(id)?;
+        self.store.segments.redo.release(id)?;
         self.forget_state(id)?;
         let fs = &*self.context.fs;
         let from = self.context.log_dir(id);
@@ -387,8 +395,8 @@ impl DataDir {
         sync_logs(&self.store.segments, &logs)
     }
 
-    /// Deletes retired segments, and restores the reserve file. With sync threads, this also runs
-    /// in the background.
+    /// Reclaims the redo log, deletes retired segments, and restores the reserve file. With sync
+    /// threads, this also runs in the background.
     pub fn run_maintenance(&self) {
         self.maintenance().run_once();
     }
@@ -422,6 +430,7 @@ impl DataDir {
     pub fn finish(&self) -> Result<()> {
         self.cleaner.lock().expect("no thread panics while it holds the lock").take();
         self.context.failure.check()?;
+        self.store.segments.redo.close(&self.store.journal)?;
         let value = Some(Bytes::from_static(b"clean"));
         let clean = Change { log: LogId::NIL, kind: RecordKind::CleanShutdown, value };
         self.store.journal.record(&[clean])?;

@@ -167,6 +167,17 @@ pub enum Error {
         /// Sequence number of the first lost record.
         sequence: u64,
     },
+    /// Files of the redo log are missing after a crash.
+    #[error(
+        "the redo log in {dir} lacks files, which can have acknowledged records; put them back, or \
+         start the node with an empty data directory; to start without these records, create \
+         the file {dir}/accept-loss",
+        dir = path.display()
+    )]
+    RedoLost {
+        /// The directory of the redo log.
+        path: PathBuf,
+    },
     /// The data directory has no log with this id.
     #[error("no log {log} in {}", path.display())]
     UnknownLog {
@@ -210,6 +221,7 @@ impl Error {
             | Self::FutureVersion { .. }
             | Self::Unknown { .. }
             | Self::JournalLost { .. }
+            | Self::RedoLost { .. }
             | Self::UnknownLog { .. } => false,
         }
     }

@@ -6,6 +6,8 @@
 //!
 //! `docs/internals/storage-format.md` has the layout.
 
+use std::io;
+
 use quipu_protocol::types::LogId;
 use uuid::Uuid;
 
@@ -192,7 +194,7 @@ impl SegmentHeader {
             Origin::Compacted => {
                 format!("{COMPACTED_PREFIX}{:020}-{:08}.seg", self.base_offset(), self.generation)
             }
-            _ => format!("{:020}-{:08}.seg", self.base_index(), self.generation),
+            _ => segment_file_name(self.base_index(), self.generation),
         }
     }
 
@@ -243,6 +245,23 @@ impl SegmentHeader {
             Ok(()) => Self::decode(&bytes),
             Err(_) => Err(SegmentHeaderError::Magic),
         }
+    }
+
+    /// Reads the first valid copy of a header from a file. Returns `None` if both are corrupt.
+    ///
+    /// # Errors
+    /// The system's error if no copy is valid, and one cannot be read.
+    pub(super) fn read_any(file: &dyn File) -> io::Result<Option<Self>> {
+        let mut result = Ok(None);
+        for position in COPY_POSITIONS {
+            let mut bytes = [0; SEGMENT_HEADER_BYTES];
+            match read_exact_at(file, &mut bytes, position).map(|()| Self::decode(&bytes)) {
+                Ok(Ok(header)) => return Ok(Some(header)),
+                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => result = Err(error),
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        result
     }
 
     /// Decodes one copy of a header and checks it.
@@ -300,6 +319,11 @@ impl SegmentHeader {
             is_recycled: bytes[109] & 2 != 0,
         })
     }
+}
+
+/// Returns the name of the file of a segment that is not compacted.
+pub(super) fn segment_file_name(base_index: u64, generation: u64) -> String {
+    format!("{base_index:020}-{generation:08}.seg")
 }
 
 /// Returns the CRC-32 of a header's bytes without the CRC field.

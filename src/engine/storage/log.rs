@@ -294,7 +294,7 @@ impl Log {
     }
 
     /// Records the highest synced index in the journal, so that corruption of the last entries can
-    /// be distinguished from a torn tail. Called when a log becomes idle.
+    /// be distinguished from a torn tail.
     ///
     /// # Errors
     /// As [`super::Journal::record`].

@@ -11,6 +11,7 @@
 //!   many readers.
 //! * Compaction (`compacted`): the latest records of their keys, before the first segment.
 //! * Journal (`journal`, `records`): rarely changed data: votes, log starts, watermarks.
+//! * Redo log (`redo`): small appends of all logs, until their segments are synced.
 //! * Data directory (`dir`, `context`, `copies`, `spare_files`): all logs of a node.
 //! * Threads (`sync`, `cleaner`): syncing; deleting files.
 //! * Recovery (`open`, `segment_files`, `tail_scan`, `recovery`): opening a log after a restart.
@@ -20,8 +21,9 @@
 //! # The life of an append
 //! [`Log::append`] completes the headers and writes them with their payloads in one `pwritev`. The
 //! file grows in steps, and readers see the entries at once through the segment's mapping. The
-//! caller then passes the log's [`LogSync`] to the [`Syncer`]. Its threads sync the dirty files in
-//! parallel and report once per round. After a crash, only synced entries are guaranteed.
+//! caller then passes the log's [`LogSync`] to the [`Syncer`]. Its threads sync the segments
+//! with large appends, copy the small appends to the redo log and sync that, and report once per
+//! round. After a crash, only synced entries are guaranteed.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -79,6 +81,7 @@ mod open;
 mod reader;
 mod records;
 mod recovery;
+mod redo;
 mod repair;
 mod retention;
 mod scan;
@@ -111,6 +114,7 @@ pub use self::journal::{Change, Journal, RecordKind};
 pub use self::log::{Log, LostTail};
 pub use self::reader::{DiskUse, LogReader};
 pub use self::recovery::{FaultyRange, RecoveryReport, ShutdownKind, TailState};
+pub use self::redo::RedoCounts;
 pub use self::segment::{Access, Segment};
 pub(crate) use self::sync::AbortOnPanic;
 pub use self::sync::{LogSync, SyncCallback, SyncRequest, Syncer};

@@ -7,7 +7,7 @@
 //! neither.
 //!
 //! The durable watermark distinguishes them. Every entry has the highest index that was on disk
-//! when it was written, and the meta journal has the same when a log becomes idle. [`decide`] is
+//! when it was written, and the meta journal gets the same a moment later. [`decide`] is
 //! the whole rule, without I/O.
 //!
 //! | first invalid data | valid entries after it | meaning | action |

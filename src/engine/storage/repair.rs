@@ -88,7 +88,7 @@ impl Log {
         let RepairWriter { segment, tip } = copy;
         // Incremented even if a later step fails, because a file name may now have this generation.
         self.next_generation += 1;
-        segment.sync_file(&*segment.begin_sync()?)?;
+        segment.sync_file(&segment.begin_sync()?.open)?;
         if segment.rename_to_final()? {
             self.context.sync_dir(segment.dir())?;
             segment.mark_name_durable();

@@ -9,6 +9,7 @@
 //! * The file never shrinks, so a mapped page below `end` never vanishes.
 
 use std::io::IoSlice;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -35,8 +36,6 @@ const WRITE_ENTRIES_MAX: usize = 32;
 const PAGE_BYTES: u64 = 4096;
 /// Enough for the padding of an entry, and for the rest of its page.
 static ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
-/// From this length on, a write gets space that was not filled with zeros.
-const LARGE_WRITE_BYTES: u64 = 16 * 1024;
 
 /// A segment of a log.
 #[derive(Debug)]
@@ -55,6 +54,10 @@ pub struct Segment {
     /// Position after the last published entry. For a segment that was sealed before this process
     /// opened it, the file length: its entries end where the next segment starts.
     end: AtomicU64,
+    /// Position up to which syncs have begun. 0 before the first sync of a new segment.
+    synced_end: AtomicU64,
+    /// Held during a sync of the file.
+    syncing: Mutex<()>,
     /// File length.
     allocated: AtomicU64,
     /// Length at which the segment is full.
@@ -89,6 +92,15 @@ enum NameState {
 pub(super) struct OpenFile {
     pub(super) file: Arc<dyn File>,
     pub(super) map: Box<dyn Map>,
+}
+
+/// The bytes of a segment that one sync makes durable.
+pub(super) struct Unsynced {
+    pub(super) segment: Arc<Segment>,
+    pub(super) open: Arc<OpenFile>,
+    pub(super) positions: Range<u64>,
+    /// True if the segment was sealed before the sync, which then covers all of its entries.
+    pub(super) is_sealed: bool,
 }
 
 /// Determines if a read may block on the disk.
@@ -169,6 +181,8 @@ impl Segment {
             opening: Mutex::new(()),
             lease: Arc::new(()),
             end: AtomicU64::new(if is_new { header.entries_position() } else { allocated }),
+            synced_end: AtomicU64::new(0),
+            syncing: Mutex::new(()),
             allocated: AtomicU64::new(allocated),
             full: AtomicU64::new(store.context.config.segment_bytes),
             mapped_bytes: AtomicU64::new(u64::MAX),
@@ -188,7 +202,7 @@ impl Segment {
         let path = self.path();
         let first = self.context.config.preallocate_initial_bytes;
         let upto = self.header.entries_position().max(first);
-        self.allocate(file, upto, checkpoint.len() as u64)?;
+        self.allocate(file, upto)?;
         let encoded = self.header.encode();
         let mut head = [0; CHECKPOINT_POSITION as usize];
         for position in COPY_POSITIONS {
@@ -279,7 +293,7 @@ impl Segment {
         assert!(!self.is_sealed(), "segment {} is sealed", self.base_index());
         assert!(!self.is_removed(), "segment {} was removed", self.base_index());
         assert!(start.is_multiple_of(8), "frames start at multiples of eight, not at {start}");
-        self.allocate(&*open.file, start + bytes, bytes)?;
+        self.allocate(&*open.file, start + bytes)?;
         let mut position = start;
         for chunk in entries.chunks(WRITE_ENTRIES_MAX) {
             // Measured: an array for a single entry saves 50 of the 210 ns before the system call.
@@ -345,38 +359,29 @@ impl Segment {
         self.usage.note(index);
     }
 
-    /// Extends the file at least to `upto`, for a write of `bytes`. The length quadruples, up to a
-    /// limit per step. On a full disk, the file only gets what it needs, from the space of the
-    /// reserve file.
-    fn allocate(&self, file: &dyn File, upto: u64, bytes: u64) -> Result<()> {
+    /// Extends the file at least to `upto`. The length quadruples, up to a limit per step. On a
+    /// full disk, the file only gets what it needs, from the space of the reserve file.
+    fn allocate(&self, file: &dyn File, upto: u64) -> Result<()> {
         let from = self.allocated_bytes();
         if upto <= from {
             return Ok(());
         }
-        let step = (3 * from).min(self.context.config.preallocate_step_bytes_max);
-        let stepped = (from + step).min(self.limit()).max(upto);
-        match self.grow(file, stepped, bytes) {
+        let stepped = self.config().next_length(from).min(self.limit()).max(upto);
+        match self.grow(file, stepped) {
             Err(error) if error.is_full() => {
                 self.store.pool.note_shortage();
                 self.context.release_reserve();
-                self.grow(file, upto, bytes)
+                self.grow(file, upto)
             }
             grown => grown,
         }
     }
 
-    /// Extends the file to `upto`. The sync of a small write is fast only if it changes no extents
-    /// of the file, so the new space is then filled with zeros. For large writes, this would double
-    /// the work of the disk.
-    fn grow(&self, file: &dyn File, upto: u64, bytes: u64) -> Result<()> {
+    /// Extends the file to `upto`, and reserves the disk space.
+    fn grow(&self, file: &dyn File, upto: u64) -> Result<()> {
         let from = self.allocated_bytes();
         let to = upto.next_multiple_of(512);
-        let extended = if bytes < LARGE_WRITE_BYTES {
-            file.write_zeros(from, to)
-        } else {
-            file.reserve(from, to)
-        };
-        let extended = extended.map_err(|error| {
+        let extended = file.reserve(from, to).map_err(|error| {
             if is_full_disk(&error) {
                 self.context.no_space(to - from)
             } else {
@@ -432,15 +437,30 @@ impl Segment {
         self.final_path().with_extension("idx")
     }
 
-    /// Starts a sync and returns the file to sync. Later appends mark the segment as dirty again.
-    pub(super) fn begin_sync(self: &Arc<Self>) -> Result<Arc<OpenFile>> {
+    /// Returns the number of bytes for the next sync. Returns `None` for a new segment, whose first
+    /// sync also has to give it its name.
+    pub(super) fn unsynced_bytes(&self) -> Option<u64> {
+        let synced_end = self.synced_end.load(Ordering::Acquire);
+        (synced_end > 0).then(|| self.end() - synced_end)
+    }
+
+    /// Starts a sync and returns its bytes. Later appends mark the segment as dirty again.
+    pub(super) fn begin_sync(self: &Arc<Self>) -> Result<Unsynced> {
         let open = self.open_file(Access::Blocking)?;
         self.is_dirty.store(false, Ordering::Release);
-        Ok(open)
+        let is_sealed = self.is_sealed();
+        let end = self.end();
+        let positions = self.synced_end.swap(end, Ordering::AcqRel)..end;
+        Ok(Unsynced { segment: self.clone(), open, positions, is_sealed })
     }
 
     /// Syncs the file. Any error is final: the data directory takes no more writes.
+    ///
+    /// DURABILITY: a round and the redo log can sync a file at the same time, and Linux would
+    /// report a write error to only one of them. So no sync succeeds after a failed one.
     pub(super) fn sync_file(&self, open: &OpenFile) -> Result<()> {
+        let _syncing = self.syncing.lock().expect("no thread panics with the lock");
+        self.context.failure.check()?;
         open.file.sync().map_err(|error| self.context.fail("sync", &self.path(), error))
     }
 
@@ -660,6 +680,7 @@ impl Segment {
     pub(super) fn publish(&self, index: SparseIndex, end: u64) {
         self.publish_index(index);
         self.end.store(end, Ordering::Release);
+        self.synced_end.store(end, Ordering::Release);
     }
 
     /// Returns the length of the entries with the checkpoint, and of those with records.

@@ -12,7 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use quipu_protocol::types::LogId;
 
 use super::context::Context;
+use super::error::Result;
 use super::fs::{File, OpenMode, is_out_of_files};
+use super::journal::Journal;
+use super::redo::RedoLog;
 use super::spare_files::SegmentPool;
 
 /// Maximum number of segments that one call checks for idle ones.
@@ -26,17 +29,25 @@ pub(super) struct SegmentStore {
     pub(super) context: Arc<Context>,
     pub(super) pool: SegmentPool,
     pub(super) open_segments: SegmentCache,
+    pub(super) redo: RedoLog,
     /// Logs with new entries. Only they can have segments without a final name.
     written: Mutex<BTreeSet<LogId>>,
 }
 
 impl SegmentStore {
-    pub(super) fn new(
-        context: Arc<Context>,
-        pool: SegmentPool,
-        open_segments: SegmentCache,
-    ) -> Self {
-        Self { context, pool, open_segments, written: Mutex::default() }
+    /// Opens the spare files and the redo log, which it replays.
+    ///
+    /// # Errors
+    /// As [`RedoLog::open`].
+    pub(super) fn new(context: &Arc<Context>, journal: &Journal) -> Result<Self> {
+        Ok(Self {
+            context: context.clone(),
+            // This deletes the old spare files, whose space the replay may need.
+            pool: SegmentPool::open(context)?,
+            open_segments: SegmentCache::new(context.config.open_segments_max),
+            redo: RedoLog::open(context, journal)?,
+            written: Mutex::default(),
+        })
     }
 
     /// Records that a log has new entries.

@@ -1,10 +1,11 @@
 //! Makes logs durable: tracks unsynced data, and runs the sync threads.
 //!
 //! A caller appends to many logs and records journal changes, then submits one [`SyncRequest`] per
-//! log. A round makes all waiting requests durable, with the files synced in parallel. Requests
-//! that arrive during a round wait for the next one. One sync of a file covers all appends before
-//! it, and each round calls back once. From a configured number of dirty files on, one `syncfs`
-//! replaces many `fdatasync` calls.
+//! log. A round makes all waiting requests durable, and calls back once. Requests that arrive
+//! during a round wait for the next one. A round has three ways to do that:
+//! * Logs with few new bytes share one write and one sync of the [redo log](super::redo).
+//! * Each other log gets a sync of its segments, in parallel.
+//! * From a configured number of these other logs on, one `syncfs` replaces all of that.
 //!
 //! Invariants:
 //! * A token is reported only after all earlier appends to its log and all earlier
@@ -25,7 +26,7 @@ use quipu_protocol::types::LogId;
 use super::context::Context;
 use super::error::{Error, Result};
 use super::journal::Journal;
-use super::segment::{OpenFile, Segment};
+use super::segment::{Segment, Unsynced};
 use super::segment_store::SegmentStore;
 
 /// Unsynced data of a log. Shared by the log's writer and the sync threads.
@@ -125,16 +126,19 @@ impl LogSync {
     /// # Errors
     /// Any error is final: the data directory takes no more writes.
     pub fn sync(&self) -> Result<u64> {
-        let taken = self.take()?;
-        for dirty in &taken.segments {
-            dirty.segment.sync_file(&dirty.open)?;
-            self.name(&dirty.segment)?;
-        }
-        self.sync_new_dir(&taken)?;
-        check_names(&taken)?;
-        self.complete(taken);
+        self.take()?.sync_segments()?;
         self.store.open_segments.trim();
         Ok(self.synced_index())
+    }
+
+    /// Returns true if the log has so few unsynced bytes that they should go to the redo log.
+    fn has_small_append(&self) -> bool {
+        let bytes_max = self.context.config.redo_append_bytes_max;
+        match &self.lock_state().segments[..] {
+            [] => true,
+            [segment] => segment.unsynced_bytes().is_some_and(|bytes| bytes <= bytes_max),
+            _ => false,
+        }
     }
 
     /// Gives a synced segment its final name, durably.
@@ -146,15 +150,7 @@ impl LogSync {
         Ok(())
     }
 
-    /// Makes the name of a new log's directory durable.
-    fn sync_new_dir(&self, taken: &SyncBatch<'_>) -> Result<()> {
-        if !taken.segments.is_empty() && self.is_new_dir.load(Ordering::Acquire) {
-            self.context.sync_dir(&self.context.logs_dir())?;
-        }
-        Ok(())
-    }
-
-    /// Takes the dirty segments. No other thread can sync the log until [`Self::complete`].
+    /// Takes the dirty segments. No other thread can sync the log until they are complete.
     fn take(&self) -> Result<SyncBatch<'_>> {
         let sync_lock = self.sync_lock.lock().expect("no thread panics with the lock");
         self.context.failure.check()?;
@@ -163,38 +159,14 @@ impl LogSync {
         let last_index = state.last_index;
         let truncations = state.truncations;
         drop(state);
-        let begin = |segment: Arc<Segment>| {
-            let is_sealed = segment.is_sealed();
-            match segment.begin_sync() {
-                Ok(open) => Some(Ok(DirtySegment { segment, open, is_sealed })),
-                // DURABILITY: a segment is removed only after its replacement is on disk.
-                Err(_) if segment.is_removed() => None,
-                Err(error) => Some(Err(error)),
-            }
+        let begin = |segment: Arc<Segment>| match segment.begin_sync() {
+            // DURABILITY: a segment is removed only after its replacement is on disk.
+            Err(_) if segment.is_removed() => None,
+            begun => Some(begun),
         };
         let segments = dirty.into_iter().filter_map(begin).collect::<Result<Vec<_>>>();
         let segments = segments.inspect_err(|error| self.context.failure.set(error))?;
-        Ok(SyncBatch { _guard: sync_lock, segments, last_index, truncations })
-    }
-
-    /// Records that a batch and its file names are on disk.
-    fn complete(&self, taken: SyncBatch<'_>) {
-        let state = self.lock_state();
-        if state.truncations == taken.truncations && !taken.segments.is_empty() {
-            assert!(
-                taken.last_index <= state.last_index,
-                "log {}: entry {} is synced, but the log ends at {}",
-                self.log,
-                taken.last_index,
-                state.last_index
-            );
-            self.is_new_dir.store(false, Ordering::Release);
-            self.synced_index.fetch_max(taken.last_index, Ordering::AcqRel);
-        }
-        drop(state);
-        self.write_indices(&taken.segments);
-        // This releases the lock `sync_lock`.
-        drop(taken);
+        Ok(SyncBatch { log: self, _guard: sync_lock, segments, last_index, truncations })
     }
 
     /// Stops all syncs of a log that is being deleted, and deletes segments without a final name.
@@ -209,7 +181,7 @@ impl LogSync {
 
     /// Writes the index files of sealed segments. A failure only costs time, because they can be
     /// rebuilt.
-    fn write_indices(&self, segments: &[DirtySegment]) {
+    fn write_indices(&self, segments: &[Unsynced]) {
         for dirty in segments.iter().filter(|dirty| dirty.is_sealed) {
             if let Err(error) = dirty.segment.write_index() {
                 tracing::warn!(
@@ -227,24 +199,48 @@ impl LogSync {
 
 /// Data of a log that is being synced.
 struct SyncBatch<'a> {
+    log: &'a LogSync,
     /// Allows one sync of a log at a time, so that its segments become durable in order.
     _guard: MutexGuard<'a, ()>,
-    segments: Vec<DirtySegment>,
+    segments: Vec<Unsynced>,
     last_index: u64,
     truncations: u64,
 }
 
-/// A segment with unsynced bytes.
-struct DirtySegment {
-    segment: Arc<Segment>,
-    open: Arc<OpenFile>,
-    /// True if the segment was sealed before the sync, which then covers all of its entries.
-    is_sealed: bool,
-}
+impl SyncBatch<'_> {
+    /// Syncs each segment and gives it its final name, the oldest first.
+    fn sync_segments(self) -> Result<()> {
+        let log = self.log;
+        for dirty in &self.segments {
+            dirty.segment.sync_file(&dirty.open)?;
+            log.name(&dirty.segment)?;
+        }
+        if !self.segments.is_empty() && log.is_new_dir.load(Ordering::Acquire) {
+            log.context.sync_dir(&log.context.logs_dir())?;
+        }
+        self.complete()
+    }
 
-/// Checks that the synced files were not removed.
-fn check_names(taken: &SyncBatch<'_>) -> Result<()> {
-    taken.segments.iter().try_for_each(|dirty| dirty.segment.check_name(&dirty.open))
+    /// Records that the segments and their names are durable, unless a file was removed.
+    fn complete(self) -> Result<()> {
+        let log = self.log;
+        self.segments.iter().try_for_each(|dirty| dirty.segment.check_name(&dirty.open))?;
+        let state = log.lock_state();
+        if state.truncations == self.truncations && !self.segments.is_empty() {
+            assert!(
+                self.last_index <= state.last_index,
+                "log {}: entry {} is synced, but the log ends at {}",
+                log.log,
+                self.last_index,
+                state.last_index
+            );
+            log.is_new_dir.store(false, Ordering::Release);
+            log.synced_index.fetch_max(self.last_index, Ordering::AcqRel);
+        }
+        drop(state);
+        log.write_indices(&self.segments);
+        Ok(())
+    }
 }
 
 /// A request to make all previous changes of a log or the journal durable.
@@ -298,9 +294,11 @@ struct Running {
 }
 
 enum Task {
-    Log(Arc<LogSync>),
+    /// Syncs the segments of logs.
+    Segments(Vec<Arc<LogSync>>),
+    /// Syncs logs through the redo log.
+    Redo(Vec<Arc<LogSync>>),
     Journal,
-    Filesystem(Vec<Arc<LogSync>>),
 }
 
 impl Syncer {
@@ -422,18 +420,28 @@ impl SyncShared {
             return false;
         }
         let round = std::mem::take(&mut state.waiting);
-        let logs: Vec<_> = round.logs.into_values().collect();
-        let mut tasks: Vec<Task> = if logs.len() >= self.context.config.syncfs_threshold {
-            vec![Task::Filesystem(logs)]
-        } else {
-            logs.into_iter().map(Task::Log).collect()
-        };
+        let mut tasks = self.plan(round.logs.into_values().collect());
         if round.wants_journal || self.journal.needs_sync() {
             tasks.push(Task::Journal);
         }
         assert!(!tasks.is_empty(), "a request must be for a log or the journal");
         state.running = Some(Running { tasks, busy: 0, tokens: round.tokens, error: None });
         true
+    }
+
+    /// Returns the tasks that make some logs durable.
+    fn plan(&self, logs: Vec<Arc<LogSync>>) -> Vec<Task> {
+        let (small, large): (Vec<_>, Vec<_>) =
+            logs.iter().cloned().partition(|log| log.has_small_append());
+        if large.len() >= self.context.config.syncfs_threshold {
+            // `syncfs` writes the small appends anyway.
+            return vec![Task::Segments(logs)];
+        }
+        let mut tasks: Vec<_> = large.into_iter().map(|log| Task::Segments(vec![log])).collect();
+        if !small.is_empty() {
+            tasks.push(Task::Redo(small));
+        }
+        tasks
     }
 
     /// Runs a task without the lock. Reports the round if this was its last task.
@@ -466,9 +474,9 @@ impl SyncShared {
         self.context.failure.check()?;
         let started = Instant::now();
         let done = match task {
-            Task::Log(log) => log.sync().map(drop),
+            Task::Segments(logs) => sync_logs(&self.store, &logs),
+            Task::Redo(logs) => sync_through_redo(&self.store, &logs),
             Task::Journal => self.journal.sync().map(drop),
-            Task::Filesystem(logs) => sync_filesystem(&self.store, &logs),
         };
         self.context.syncs.observe(started.elapsed());
         done
@@ -484,10 +492,40 @@ impl SyncShared {
 /// # Errors
 /// Any error is final: the data directory takes no more writes.
 pub(super) fn sync_logs(store: &SegmentStore, logs: &[Arc<LogSync>]) -> Result<()> {
-    if logs.len() >= store.context.config.syncfs_threshold {
-        sync_filesystem(store, logs)
+    sync_batches(&store.context, take_all(logs)?)?;
+    store.open_segments.trim();
+    Ok(())
+}
+
+/// Makes logs durable with one sync of the redo log. Syncs their segments if that is not possible.
+fn sync_through_redo(store: &SegmentStore, logs: &[Arc<LogSync>]) -> Result<()> {
+    let batches = take_all(logs)?;
+    let appends: Vec<&Unsynced> = batches.iter().flat_map(|batch| &batch.segments).collect();
+    // DURABILITY: a log can have begun a segment since the start of the round. A replay would not
+    // find that segment, because it has no final name yet.
+    let are_named = appends.iter().all(|append| append.segment.is_durably_named());
+    if appends.is_empty() || (are_named && store.redo.append(&appends)?) {
+        batches.into_iter().try_for_each(SyncBatch::complete)?;
     } else {
-        logs.iter().try_for_each(|log| log.sync().map(drop))
+        sync_batches(&store.context, batches)?;
+    }
+    if store.redo.has_full_file() {
+        store.pool.wake_cleaner();
+    }
+    store.open_segments.trim();
+    Ok(())
+}
+
+fn take_all(logs: &[Arc<LogSync>]) -> Result<Vec<SyncBatch<'_>>> {
+    logs.iter().map(|log| log.take()).collect()
+}
+
+/// Syncs the segments of several logs, and gives new segments their final names.
+fn sync_batches(context: &Context, batches: Vec<SyncBatch<'_>>) -> Result<()> {
+    if batches.len() >= context.config.syncfs_threshold {
+        sync_filesystem(context, batches)
+    } else {
+        batches.into_iter().try_for_each(SyncBatch::sync_segments)
     }
 }
 
@@ -497,36 +535,25 @@ pub(super) fn sync_logs(store: &SegmentStore, logs: &[Arc<LogSync>]) -> Result<(
 /// DURABILITY: the dirty segments are taken *before* the sync, because it does not cover later
 /// entries. `syncfs` waits for all dirty pages of the file system and reports write errors
 /// (since Linux 5.8). So it replaces the sync of each file and directory.
-fn sync_filesystem(store: &SegmentStore, logs: &[Arc<LogSync>]) -> Result<()> {
-    let taken = logs.iter().map(|log| log.take()).collect::<Result<Vec<_>>>()?;
-    syncfs(&store.context)?;
+fn sync_filesystem(context: &Context, batches: Vec<SyncBatch<'_>>) -> Result<()> {
+    context.sync_filesystem()?;
     let mut named = Vec::new();
-    for (log, taken) in logs.iter().zip(&taken) {
-        let Some((last, earlier)) = taken.segments.split_last() else { continue };
+    for batch in &batches {
+        let Some((last, earlier)) = batch.segments.split_last() else { continue };
         // The names of one log must become durable oldest first, so only the last one can be
         // left to the common `syncfs`.
         for dirty in earlier {
-            log.name(&dirty.segment)?;
+            batch.log.name(&dirty.segment)?;
         }
         if last.segment.rename_to_final()? {
             named.push(last.segment.clone());
         }
     }
     if !named.is_empty() {
-        syncfs(&store.context)?;
+        context.sync_filesystem()?;
     }
     named.iter().for_each(|segment| segment.mark_name_durable());
-    taken.iter().try_for_each(check_names)?;
-    for (log, taken) in logs.iter().zip(taken) {
-        log.complete(taken);
-    }
-    store.open_segments.trim();
-    Ok(())
-}
-
-fn syncfs(context: &Context) -> Result<()> {
-    let synced = context.fs.sync_filesystem(&context.root);
-    synced.map_err(|error| context.fail("sync", &context.root, error))
+    batches.into_iter().try_for_each(SyncBatch::complete)
 }
 
 /// Aborts the process if its thread panics while it syncs or runs a shard. An invariant is broken,

@@ -351,6 +351,7 @@ fn of_storage(error: &storage::Error) -> (Reason, Metadata) {
         | Storage::NotADataDirectory { .. }
         | Storage::FutureVersion { .. }
         | Storage::Unknown { .. }
+        | Storage::RedoLost { .. }
         | Storage::JournalLost { .. } => (Reason::StorageFailed, vec![]),
         Storage::Misordered { .. }
         | Storage::IndexOutOfRange { .. }

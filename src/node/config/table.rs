@@ -278,6 +278,14 @@ pub static KEYS: &[Key] = &[
          retention.bytes use smaller segments: a quarter of that limit, but at least 1MiB",
     ),
     key(
+        "storage.redo_log_size",
+        Text("32MiB"),
+        size(MIB / 16, GIB, |c, v| c.storage.redo_file_bytes = v / 2),
+        "Maximum size of the redo log, through which the small appends of all partitions share one \
+         sync. A larger one saves disk writes with thousands of busy partitions. A start after a \
+         crash reads all of it into memory",
+    ),
+    key(
         "storage.open_segments_max",
         Text("4096"),
         count(16, 60_000, |c, v| c.storage.open_segments_max = v as usize),

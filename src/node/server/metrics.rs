@@ -380,6 +380,16 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "Unsynced entries that were cut off after a crash. They were never acknowledged as durable",
         Read::Counter(|s| s.node().dir().truncated_bytes()),
     ),
+    CollectedMetric::bytes(
+        "quipu_storage_redo_written",
+        "Bytes written to the redo log, through which small appends share a sync",
+        Read::Counter(|s| s.node().dir().redo_counts().written_bytes),
+    ),
+    CollectedMetric::new(
+        "quipu_storage_redo_bypasses",
+        "Syncs of small appends that were slower, because the redo log or the disk was full",
+        Read::Counter(|s| s.node().dir().redo_counts().bypasses),
+    ),
     CollectedMetric::seconds(
         "quipu_storage_fsync_duration",
         "Duration of syncs to disk",

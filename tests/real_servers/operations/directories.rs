@@ -119,7 +119,8 @@ async fn a_lost_log_and_a_damaged_log_are_repaired() {
     cluster.wait_for_records(&lost, 300).await;
     cluster.wait_for_synced_records(&damaged, 300).await;
     let sent = load.stop().await;
-    cluster.node(NODE).kill();
+    // After a crash, the replay of the redo log would repair the damage.
+    cluster.node(NODE).terminate().unwrap();
     fs::remove_dir_all(&lost).unwrap();
     damage(&damaged, b"1:150");
     let is_intact = |cluster: &Cluster, log: &Path| {

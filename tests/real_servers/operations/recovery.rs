@@ -141,14 +141,8 @@ async fn a_single_replica_can_continue_without_its_lost_records() {
     let client = cluster.client();
     let node = topic.partitions[0].replicas[0];
     let log = log_on(&mut cluster, node, &topic);
-    wait_for("the log to be synced", async || {
-        let stats = cluster.try_run(&["-o", "json", "log", "stats", log.to_str().unwrap()]);
-        let stats: Value = serde_json::from_slice(&stats.stdout).ok()?;
-        let log = &stats["logs"][0];
-        (log["watermark"] == log["last_index"]).then_some(())
-    })
-    .await;
-    cluster.node(node).kill();
+    // After a crash, the replay of the redo log would repair the damage.
+    cluster.node(node).terminate().unwrap();
     let count = sent.0[0].len();
     damage_last(&log, format!("0:{}", count - 1).as_bytes());
     cluster.node(node).start();

@@ -1,6 +1,7 @@
 //! Faults of the disks under a link. Each cluster has one node, so no other replica helps.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use quipu::client::{
     Client, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, NewTopic,
@@ -9,6 +10,7 @@ use quipu::client::{
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, DescribeLinkResponse, MirrorState, PromoteLinkRequest,
 };
+use quipu::storage::fs::Fs as _;
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;
@@ -30,6 +32,8 @@ pub fn has_state(
 
 /// Overwrites the record `100` in a log.
 fn damage(node: &Node, log_id: &str) {
+    // The disk may have the record only in the redo log so far.
+    node.disk.files.sync_filesystem(Path::new("/")).unwrap();
     node.disk.files.corrupt_silently(&node.segments(log_id)[0], |bytes| {
         let at = bytes.windows(3).position(|found| found == b"100").unwrap();
         bytes[at..at + 3].fill(0xEE);

@@ -176,12 +176,14 @@ async fn a_replica_that_was_away_and_a_new_one_get_all_keys() {
     writer.progress(200).await;
     let away = 2;
     cluster.node(away).kill();
-    // One of the others may have been behind. Now both have records that this node lacks.
-    writer.progress(100).await;
-    let others = [1, 3];
-    let segments = others.map(|node| (node, files(&mut cluster, node, &log, false).pop().unwrap()));
-    while segments.iter().any(|(node, path)| cluster.node(*node).segments(&log).contains(path)) {
+    // This node can have all entries of the segments that the others have now, but not those of
+    // their next segments.
+    for _ in 0..2 {
         writer.progress(100).await;
+        let last = [1, 3].map(|node| (node, files(&mut cluster, node, &log, false).pop().unwrap()));
+        while last.iter().any(|(node, path)| cluster.node(*node).segments(&log).contains(path)) {
+            writer.progress(100).await;
+        }
     }
     cluster.node(away).start();
     cluster.wait_until_healthy().await;

@@ -47,6 +47,17 @@ impl OsFs {
             calls: Arc::default(),
         }
     }
+
+    /// Returns the open directory `path`, which stays open from the first call on.
+    fn root(&self, path: &Path) -> io::Result<Arc<fs::File>> {
+        let mut roots = self.roots.lock().expect("no holder of the roots panics");
+        if let Some(root) = roots.get(path) {
+            return Ok(root.clone());
+        }
+        let root = Arc::new(fs::File::open(path)?);
+        roots.insert(path.to_path_buf(), root.clone());
+        Ok(root)
+    }
 }
 
 impl Default for OsFs {
@@ -138,16 +149,7 @@ impl Fs for OsFs {
     }
 
     fn sync_filesystem(&self, path: &Path) -> io::Result<()> {
-        let mut roots = self.roots.lock().expect("no holder of the roots panics");
-        let root = match roots.get(path) {
-            Some(root) => root.clone(),
-            None => {
-                let root = Arc::new(fs::File::open(path)?);
-                roots.insert(path.to_path_buf(), root.clone());
-                root
-            }
-        };
-        drop(roots);
+        let root = self.root(path)?;
         let _call = self.calls.begin();
         Ok(rustix::fs::syncfs(root)?)
     }
@@ -176,6 +178,8 @@ impl Fs for OsFs {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.custom_flags(libc::O_NOFOLLOW | libc::O_CLOEXEC).open(path)?;
+        // DURABILITY: the first `syncfs` must report the errors of all writes under this lock.
+        path.parent().map(|dir| self.root(dir)).transpose()?;
         let is_taken = flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(if is_taken { Some(Box::new(OsLock(file))) } else { None })
     }

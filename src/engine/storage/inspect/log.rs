@@ -13,6 +13,7 @@ use crate::storage::error::Result;
 use crate::storage::fs::{Fs, OpenMode};
 use crate::storage::header::{SegmentHeader, Tip};
 use crate::storage::records::{LogRecords, Watermark};
+use crate::storage::redo::Frames;
 use crate::storage::segment_files::{Files, SegmentFile};
 
 /// Maximum number of listings of a directory whose files are being deleted.
@@ -21,6 +22,7 @@ const LIST_TRIES: usize = 20;
 /// Parameters of a log's inspection.
 pub(super) struct LogToInspect<'a> {
     pub(super) fs: &'a dyn Fs,
+    pub(super) redo: &'a Frames,
     pub(super) log: LogId,
     pub(super) dir: &'a Path,
     /// Journal records of the log. `None` without a journal.
@@ -146,7 +148,7 @@ impl LogInspection<'_> {
             let last_index = stored.last_index();
             let expected = Expected { last_index, watermark: Some(last_index) };
             segment::inspect(
-                subject.fs,
+                subject,
                 &stored.file,
                 &stored.header,
                 expected,
@@ -224,7 +226,7 @@ impl LogInspection<'_> {
         let notes_before = self.report.notes.len();
         let expected = self.expected(file, next);
         let inspected =
-            segment::inspect(self.subject.fs, file, header, expected, reading, self.report);
+            segment::inspect(self.subject, file, header, expected, reading, self.report);
         if self.note_if_gone(&file.path) {
             self.report.damage.truncate(damage_before);
             self.report.notes.drain(notes_before..self.report.notes.len() - 1);

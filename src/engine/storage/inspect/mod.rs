@@ -22,9 +22,10 @@ use super::dir::{LOCK, QUARANTINE, read_marker};
 use super::entry::EntryHeader;
 use super::error::{Error, IoContext as _, Result};
 use super::fs::{Fs, OpenMode};
-use super::header::{COPY_POSITIONS, SegmentHeader};
+use super::header::SegmentHeader;
 use super::journal::{Journal, JournalContents, RecordKind};
 use super::records::LogRecords;
+use super::redo::Frames;
 use super::segment_files::Files;
 
 mod log;
@@ -216,10 +217,12 @@ impl Inspector {
         let is_one = self.scope == Scope::DataDirectory || self.logs.len() == 1;
         assert!(is_one, "{:?} has {} logs, expected 1", self.scope, self.logs.len());
         let in_use = report.in_use == Some(true);
+        let redo = self.read_redo(journal.as_ref(), &mut report);
         for (log, dir) in &self.logs {
             let records_now = || records_of(&self.try_read_journal().ok()??, *log);
             let subject = LogToInspect {
                 fs: &*self.fs,
+                redo: &redo,
                 log: *log,
                 dir,
                 records: journal.as_ref().and_then(|journal| records_of(journal, *log)),
@@ -300,6 +303,22 @@ impl Inspector {
         None
     }
 
+    /// Reads the redo log, which has the last entries of the segments after a power failure.
+    fn read_redo(&self, journal: Option<&JournalContents>, report: &mut Report) -> Frames {
+        let (Some(root), Some(journal)) = (&self.root, journal) else { return Frames::default() };
+        if report.in_use == Some(true) {
+            // The process has replayed the redo log, and the page cache has all later entries.
+            return Frames::default();
+        }
+        let recorded = journal.records.get(&(LogId::NIL, RecordKind::RedoFiles));
+        match Frames::read(&*self.fs, root, recorded) {
+            Ok(frames) => return frames,
+            Err(error @ Error::RedoLost { .. }) => report.add_damage(root, 0, error.to_string()),
+            Err(error) => report.add_failure(&error, root),
+        }
+        Frames::default()
+    }
+
     /// Checks the marker file, logs without a directory, and the quarantine.
     fn scan_directory(&self, journal: Option<&JournalContents>, report: &mut Report) {
         if self.scope != Scope::DataDirectory {
@@ -344,6 +363,5 @@ fn records_of(journal: &JournalContents, log: LogId) -> Option<LogRecords> {
 
 /// Reads the header of a segment file from the first valid copy.
 fn read_header(fs: &dyn Fs, path: &Path) -> Option<SegmentHeader> {
-    let file = fs.open(path, OpenMode::Read).ok()?;
-    COPY_POSITIONS.into_iter().find_map(|position| SegmentHeader::read(&*file, position).ok())
+    SegmentHeader::read_any(&*fs.open(path, OpenMode::Read).ok()?).ok()?
 }

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use super::log::LogToInspect;
 use super::report::{EntryTotals, Report, SegmentReport};
 use super::{EntryView, Reading};
 use crate::storage::error::{Corruption, IoContext as _, Result};
@@ -44,23 +45,24 @@ pub(super) struct SegmentInspection {
 /// # Errors
 /// The system's error if the file cannot be opened.
 pub(super) fn inspect(
-    fs: &dyn Fs,
+    log: &LogToInspect<'_>,
     file: &SegmentFile,
     header: &SegmentHeader,
     expected: Expected,
     reading: &mut Reading<'_>,
     report: &mut Report,
 ) -> Result<SegmentInspection> {
-    let open = fs.open(&file.path, OpenMode::Read).at("open", &file.path)?;
+    let open = log.fs.open(&file.path, OpenMode::Read).at("open", &file.path)?;
+    let open = log.redo.applied_to(open, header);
     if reading.from_disk {
         open.drop_cache().at("drop the cache of", &file.path)?;
     }
     let damage_before = report.damage.len();
-    check_head(&*open, file, header, report);
-    check_checkpoint(&*open, file, header, report);
-    let index = read_index(fs, file, header, report);
+    check_head(&open, file, header, report);
+    check_checkpoint(&open, file, header, report);
+    let index = read_index(log.fs, file, header, report);
     let mut counter = EntryCounter::new(file, header, expected, index.rows());
-    let scan = counter.scan(&*open, header, reading);
+    let scan = counter.scan(&open, header, reading);
     let (verdict, watermark) = decide_scan(&scan, header, expected, reading.is_stopped);
     report.damage.append(&mut counter.damage);
     let faulty = verdict.faulty_ranges(&scan, &file.path);

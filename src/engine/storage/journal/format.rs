@@ -44,6 +44,8 @@ pub enum RecordKind {
     KnownDirectory = 9,
     /// Offsets of the compacted part of a log.
     CompactedPart = 10,
+    /// Number of files of the redo log, as one byte. Present while they can have frames.
+    RedoFiles = 11,
 }
 
 impl RecordKind {
@@ -59,6 +61,7 @@ impl RecordKind {
             8 => Self::Identity,
             9 => Self::KnownDirectory,
             10 => Self::CompactedPart,
+            11 => Self::RedoFiles,
             _ => return None,
         })
     }
