@@ -38,22 +38,23 @@ const BAR_MAX: f64 = 290.0;
 /// A bar: its value, and the text after it.
 type Bar = (f64, String);
 
-/// Returns an SVG image. Each race has its own scale.
-pub(crate) fn draw(board: &Scoreboard) -> String {
-    let mut chart = Chart { board, shapes: String::new(), y: 0 };
+/// Returns the name and the content of each SVG image whose races have run. Each race has its own
+/// scale.
+pub(crate) fn draw(board: &Scoreboard) -> Vec<(&'static str, String)> {
+    let mut defaults = Chart::new(board);
     let title = "Kafka's Java client with its defaults: records per second. Longer is better.";
-    chart.add_section(title, &FLOODS, rate);
+    defaults.add_section(title, &FLOODS, rate);
     let title = "The same client: median time from producer to consumer. Shorter is better.";
-    chart.add_section(title, &STEADY_LOADS, latency);
-    let title = "Each server with its own clients: records per second. Longer is better.";
-    chart.add_section(title, &RACES, rate);
-    let Chart { shapes, y, .. } = chart;
-    let height = y + ROW;
-    format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' width='560' viewBox='0 0 560 {height}' \
-         font-family='sans-serif' font-size='13'>\n\
-         <rect width='100%' height='100%' fill='white'/>\n{shapes}</svg>\n"
-    )
+    defaults.add_section(title, &STEADY_LOADS, latency);
+    let mut rivals = Chart::new(board);
+    rivals.add_section("Records per second with three replicas. Longer is better.", &RACES, rate);
+    let mut images = Vec::new();
+    for (name, chart) in [("defaults.svg", defaults), ("rivals.svg", rivals)] {
+        if chart.has_bars {
+            images.push((name, chart.to_svg()));
+        }
+    }
+    images
 }
 
 fn rate(line: &Line) -> Option<Bar> {
@@ -73,9 +74,24 @@ struct Chart<'a> {
     shapes: String,
     /// The baseline of the last row.
     y: u32,
+    has_bars: bool,
 }
 
-impl Chart<'_> {
+impl<'a> Chart<'a> {
+    fn new(board: &'a Scoreboard) -> Self {
+        Self { board, shapes: String::new(), y: 0, has_bars: false }
+    }
+
+    fn to_svg(&self) -> String {
+        let shapes = &self.shapes;
+        let height = self.y + ROW;
+        format!(
+            "<svg xmlns='http://www.w3.org/2000/svg' width='560' viewBox='0 0 560 {height}' \
+             font-family='sans-serif' font-size='13'>\n\
+             <rect width='100%' height='100%' fill='white'/>\n{shapes}</svg>\n"
+        )
+    }
+
     /// Adds a title, and below it the races that have run.
     fn add_section(&mut self, title: &str, races: &[(&str, &str)], bar: fn(&Line) -> Option<Bar>) {
         self.y += if self.y == 0 { ROW } else { 2 * ROW };
@@ -97,6 +113,7 @@ impl Chart<'_> {
     }
 
     fn add_bar(&mut self, label: &str, width: f64, text: &str) {
+        self.has_bars = true;
         self.y += ROW;
         let top = self.y - 12;
         let color = if label.starts_with("Quipu") { "#c2410c" } else { "#9ca3af" };

@@ -12,10 +12,6 @@ use crate::directory::BenchDirectory;
 use crate::processes::Nodes;
 use crate::{LOAD, LONG_LAP, comparison, kafka};
 
-/// Time for which each side runs a load before the race. The first round does not count either. The
-/// JVM of the client needs longer to compile its code if there are fewer records.
-const FLOOD_WARM_UP: Duration = Duration::from_secs(20);
-const STEADY_WARM_UP: Duration = Duration::from_secs(40);
 const ROUNDS: usize = 3;
 
 /// A load of `drivers/Clients.java`.
@@ -27,13 +23,15 @@ enum Load {
     Steady { partitions: usize, records_per_second: usize },
 }
 
-/// The floods come first, because they make the JVM compile the code of the brokers.
-const LOADS: [Load; 5] = [
-    Load::Flood { partitions: 16, has_keys: false },
-    Load::Flood { partitions: 100, has_keys: true },
-    Load::Steady { partitions: 6, records_per_second: 500 },
-    Load::Steady { partitions: 100, records_per_second: 2_000 },
-    Load::Steady { partitions: 100, records_per_second: 5_000 },
+/// The loads, each with the seconds for which both sides run it before the race. The first round
+/// does not count either. The JVMs compile their code in this time: those of the brokers need a
+/// minute of the first flood, and that of a client needs longer if it has fewer records.
+const LOADS: [(Load, u64); 5] = [
+    (Load::Flood { partitions: 16, has_keys: false }, 70),
+    (Load::Flood { partitions: 100, has_keys: true }, 10),
+    (Load::Steady { partitions: 6, records_per_second: 500 }, 30),
+    (Load::Steady { partitions: 100, records_per_second: 2_000 }, 40),
+    (Load::Steady { partitions: 100, records_per_second: 5_000 }, 40),
 ];
 
 /// Compares Kafka and Quipu under each load.
@@ -41,23 +39,23 @@ pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtim
     let root = directory.path();
     let Some((brokers, _processes)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
     let nodes = Nodes::start(runtime, root, 3);
-    for load in LOADS {
-        let (name, numbers, warm_up, comparison) = match load {
+    for (load, warm_up_seconds) in LOADS {
+        let (name, numbers, comparison) = match load {
             Load::Flood { partitions, has_keys } => {
                 let parameters = format!("partitions={partitions}/keys={has_keys}");
                 let numbers = [partitions, usize::from(has_keys), LOAD.record_bytes];
-                ("flood", numbers, FLOOD_WARM_UP, comparison("flood", parameters, 2.0))
+                ("flood", numbers, comparison("flood", parameters, 2.0))
             }
             Load::Steady { partitions, records_per_second } => {
                 let parameters = format!("partitions={partitions}/rate={records_per_second}");
                 let numbers = [partitions, records_per_second, LOAD.record_bytes];
                 // Both sides have the same rate, unless one of them falls behind.
-                ("steady", numbers, STEADY_WARM_UP, comparison("steady", parameters, 0.99))
+                ("steady", numbers, comparison("steady", parameters, 0.99))
             }
         };
         let start_warm = |servers| {
             let mut driver = kafka::drive_java(servers, Vec::new(), root, (name, &numbers))?;
-            driver.publish(warm_up)?;
+            driver.publish(Duration::from_secs(warm_up_seconds))?;
             Some(driver)
         };
         let Some(mut kafka) = start_warm(&brokers) else { return };

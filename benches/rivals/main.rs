@@ -2,7 +2,7 @@
 //!
 //! `cargo bench --bench rivals` starts all servers that it needs, and runs all [`PARTS`]. Names
 //! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of
-//! each race, and draws the races in `target/rivals.svg`. Other servers are included if
+//! each race, and draws the races in SVG files in `target`. Other servers are included if
 //! `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records during a
 //! part, which needs up to 50 GB of disk space.
 
@@ -99,9 +99,11 @@ fn main() {
         }
     }
     board.print();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/rivals.svg");
-    std::fs::write(&path, chart::draw(&board)).unwrap();
-    println!("the chart is in {}", path.display());
+    for (name, image) in chart::draw(&board) {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(name);
+        std::fs::write(&path, image).unwrap();
+        println!("a chart is in {}", path.display());
+    }
 }
 
 /// Races Quipu against the other servers that have started, each with a command of its driver.
