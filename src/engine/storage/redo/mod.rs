@@ -9,7 +9,7 @@
 //! maintenance thread [reclaims](RedoLog::reclaim) the full one: it syncs the segments, and then
 //! empties the file. If both files or the disk are full, rounds sync the segments themselves.
 //!
-//! After a crash, [`replay`] writes the bytes into the segments again before any log is opened. So
+//! After a crash, the replay writes the bytes into the segments again before any log is opened. So
 //! the recovery of a log cannot tell which file was synced, and knows nothing of the redo log.
 //!
 //! Invariants:
