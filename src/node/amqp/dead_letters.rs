@@ -1,0 +1,249 @@
+//! Publishes the dead letters of a queue to its dead-letter exchange.
+//!
+//! DURABILITY: a dead letter is finished only after all its copies are stored. So a crash in
+//! between can duplicate the message, but cannot lose it.
+//!
+//! Each copy gets the header `x-death`, with the queues in which the message has died, the newest
+//! one first. Applications count their retries with it: <https://www.rabbitmq.com/docs/dlx>.
+
+use std::collections::BTreeSet;
+
+use prost::Message as _;
+use quipu_engine::cluster::State;
+use quipu_engine::group::{DeadLetterRoute, Group};
+use quipu_engine::partition::{EXPIRED, TOO_LONG};
+use quipu_protocol::proto::internal::OpenRecord;
+use quipu_protocol::proto::v1::LogRecord;
+
+use super::codec::{Table, Value};
+use super::message::{CC, Message, comparable};
+use super::queues::name_of;
+use crate::api::counters::add;
+use crate::api::exchange::publish::{Address, delivery_time, route, target};
+use crate::api::exchange::publisher::{Publisher, Target};
+use crate::api::group::partitions::GroupPartition;
+use crate::api::queue::failed;
+use crate::api::{Context, Error, Freshness};
+use crate::peer::{CallSource, RequestContext};
+
+/// The reason of a message that a consumer has rejected.
+pub(super) const REJECTED: &str = "rejected";
+const DELIVERY_LIMIT: &str = "delivery_limit";
+const DEATHS: &str = "x-death";
+
+/// Publishes the dead letters of one queue in one partition.
+#[derive(Debug)]
+pub(crate) struct DeadLetterRouter {
+    publisher: Publisher,
+    /// The stored copies of the letters that are not finished. Without them, a queue that refuses
+    /// its copy would cause a further copy in all other queues at each attempt.
+    stored: BTreeSet<(LetterId, Target)>,
+}
+
+/// The offset of a dead letter, and the time of its death.
+type LetterId = (u64, i64);
+
+impl DeadLetterRouter {
+    pub(crate) fn new(publisher: Publisher) -> Self {
+        Self { publisher, stored: BTreeSet::new() }
+    }
+
+    /// Publishes the oldest dead letters of a partition that this node leads, if their queue has a
+    /// route. Returns false if there was none to publish.
+    ///
+    /// # Errors
+    /// Some dead letters stay, for example because a queue rejects them. The next call repeats
+    /// them.
+    pub(crate) async fn publish_oldest(
+        &mut self,
+        context: &Context,
+        queue: &Group,
+        partition: &GroupPartition,
+    ) -> Result<bool, Error> {
+        let Some(to) = &queue.dead_letter_route else { return Ok(false) };
+        let call = || RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+        let letters = failed::oldest(context, queue, partition, call()).await?;
+        let ids: BTreeSet<_> = letters.iter().map(|(letter, _)| id_of(letter)).collect();
+        self.stored.retain(|(id, _)| ids.contains(id));
+        if letters.is_empty() {
+            return Ok(false);
+        }
+        // DURABILITY: with older metadata, a binding could be missing, and the letters would be
+        // dropped.
+        let state = context.state(Freshness::Linearizable).await?;
+        let mut finished = Vec::new();
+        let mut storing = Vec::new();
+        for (letter, content) in letters {
+            let Some(content) = content else {
+                // The offset has no record, so there is nothing to publish.
+                finished.push(letter);
+                continue;
+            };
+            let record = LogRecord::decode(content.record);
+            let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
+            let (record, targets) = copies_of(&state, queue, to, &letter, record)?;
+            if targets.is_empty() {
+                add(&context.counters().dead_letters_unroutable, 1);
+                finished.push(letter);
+                continue;
+            }
+            let mut copies = Vec::new();
+            for target in targets {
+                if !self.stored.contains(&(id_of(&letter), target)) {
+                    copies.push((target, self.publisher.send(context, record.clone(), &[target])));
+                }
+            }
+            storing.push((letter, copies));
+        }
+        let mut result = Ok(true);
+        for (letter, copies) in storing {
+            let mut is_complete = true;
+            for (target, copy) in copies {
+                if let Err(error) = copy.outcome().await {
+                    let text = format!("a dead letter cannot be published: {error}");
+                    result = Err(Error::Precondition(text));
+                    is_complete = false;
+                } else {
+                    self.stored.insert((id_of(&letter), target));
+                }
+            }
+            if is_complete {
+                add(&context.counters().dead_letters_routed, 1);
+                finished.push(letter);
+            }
+        }
+        failed::finish(context, queue, partition, &finished, call()).await?;
+        result
+    }
+}
+
+fn id_of(letter: &OpenRecord) -> LetterId {
+    (letter.offset, letter.failed_ms)
+}
+
+/// Routes a dead letter. Returns the record to store, and its partitions.
+fn copies_of(
+    state: &State,
+    queue: &Group,
+    to: &DeadLetterRoute,
+    letter: &OpenRecord,
+    original: LogRecord,
+) -> Result<(LogRecord, Vec<Target>), Error> {
+    let mut message = Message::of(original.clone(), name_of(queue));
+    let deaths =
+        note_death(&mut message, name_of(queue), reason_of(queue, letter), letter.failed_ms);
+    message.exchange.clone_from(&to.exchange);
+    if let Some(key) = &to.routing_key {
+        message.routing_key.clone_from(key);
+        message.remove_header(CC);
+    }
+    let keys = message.routing_keys();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let address = Address { virtual_host: &to.virtual_host, exchange: &to.exchange, keys: &keys };
+    let mut targets = Vec::new();
+    let routed = route(state, &address, &|name| message.header(name).map(comparable));
+    let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
+    for next in routed.queues {
+        if !is_endless(&deaths, name_of(next)) {
+            let priority = message.properties.priority.unwrap_or(0);
+            targets.push(target(state, next, &message.routing_key, priority)?);
+        }
+    }
+    // A message cannot express all records of other clients, such as those with a binary key.
+    let mut record = message.into_record();
+    if delay_ms > 0 {
+        record.headers.push(delivery_time(delay_ms));
+    }
+    let key = if to.routing_key.is_some() { record.key } else { original.key };
+    Ok((LogRecord { key, headers: record.headers, ..original }, targets))
+}
+
+fn reason_of(queue: &Group, letter: &OpenRecord) -> &'static str {
+    match &*letter.error {
+        EXPIRED => EXPIRED,
+        TOO_LONG => TOO_LONG,
+        REJECTED => REJECTED,
+        _ if queue.failures_max > 0 && letter.failures >= queue.failures_max => DELIVERY_LIMIT,
+        // A worker of another protocol has rejected the record, with a reason of its own.
+        _ => REJECTED,
+    }
+}
+
+/// Adds a death to the headers of a message. Returns all deaths, the newest one first.
+fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) -> Vec<Table> {
+    let earlier = message.header(DEATHS).and_then(Value::as_array).unwrap_or_default();
+    let mut deaths: Vec<Table> = earlier.iter().filter_map(Value::as_table).collect();
+    let is_same = |death: &Table| text(death, "queue") == queue && text(death, "reason") == reason;
+    let mut death = match deaths.iter().position(is_same) {
+        Some(n) => deaths.remove(n),
+        None => {
+            let keys: Vec<Value> =
+                message.routing_keys().iter().map(|key| Value::from(&**key)).collect();
+            Table::default()
+                .with("reason", reason)
+                .with("queue", queue)
+                .with("time", Value::timestamp(time_ms.unsigned_abs() / 1_000))
+                .with("exchange", &*message.exchange)
+                .with("routing-keys", keys)
+        }
+    };
+    let count = death.get("count").and_then(Value::as_integer).unwrap_or(0);
+    death.set("count", count.saturating_add(1));
+    // Otherwise, the message would expire again in the next queue.
+    if let Some(expiration) = message.properties.expiration.take() {
+        death.set("original-expiration", Value::string(expiration.bytes().clone()));
+    }
+    deaths.insert(0, death);
+
+    let exchange = message.exchange.clone();
+    let headers = message.headers_mut();
+    headers.set(DEATHS, deaths.iter().cloned().map(Value::from).collect::<Vec<_>>());
+    for (name, value) in [("queue", queue), ("reason", reason), ("exchange", &exchange)] {
+        let first = format!("x-first-death-{name}");
+        if headers.get(&first).is_none() {
+            headers.set(&first, value);
+        }
+        headers.set(&format!("x-last-death-{name}"), value);
+    }
+    deaths
+}
+
+/// Returns true if a message would return to a queue in which it has died, and no consumer has
+/// rejected the message since. Such a message would circle forever.
+fn is_endless(deaths: &[Table], queue: &str) -> bool {
+    for death in deaths {
+        if text(death, "reason") == REJECTED {
+            return false;
+        }
+        if text(death, "queue") == queue {
+            return true;
+        }
+    }
+    false
+}
+
+fn text<'a>(death: &'a Table, name: &str) -> &'a str {
+    death.get(name).and_then(Value::as_text).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loop_counts_its_rounds_and_continues_only_with_a_rejection() {
+        let mut message = Message::default();
+        for _ in 0..3 {
+            note_death(&mut message, "work", REJECTED, 0);
+            let deaths = note_death(&mut message, "wait", EXPIRED, 0);
+            assert!(!is_endless(&deaths, "work"));
+        }
+        let deaths = note_death(&mut message, "work", EXPIRED, 0);
+        assert!(is_endless(&deaths, "wait"));
+        let counts: Vec<_> =
+            deaths.iter().map(|it| it.get("count").unwrap().as_integer()).collect();
+        assert_eq!(counts, [Some(1), Some(3), Some(3)]);
+        assert_eq!(message.header("x-first-death-reason"), Some(&REJECTED.into()));
+        assert_eq!(message.header("x-last-death-reason"), Some(&EXPIRED.into()));
+    }
+}
