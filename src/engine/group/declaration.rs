@@ -1,0 +1,169 @@
+//! The settings of queues that work like those of RabbitMQ: a maximum length, a route for dead
+//! letters, consumers, and a life that depends on the consumers. No I/O.
+
+use std::collections::BTreeMap;
+
+use prost::{Enumeration, Message};
+
+use super::command::{Group, Member};
+use crate::cluster::Rejection;
+
+/// The value of [`Group::failures_max`] with which no record ever becomes a dead letter.
+pub const UNLIMITED_FAILURES: u32 = u32::MAX;
+/// The beginning of the name that the server gives to a queue which a client declares without one.
+pub const GENERATED_PREFIX: &str = "amq.gen-";
+/// The beginning of the name of a channel's queue for direct replies.
+pub const REPLY_PREFIX: &str = "amq.rabbitmq.reply-to.";
+/// The argument of a declaration with the highest priority of its queue.
+pub const PRIORITY_ARGUMENT: &str = "x-max-priority";
+/// The text between the name of a queue and a priority, in the name of a topic.
+pub const PRIORITY_INFIX: &str = ".priority-";
+
+/// A limit for the number of records that wait for a worker, in each partition of a queue. Leased
+/// records, delayed records and dead letters do not count.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
+pub struct MaxLength {
+    #[prost(uint64, tag = "1")]
+    pub records: u64,
+    /// True if a full queue rejects new records. Otherwise, it drops its oldest records.
+    #[prost(bool, tag = "2")]
+    pub rejects_new: bool,
+}
+
+/// The exchange to which the cluster publishes the dead letters of a queue. Expired records, and
+/// records above the maximum length, become dead letters in such a queue.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DeadLetterRoute {
+    /// The name of the exchange. If the name is empty, the routing key is the name of a queue.
+    #[prost(string, tag = "1")]
+    pub exchange: String,
+    /// Replaces the routing key of each record.
+    #[prost(string, optional, tag = "2")]
+    pub routing_key: Option<String>,
+    /// The virtual host to which these names belong. Empty for names in the cluster.
+    #[prost(string, tag = "3")]
+    pub virtual_host: String,
+}
+
+/// The way in which an AMQP client has declared a queue. Such a queue has topics of its own.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Declaration {
+    /// The virtual host. Empty for `/`.
+    #[prost(string, tag = "1")]
+    pub virtual_host: String,
+    /// The name in the virtual host.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// See [`crate::cluster::command::Exchange::is_transient`].
+    #[prost(bool, tag = "3")]
+    pub is_transient: bool,
+    /// True if only one connection may use the queue, which ends with that connection.
+    #[prost(bool, tag = "4")]
+    pub is_exclusive: bool,
+    /// True if the queue ends when its last consumer leaves.
+    #[prost(bool, tag = "5")]
+    pub is_auto_deleted: bool,
+    /// True if only the oldest consumer gets records.
+    #[prost(bool, tag = "6")]
+    pub has_single_active_consumer: bool,
+    /// The arguments that have an effect. A later declaration must repeat them, even if an operator
+    /// has changed the settings since.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub arguments: BTreeMap<String, String>,
+}
+
+/// The role of a member in a queue. Such a member has no partitions. The membership only lets all
+/// nodes know the client, and lets the cluster notice the end of the client or of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum QueueRole {
+    /// The group is not a queue.
+    None = 0,
+    Consumer = 1,
+    /// A consumer that allows no other consumer.
+    ExclusiveConsumer = 2,
+    /// The connection that has declared an exclusive queue.
+    Owner = 3,
+}
+
+impl Group {
+    /// Returns the members, apart from the owner of an exclusive queue.
+    pub fn consumers(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.queue_role() != QueueRole::Owner)
+    }
+
+    pub fn has_consumers(&self) -> bool {
+        self.consumers().next().is_some()
+    }
+
+    pub fn has_single_active_consumer(&self) -> bool {
+        self.declaration.as_ref().is_some_and(|declaration| declaration.has_single_active_consumer)
+    }
+
+    /// Returns true for an exclusive queue. Links and restores leave it out, because it ends with
+    /// its connection.
+    pub fn is_temporary(&self) -> bool {
+        self.declaration.as_ref().is_some_and(|declaration| declaration.is_exclusive)
+    }
+
+    /// Returns true for the topic with the name of this queue, and for the topics of its
+    /// priorities. An operator can have subscribed the queue to further topics.
+    pub fn is_own_topic(&self, topic: &str) -> bool {
+        let arguments = self.declaration.as_ref().map(|declaration| &declaration.arguments);
+        let priority_max = arguments.and_then(|all| all.get(PRIORITY_ARGUMENT)?.parse().ok());
+        (0..=priority_max.unwrap_or(0))
+            .any(|priority| priority_topic(&self.name, priority) == topic)
+    }
+
+    /// Returns true if a queue that a member has just left must be deleted.
+    pub(crate) fn has_ended(&self) -> bool {
+        let Some(declaration) = &self.declaration else { return false };
+        let has_owner = self.members.iter().any(|member| member.queue_role() == QueueRole::Owner);
+        if declaration.is_exclusive && !has_owner {
+            return true;
+        }
+        declaration.is_auto_deleted && !self.has_consumers()
+    }
+
+    /// Checks that the maximum length can have its effect.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`].
+    pub fn check_max_length(&self) -> Result<(), Rejection> {
+        let Some(max_length) = self.max_length else { return Ok(()) };
+        let reason = if self.has_filter() {
+            // The length would include the records that the filter has yet to skip.
+            "a queue with a maximum length can have no filter, and cannot unsubscribe from a topic \
+             without force"
+        } else if max_length.rejects_new && !self.topics.contains(&self.name) {
+            "only a queue with a topic of the same name can reject records"
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::Invalid(reason.to_owned()))
+    }
+
+    /// Fails if a new consumer and a present consumer exclude each other.
+    pub(super) fn check_consumer(&self, new: &Member) -> Result<(), Rejection> {
+        let is_exclusive = |member: &Member| member.queue_role() == QueueRole::ExclusiveConsumer;
+        for other in self.consumers() {
+            if other.id != new.id && (is_exclusive(new) || is_exclusive(other)) {
+                let members = self.consumers().count() as u64;
+                return Err(Rejection::GroupNotEmpty { group: self.name.clone(), members });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the user for whom the server has generated the name of a queue. Such a name has a
+/// prefix, a random part without dots, a dot, and the name of the user.
+pub fn user_of_generated(name: &str) -> Option<&str> {
+    let rest = name.strip_prefix(GENERATED_PREFIX).or_else(|| name.strip_prefix(REPLY_PREFIX))?;
+    Some(rest.split_once('.')?.1)
+}
+
+/// Returns the topic in which a declared queue keeps the records of a priority.
+pub fn priority_topic(queue: &str, priority: u8) -> String {
+    if priority == 0 { queue.to_owned() } else { format!("{queue}{PRIORITY_INFIX}{priority}") }
+}
