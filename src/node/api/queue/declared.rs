@@ -1,0 +1,236 @@
+//! Creates and deletes the queues that AMQP clients declare, and registers their consumers.
+//!
+//! A declared queue has topics of its own, with one partition each: one topic for each priority.
+//! Its consumers are members of its group. So all nodes know the consumers, and the coordinator of
+//! groups notices when their node fails.
+
+use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, Id, TopicConfig};
+use quipu_engine::cluster::{Rejection, State, placement};
+use quipu_engine::group::{
+    AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Member,
+    Session,
+};
+use quipu_engine::partition::Settlement;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::types::now_ms;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use super::settle;
+use crate::api::bucket::flush::flush_all;
+use crate::api::commands::execute;
+use crate::api::group::{lag, partitions};
+use crate::api::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
+use crate::api::{Context, Error, convert, topic};
+use crate::peer::{Backoff, RequestContext};
+
+/// A use of a queue postpones its expiry by this fraction of its idle time in addition. So not each
+/// use has to change the metadata.
+const EXPIRY_SLACK_DIVISOR: u64 = 10;
+
+/// The place of a client in a queue. If it is dropped, the node removes the member after a few
+/// seconds.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    pub(crate) member: LeavingMember,
+    _session: Session,
+}
+
+/// Creates a queue with its topics, and waits a limited time for their leaders. Returns the
+/// membership of the `owner`, if the queue has one.
+///
+/// # Errors
+/// [`Rejection::GroupExists`], [`Rejection::TopicExists`], or a limit.
+pub(crate) async fn create(
+    context: &Context,
+    queue: &Group,
+    owner: Option<Member>,
+    call: RequestContext,
+) -> Result<Option<Membership>, Error> {
+    convert::check_name(&queue.name)?;
+    queue.check_max_length()?;
+    // The session begins first, so that the owner never counts as disconnected.
+    let membership = owner.as_ref().map(|owner| Membership::begin(context, queue.id, owner.id, 0));
+    let placing = context.lock_placement().await;
+    topic::wait_for_seeds(context, call.deadline).await;
+    let topics = loop {
+        let topics = place_topics(context, queue)?;
+        let create = CreateQueue {
+            queue: CreateGroup { group: queue.clone() },
+            topics: topics.clone(),
+            owner: owner.clone(),
+        };
+        let exists = |state: &State| state.groups().get(queue.id).is_some();
+        match context.propose_until(call.deadline, CommandKind::CreateQueue(create), exists).await {
+            // Another topic was created and deleted in the meantime, which has used up the ids.
+            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {}
+            created => break created.map(|()| topics)?,
+        }
+    };
+    drop(placing);
+    let first = topics[0].id;
+    applied(context, |state| state.topic(first).is_some() || state.is_deleted(first), call).await?;
+    for created in topics {
+        topic::wait_for_leaders(context, created.id, 0, call.deadline).await;
+    }
+    Ok(membership)
+}
+
+/// Chooses the ids and the nodes for the topics of a new queue.
+fn place_topics(context: &Context, queue: &Group) -> Result<Vec<CreateTopic>, Error> {
+    let state = context.local_state()?;
+    // DURABILITY: the defaults of the server do not apply. A limit of size would delete messages
+    // that no consumer has seen.
+    let config = TopicConfig {
+        is_kept_until_consumed: true,
+        is_memory: queue.is_temporary(),
+        is_temporary: queue.is_temporary(),
+        record_bytes_max: Some(RECORD_BYTES_MAX),
+        batch_bytes_max: Some(BATCH_BYTES_MAX),
+        ..TopicConfig::default()
+    };
+    let slots = context.node().all_replica_slots();
+    let replicas = topic::replicas_of(0, &state)?;
+    let placements = placement::place(&state, &slots, &[], queue.topics.len(), replicas)?;
+    let mut topics = Vec::new();
+    for (name, placement) in queue.topics.iter().zip(placements) {
+        topics.push(CreateTopic {
+            id: state.next_topic_id(Uuid::new_v4()),
+            name: name.clone(),
+            config,
+            partitions: vec![placement],
+            ..CreateTopic::default()
+        });
+    }
+    Ok(topics)
+}
+
+/// Returns true if the topics of a queue exist only for that queue, and end with it: in a declared
+/// queue, and in a queue that `quipu queue create` or SQS has created together with its topic.
+pub(crate) fn has_own_topics(state: &State, queue: &Group) -> bool {
+    if queue.declaration.is_some() {
+        return true;
+    }
+    let topic = state.topic_named(&queue.name);
+    queue.topics == [&*queue.name] && topic.is_some_and(|topic| topic.config.is_kept_until_consumed)
+}
+
+/// Deletes a queue with its bindings, and with its topics if they are [its own](has_own_topics).
+/// Succeeds if the queue is gone already.
+///
+/// # Errors
+/// [`Rejection::GroupNotEmpty`] if the queue has consumers, unless `force` is true.
+pub(crate) async fn delete(
+    context: &Context,
+    queue: &Group,
+    force: bool,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let with_topics = has_own_topics(&*context.local_state()?, queue);
+    let delete = DeleteGroup { id: queue.id, force, generation: None, with_topics };
+    let is_deleted = |state: &State| state.groups().get(queue.id).is_none();
+    // DURABILITY: as for any topic, the bucket gets the last records, and then the time of the
+    // deletion. A temporary queue has no backup.
+    let has_backup = with_topics && !queue.is_temporary();
+    if has_backup {
+        flush_all(context, call).await;
+    }
+    context.propose_until(call.deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
+    if has_backup {
+        flush_all(context, call).await;
+    }
+    applied(context, is_deleted, call).await
+}
+
+/// Postpones the expiry of a queue that a client uses without being its consumer.
+pub(crate) async fn renew(context: &Context, queue: &Group) -> Result<(), Error> {
+    let now_ms = now_ms();
+    if queue.expire_after_idle_ms == 0 || queue.has_consumers() || queue.idle_since_ms >= now_ms {
+        return Ok(());
+    }
+    let slack_ms = queue.expire_after_idle_ms / EXPIRY_SLACK_DIVISOR;
+    let idle_since_ms = Some(now_ms.saturating_add_unsigned(slack_ms));
+    let alter = AlterGroup { id: queue.id, idle_since_ms, ..AlterGroup::default() };
+    context.propose(CommandKind::AlterGroup(alter)).await.map(drop)
+}
+
+/// Adds a consumer to a queue. The metadata of this node has the consumer afterwards.
+///
+/// # Errors
+/// [`Rejection::GroupNotEmpty`] if the consumer or another consumer is exclusive.
+pub(crate) async fn join(
+    context: &Context,
+    queue: Id,
+    member: Member,
+    call: RequestContext,
+) -> Result<Membership, Error> {
+    let id = member.id;
+    let join = JoinGroup { group: queue, member, is_returning: false };
+    let session = propose(context, CommandKind::JoinGroup(join), call).await?;
+    let membership = Membership::begin(context, queue, id, session);
+    let has_joined =
+        |state: &State| state.groups().get(queue).is_none_or(|it| it.generation >= session);
+    applied(context, has_joined, call).await?;
+    Ok(membership)
+}
+
+/// Returns true if no worker has a record of the queue. Returns false if that is unknown.
+pub(crate) async fn has_no_leases(context: &Context, queue: &Group, call: RequestContext) -> bool {
+    let partitions = partitions::all(&context.node().state(), queue);
+    let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
+    let mut commands = Vec::new();
+    for (partition, found) in partitions.iter().zip(found) {
+        if !found.is_ok_and(|found| found.leased == 0) {
+            // After an election, the time of a queue stands still until the next command, and the
+            // leases of a failed node would never end. This command settles nothing.
+            let command = settle::command(queue, std::iter::empty(), Settlement::FINISH, "");
+            commands.push((partition.target.log, command));
+        }
+    }
+    execute(context, commands, call).await.is_empty()
+}
+
+/// Removes members from their queues. That deletes the queues which end with these members.
+///
+/// # Errors
+/// The metadata has no leader. The node then removes the members later.
+pub(crate) async fn leave(
+    context: &Context,
+    members: Vec<Membership>,
+    call: RequestContext,
+) -> Result<(), Error> {
+    if members.is_empty() {
+        return Ok(());
+    }
+    let leaving = members.iter().map(|membership| membership.member).collect();
+    propose(context, CommandKind::LeaveGroups(LeaveGroups { leaving }), call).await.map(drop)
+}
+
+impl Membership {
+    fn begin(context: &Context, group: Id, member: Id, session: u64) -> Self {
+        let _session = context.sessions().begin(group, member, session);
+        Self { member: LeavingMember { group, member, session }, _session }
+    }
+}
+
+/// Proposes a command that can be applied twice without harm, until its outcome is known.
+async fn propose(context: &Context, kind: CommandKind, call: RequestContext) -> Result<u64, Error> {
+    let mut pauses = Backoff::default();
+    loop {
+        match context.propose(kind.clone()).await {
+            Err(error) if error.effect() != Effect::Final && pauses.wait(call.deadline).await => {}
+            result => return result,
+        }
+    }
+}
+
+/// Waits until the metadata of this node shows the effect of a committed command.
+async fn applied(
+    context: &Context,
+    has_effect: impl Fn(&State) -> bool,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let mut states = context.node().watch_state();
+    let waited = timeout_at(call.deadline, states.wait_for(|state| has_effect(state))).await;
+    waited.map(drop).map_err(|_| Error::OutcomeUnknown)
+}
