@@ -172,7 +172,10 @@ fn needs_of(pool: &DescriptorPool, service: &str, name: &str) -> Result<String, 
             let permission = camel_case(permission);
             let check =
                 |field: &str| format!("kinds::{kind}(Permission::{permission}, &{field}, visit);");
-            code += &for_each_value(&method.input(), "self", path, &check)?;
+            code += &match path.split_once(',') {
+                Some((first, second)) => check(&format!("self.{first}, &self.{second}")),
+                None => for_each_value(&method.input(), "self", path, &check)?,
+            };
             code += "\n";
         }
     }

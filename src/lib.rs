@@ -31,7 +31,7 @@ pub use quipu_client as client;
 pub use quipu_engine::{cluster, group, partition, raft, shutdown, storage, telemetry};
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use quipu_node::{api, kafka, peer};
+pub use quipu_node::{amqp, api, kafka, peer};
 #[cfg(feature = "server")]
 #[doc(inline)]
 pub use quipu_node::{config, server};

@@ -70,6 +70,16 @@ pub(super) fn groups() -> ArgValueCompleter {
     })
 }
 
+/// Completes the name of an exchange.
+pub(super) fn exchanges() -> ArgValueCompleter {
+    ArgValueCompleter::new(|current: &OsStr| {
+        names(current, async |client, prefix| {
+            let exchanges = client.list_exchanges(prefix).await.unwrap_or_default();
+            exchanges.into_iter().map(|exchange| exchange.name).collect()
+        })
+    })
+}
+
 /// Completes the name of a link.
 pub(super) fn links() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {

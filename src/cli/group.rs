@@ -235,7 +235,12 @@ impl Describe {
         output: &mut Output,
     ) -> anyhow::Result<ExitStatus> {
         let offsets = client.fetch_offsets(&self.name, self.topics.clone()).await?;
-        print::described(group, &offsets, output)
+        let mut bindings = Vec::new();
+        if is_queue(group.mode()) {
+            bindings = client.list_bindings("", &self.name).await?;
+            bindings.retain(|binding| !binding.to_exchange);
+        }
+        print::described(group, &offsets, &bindings, output)
     }
 }
 

@@ -36,6 +36,7 @@ mod demo;
 mod dev;
 mod doctor;
 mod errors;
+mod exchange;
 mod group;
 mod keygen;
 mod link;
@@ -95,6 +96,8 @@ enum Command {
     Group(group::Args),
     /// Manage queues, which retry each record, and their dead letters
     Queue(queue::Args),
+    /// Manage exchanges, which route each record to any number of queues
+    Exchange(exchange::Args),
     /// Show what has happened to a record
     Trace(trace::Args),
     /// Show the open transactions, and abort one
@@ -211,6 +214,9 @@ impl Cli {
             Command::Queue(args) => {
                 self.call(async |client| queue::run(args, &client, output).await)
             }
+            Command::Exchange(args) => {
+                self.call(async |client| exchange::run(args, &client, output).await)
+            }
             Command::Transaction(args) => {
                 self.call(async |client| transaction::run(args, &client, output).await)
             }
@@ -307,7 +313,10 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     if error.is::<Diagnosis>() {
         return EXIT_UNAVAILABLE;
     }
-    if error.is::<errors::UnknownReason>() || error.is::<context::UnknownContext>() {
+    if error.is::<errors::UnknownReason>()
+        || error.is::<context::UnknownContext>()
+        || error.is::<exchange::UnknownExchange>()
+    {
         return EXIT_NOT_FOUND;
     }
     if error.is::<server_config::Error>()

@@ -8,7 +8,6 @@ mod settings;
 mod subscribe;
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use quipu_client::{Client, ErrorReason, GroupStart, OffsetSpec};
@@ -93,9 +92,6 @@ struct Create {
     filter: Option<String>,
     #[command(flatten)]
     settings: QueueSettings,
-    /// Delete the queue after this time without a worker [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    idle_expiry: Option<Duration>,
     /// Check the request only
     #[arg(long, requires = "topics")]
     dry_run: bool,
@@ -146,7 +142,7 @@ Examples:
 
 JSON:
   list             [GroupSummary]
-  describe         Group, and `offsets`: [GroupOffset]
+  describe         Group, `offsets`: [GroupOffset], and `bindings`: [Binding] if it has any
   create, alter    Group, and `secret` if the command has generated one
   subscribe, unsubscribe    Group
   dead-letters     [FailedRecord], with the content of each record
@@ -154,7 +150,7 @@ JSON:
   drop             {queue, dry_run, records}
   purge            {queue, records}
   reset, delete    as in `quipu group`
-Capitals stand for messages of the API: see group.proto and queue.proto in proto/quipu/v1.";
+Capitals stand for messages of the API: see the files in proto/quipu/v1.";
 
 const CREATE_HELP: &str = "\
 Without --topic, the queue gets a topic of the same name. That topic deletes a record after all
@@ -189,8 +185,14 @@ pub(super) async fn run(
             return reset.run(client, output).await;
         }
         Subcommand::Delete(delete) => {
-            find(client, &delete.name).await?;
+            let queue = find(client, &delete.name).await?;
             delete.run(client, output).await?;
+            // AMQP clients cannot declare the queue again while one of these topics exists.
+            for topic in queue.topics.iter().filter(|_| queue.declaration.is_some()) {
+                if client.describe_topic(topic).await.is_ok() {
+                    eprintln!("the topic {topic} stays; `quipu topic delete {topic}` deletes it");
+                }
+            }
         }
     }
     Ok(ExitStatus::Good)
@@ -218,13 +220,15 @@ impl Create {
             name: name.clone(),
             mode: mode.into(),
             topics: self.topics.clone(),
-            idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
             validate_only: self.dry_run,
             max_attempts: self.settings.max_attempts.unwrap_or(0),
             filter: self.filter.clone().unwrap_or_default(),
             ttl_ms: self.settings.ttl.map_or(0, milliseconds),
             breaker_failures: self.settings.breaker,
             webhook: self.settings.webhook(secret.clone())?,
+            returned_first: self.settings.returned_first == Some(true),
+            max_length: self.settings.max_length(None),
+            dead_letter_route: self.settings.dead_letter_route(),
             ..CreateGroupRequest::default()
         };
         let mut text = format!("{} queue {name}", if self.dry_run { "valid" } else { "created" });
@@ -293,6 +297,9 @@ impl Alter {
             ttl_ms: settings.ttl.map(milliseconds),
             breaker_failures: settings.breaker,
             webhook: settings.webhook(secret.clone())?,
+            returned_first: settings.returned_first,
+            max_length: settings.max_length(known.max_length),
+            dead_letter_route: settings.dead_letter_route(),
         };
         let altered = client.alter_group(request).await?;
         let verb = match (pause, resume) {

@@ -1,6 +1,7 @@
 //! Administrative calls for topics, nodes and groups, in a convenient form. [`Client::call`] makes
 //! all others.
 
+mod exchanges;
 mod groups;
 
 use std::collections::HashMap;

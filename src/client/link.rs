@@ -137,6 +137,9 @@ impl Client {
             let page = self.call(request).await?;
             all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
             all.cluster_id = page.cluster_id;
+            if all.next_page_token.is_empty() {
+                all.topology = page.topology;
+            }
             all.topics.extend(page.topics);
             all.groups.extend(page.groups);
             all.servers.extend(page.servers);

@@ -4,6 +4,8 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 #[doc(hidden)]
+pub mod amqp;
+#[doc(hidden)]
 pub mod api;
 mod aws;
 mod bucket;

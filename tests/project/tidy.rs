@@ -10,7 +10,7 @@ use std::path::Path;
 const LAYERS: [&[&str]; 11] = [
     &["server", "config"],
     &["port"],
-    &["aws", "bucket", "control", "grpc", "kafka", "link", "problems", "webhook", "web"],
+    &["amqp", "aws", "bucket", "control", "grpc", "kafka", "link", "problems", "webhook", "web"],
     &["connection"],
     &["api"],
     &["peer"],

@@ -63,6 +63,8 @@ fn rows(method: Method, ids: &Ids) -> Rows {
     let receipts = || vec![ids.receipt.clone()];
     let filter = || Some(api::FailedRecordFilter { group: g(), ..Default::default() });
     let earliest = || Some(OffsetSpec::Earliest.into());
+    let binding = || Some(api::Binding { source: t(), destination: t(), ..Default::default() });
+    let route = || Some(api::DeadLetterRoute { exchange: t(), routing_key: None });
     match method {
         Method::DescribeCluster => one(&[], &api::DescribeClusterRequest {}),
         Method::DescribeNode => one(&[], &api::DescribeNodeRequest {}),
@@ -177,6 +179,10 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             [
                 one(&[Group, Read], &request),
                 one(
+                    &[Group, Read, Write],
+                    &api::CreateGroupRequest { dead_letter_route: route(), ..request.clone() },
+                ),
+                one(
                     &[Admin],
                     &api::CreateGroupRequest { webhook: Some(api::Webhook::default()), ..request },
                 ),
@@ -192,6 +198,14 @@ fn rows(method: Method, ids: &Ids) -> Rows {
                 api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
             [
                 one(&[Group], &request),
+                one(
+                    &[Group, Read, Write],
+                    &api::AlterGroupRequest {
+                        group: g(),
+                        dead_letter_route: route(),
+                        ..request.clone()
+                    },
+                ),
                 one(
                     &[Admin],
                     &api::AlterGroupRequest { webhook: Some(api::Webhook::default()), ..request },
@@ -269,6 +283,20 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DropRecords => {
             one(&[Group], &api::DropRecordsRequest { filter: filter(), ..Default::default() })
         }
+        Method::CreateExchange => {
+            let request = |alternate| api::CreateExchangeRequest {
+                exchange: Some(api::Exchange { name: t(), alternate, ..Default::default() }),
+            };
+            [one(&[Manage], &request(String::new())), one(&[Manage, Write], &request(t()))].concat()
+        }
+        Method::ListExchanges => one(&[], &api::ListExchangesRequest::default()),
+        Method::DeleteExchange => {
+            one(&[Manage], &api::DeleteExchangeRequest { name: t(), force: false })
+        }
+        Method::Bind => one(&[Read, Write], &api::BindRequest { binding: binding() }),
+        Method::Unbind => one(&[Read, Write], &api::UnbindRequest { binding: binding() }),
+        Method::ListBindings => one(&[], &api::ListBindingsRequest::default()),
+        Method::Publish => one(&[Write], &api::PublishRequest { exchange: t(), records: vec![] }),
         Method::CreateLink => one(&[Admin], &api::CreateLinkRequest::default()),
         Method::ListLinks => one(&[], &api::ListLinksRequest::default()),
         Method::DescribeLink => one(

@@ -48,6 +48,7 @@ pages! {
     groups: "src/docs/concepts/groups.md",
     queues: "src/docs/concepts/queues.md",
     subscriptions: "src/docs/concepts/subscriptions.md",
+    exchanges: "src/docs/concepts/exchanges.md",
     python: "src/docs/clients/python.md",
     go: "src/docs/clients/go.md",
     grpc: "src/docs/clients/grpc.md",
@@ -59,6 +60,7 @@ pages! {
     #[ignore = "needs Java and Maven, and downloads Python packages"]
     schemas: "src/docs/clients/schemas.md",
     zones: "src/docs/clients/zones.md",
+    rabbitmq: "src/docs/clients/rabbitmq.md",
     http: "src/docs/clients/http.md",
     sqs: "src/docs/clients/sqs.md",
     sns: "src/docs/clients/sns.md",

@@ -4,14 +4,15 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use quipu_protocol::proto::v1::{
-    ErrorDetail, Group, GroupMember, GroupMode, GroupOffset, GroupPartition, GroupSummary,
-    OffsetReset, Subscription, WebhookSummary,
+    Binding, DeadLetterRoute, Declaration, ErrorDetail, Group, GroupMember, GroupMode, GroupOffset,
+    GroupPartition, GroupSummary, MaxLength, OffsetReset, Subscription, WebhookSummary,
 };
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
 
 use crate::ExitStatus;
 use crate::api_message::ApiMessage;
+use crate::exchange::binding_table;
 use crate::output::{Format, Output, Table, count, duration, optional, or_dash};
 
 #[derive(Serialize)]
@@ -19,6 +20,8 @@ struct Described {
     #[serde(flatten)]
     group: ApiMessage,
     offsets: Vec<ApiMessage>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    bindings: Vec<ApiMessage>,
 }
 
 #[derive(Serialize)]
@@ -91,12 +94,14 @@ fn list(
 pub(super) fn described(
     group: &Group,
     offsets: &[GroupOffset],
+    bindings: &[Binding],
     output: &mut Output,
 ) -> anyhow::Result<ExitStatus> {
     let status = exit_status(offsets.iter().any(|offset| offset.error.is_some()));
     if output.format == Format::Json {
         let offsets = ApiMessage::all(offsets);
-        output.json(&Described { group: ApiMessage::of(group), offsets })?;
+        let bindings = ApiMessage::all(bindings);
+        output.json(&Described { group: ApiMessage::of(group), offsets, bindings })?;
         return Ok(status);
     }
     let Group { name, generation, id, .. } = group;
@@ -105,6 +110,7 @@ pub(super) fn described(
         let kind = if group.mode() == GroupMode::KeyedQueue { "keyed queue" } else { "queue" };
         let paused = if group.paused == Some(true) { ", paused" } else { "" };
         output.line(&format!("{name}  {kind}{paused}  {id}"))?;
+        let attempts = if attempts == 0 { "no limit".to_owned() } else { attempts.to_string() };
         settings.push(format!("max attempts = {attempts}"));
     } else {
         let members = count(group.members.len() as u64, "member");
@@ -112,18 +118,26 @@ pub(super) fn described(
         settings.push(format!("session timeout = {}", duration(group.session_timeout_ms.into())));
     }
     settings.extend(delivery_settings(group));
+    settings.extend(limits_and_routes(group));
+    settings.extend(group.declaration.as_ref().map(declared));
     if group.idle_expiry_ms > 0 {
         settings.push(format!("idle expiry = {}", duration(group.idle_expiry_ms)));
     }
     for setting in settings {
         output.line(&format!("  {setting}"))?;
     }
+    if !bindings.is_empty() {
+        output.line("")?;
+        binding_table(bindings).print(output, 0)?;
+    }
+    let is_queue = super::is_queue(group.mode());
     if !group.members.is_empty() {
         output.line("")?;
-        member_table(&group.members).print(output, 0)?;
+        let table = if is_queue { consumer_table } else { member_table };
+        table(&group.members).print(output, 0)?;
     }
     output.line("")?;
-    if super::is_queue(group.mode()) {
+    if is_queue {
         queue_table(offsets).print(output, 0)?;
     } else {
         offset_table(offsets, &group.partitions).print(output, 0)?;
@@ -172,6 +186,52 @@ fn delivery_settings(group: &Group) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Describes the maximum length of a queue, and where its returned records and dead letters go.
+fn limits_and_routes(queue: &Group) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(MaxLength { records, reject_new }) = queue.max_length {
+        let overflow = if reject_new { "refuses new records" } else { "drops the oldest records" };
+        lines.push(format!("max length = {records}, then {overflow}"));
+    }
+    if queue.returned_first() {
+        lines.push("returned records come first".to_owned());
+    }
+    if let Some(DeadLetterRoute { exchange, routing_key }) = &queue.dead_letter_route {
+        lines.push(match (exchange.is_empty(), routing_key) {
+            (false, None) => format!("dead letters go to exchange {exchange}"),
+            (false, Some(key)) => format!("dead letters go to exchange {exchange}, key {key:?}"),
+            (true, Some(queue)) => format!("dead letters go to queue {queue}"),
+            (true, None) => "dead letters go to the queue that their key names".to_owned(),
+        });
+    }
+    lines
+}
+
+fn declared(declaration: &Declaration) -> String {
+    let Declaration { virtual_host, name, exclusive, auto_delete, arguments } = declaration;
+    let mut line =
+        format!("declared with AMQP as {name:?} in virtual host {}", virtual_host.escape_debug());
+    if *exclusive {
+        line += ", ends with its connection";
+    }
+    if *auto_delete {
+        line += ", ends with its last consumer";
+    }
+    if arguments.contains_key("x-single-active-consumer") {
+        line += ", one active consumer";
+    }
+    line
+}
+
+/// Returns a table of the consumers that a queue has through AMQP.
+fn consumer_table(consumers: &[GroupMember]) -> Table {
+    let mut table = Table::new(&["CONSUMER", "ADDRESS", "NODE"]);
+    for GroupMember { client_id, address, node_id, .. } in consumers {
+        table.push(vec![or_dash(client_id), or_dash(address), node_id.to_string()]);
+    }
+    table
 }
 
 /// Returns a table of the members. The one with the largest lag comes first.

@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quipu_protocol::proto::v1::Webhook;
+use quipu_protocol::proto::v1::{DeadLetterRoute, MaxLength, Webhook};
 
+use crate::completions;
 use crate::group::milliseconds;
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
@@ -23,6 +24,24 @@ pub(super) struct QueueSettings {
     /// --webhook, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(super) breaker: Option<u32>,
+    /// Drop the oldest records while more than N wait in a partition; 0 for no limit [default: 0]
+    #[arg(long, value_name = "N")]
+    max_length: Option<u64>,
+    /// With --max-length: refuse new records instead of dropping old ones
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
+        default_missing_value = "true", requires = "max_length")]
+    reject_new: Option<bool>,
+    /// Deliver the records that come again before all new ones [default: they take turns]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
+        default_missing_value = "true")]
+    pub(super) returned_first: Option<bool>,
+    /// Publish dead letters, expired and dropped records to this exchange; '' keeps dead letters in
+    /// the queue again
+    #[arg(long, value_name = "EXCHANGE", add = completions::exchanges())]
+    dead_letter_exchange: Option<String>,
+    /// Routing key for --dead-letter-exchange [default: the key of each record]
+    #[arg(long, value_name = "KEY", requires = "dead_letter_exchange")]
+    dead_letter_key: Option<String>,
     /// Send each record to this webhook; '' removes the webhook
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
@@ -42,6 +61,19 @@ impl QueueSettings {
     /// Returns true if the options have the URL of a webhook, but no secret.
     pub(super) fn lacks_secret(&self) -> bool {
         self.secrets.is_empty() && self.webhook.as_ref().is_some_and(|url| !url.is_empty())
+    }
+
+    /// Returns the maximum length for a request. A queue that has the `present` one and refuses new
+    /// records must not begin to drop old ones, unless the options say so.
+    pub(super) fn max_length(&self, present: Option<MaxLength>) -> Option<MaxLength> {
+        let records = self.max_length?;
+        let keeps_rejecting = records > 0 && present.is_some_and(|present| present.reject_new);
+        Some(MaxLength { records, reject_new: self.reject_new.unwrap_or(keeps_rejecting) })
+    }
+
+    pub(super) fn dead_letter_route(&self) -> Option<DeadLetterRoute> {
+        let exchange = self.dead_letter_exchange.clone()?;
+        Some(DeadLetterRoute { exchange, routing_key: self.dead_letter_key.clone() })
     }
 
     /// Returns the webhook for a request, unless no option concerns it.

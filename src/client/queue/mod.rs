@@ -254,8 +254,16 @@ async fn before<T>(end: Instant, future: impl Future<Output = T>) -> Option<T> {
 
 impl Job {
     fn new(delivery: api::Delivery, client: &Client, end: Instant) -> Self {
-        let api::Delivery { receipt, record, attempt, topic, partition, offset, append_time_ms } =
-            delivery;
+        let api::Delivery {
+            receipt,
+            record,
+            attempt,
+            topic,
+            partition,
+            offset,
+            append_time_ms,
+            ..
+        } = delivery;
         let record = record.unwrap_or_default();
         let header = |header: api::Header| Header {
             name: header.name,

@@ -4,12 +4,12 @@
 //! partition that is incomplete. One command then gives all topics their real names, and creates
 //! their groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::{Enumeration, Message};
 use quipu_protocol::types::Id;
 
-use super::command::{CreateTopic, PartitionAddition, User};
+use super::command::{CreateTopic, PartitionAddition, Topology, User};
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
@@ -238,6 +238,9 @@ pub struct RestoreOutcome {
     pub generation: u64,
     #[prost(message, required, tag = "3")]
     pub report: RestoreReport,
+    /// The restored exchanges and bindings.
+    #[prost(message, optional, tag = "4")]
+    pub topology: Option<Topology>,
 }
 
 impl Bucket {
@@ -379,8 +382,16 @@ impl State {
             local_ids.insert(hidden.target.source, id);
         }
         let names: Vec<_> = restore.topics.iter().map(|topic| topic.name.as_str()).collect();
+        let mut queues = BTreeSet::new();
         for (group, place) in groups.iter().zip(places) {
             self.groups.restore(group, place, &names, time_ms);
+            // A queue that still exists keeps its present bindings, like its other settings.
+            if matches!(place, GroupPlace::Free | GroupPlace::Unused(_)) {
+                queues.insert(&*group.name);
+            }
+        }
+        if let Some(topology) = finish.outcome.as_ref().and_then(|it| it.topology.as_ref()) {
+            self.adopt_topology(topology, &queues);
         }
         self.adopt_unmapped_groups(&finish.unmapped_groups, &local_ids, time_ms);
         for id in local_ids.values() {
@@ -445,7 +456,7 @@ impl State {
             Some(current) => Group { starts: former.starts.clone(), ..Group::clone(current) },
             None => former.clone(),
         });
-        self.adopt_groups(groups.collect(), local_ids, time_ms);
+        self.adopt_groups(groups.collect(), &Topology::default(), local_ids, time_ms);
     }
 
     fn end_restore(&mut self, restore: &Restore, finish: &FinishRestore) {

@@ -13,7 +13,9 @@ pub use quipu_protocol::types::Id;
 use quipu_protocol::types::{Level, NodeId, ReplicaId};
 
 pub use super::bucket::{Bucket, FinishPartitions, FinishRestore, RestoreTopic, SetBucket};
+pub use super::exchanges::{Binding, DeleteExchange, Exchange, ExchangeKind, SetBinding, Topology};
 pub use super::links::{Gap, Link, LinkAccess, SetOriginGroups};
+pub use super::queues::CreateQueue;
 pub use super::role::{
     Follow, HandOverTo, OriginTopic, RemoteTopic, RoleEvent, RoleState, Seal, SealAt, TopicRole,
     YieldTo,
@@ -511,6 +513,7 @@ macro_rules! commands {
 /// Its addresses are stored, because this cluster shares topics with it.
 type SetCluster = RemoteCluster;
 type NoteGap = Gap;
+type CreateExchange = Exchange;
 /// Deletes a [retired](Topic::is_retired) topic, unless it was taken back or has a group.
 type DeleteRetiredTopic = DeleteTopic;
 
@@ -562,6 +565,10 @@ commands! {
         50 RestoreTopic,
         51 FinishPartitions,
         52 FinishRestore,
+        53 CreateExchange,
+        54 DeleteExchange,
+        55 SetBinding,
+        56 CreateQueue,
     }
 }
 
@@ -641,6 +648,9 @@ pub struct Checkpoint {
     pub upgrade: Option<SetLevel>,
     #[prost(message, optional, tag = "19")]
     pub bucket: Option<Bucket>,
+    /// Missing if there is no exchange.
+    #[prost(message, optional, tag = "20")]
+    pub topology: Option<Topology>,
 }
 
 /// Incarnations of nodes and replicas.

@@ -76,6 +76,9 @@ pub enum Rejection {
     /// The link does not exist.
     #[error("link {0:?} does not exist")]
     UnknownLink(String),
+    /// The exchange does not exist.
+    #[error("exchange {0:?} does not exist")]
+    UnknownExchange(String),
 }
 
 /// An encoded rejection.
@@ -112,6 +115,7 @@ impl Rejection {
             Self::NotFinalized => (17, String::new(), 0),
             Self::GroupHasKafkaClients(name) => (18, name.clone(), 0),
             Self::AboveQuota { text, max } => (19, text.clone(), *max),
+            Self::UnknownExchange(name) => (20, name.clone(), 0),
         };
         Encoded { kind, text, number }.encode_to_vec()
     }
@@ -139,6 +143,7 @@ impl Rejection {
             17 => Self::NotFinalized,
             18 => Self::GroupHasKafkaClients(text),
             19 => Self::AboveQuota { text, max: number },
+            20 => Self::UnknownExchange(text),
             _ => return None,
         })
     }

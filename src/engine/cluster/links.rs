@@ -1,6 +1,6 @@
 //! The effect of commands for links and hand-overs on the state of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prost::Message;
@@ -8,7 +8,7 @@ use prost::Message;
 use super::command::{
     AlterMirror, ChangeRoles, CreateMirror, HandOver, HandOverPhase, Id, OpenMirrors, OriginTopic,
     RemoteCluster, RemoveLink, RoleEvent, RoleState, SetHandOver, SetLink, Topic, TopicConfig,
-    TopicRole,
+    TopicRole, Topology,
 };
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
@@ -64,6 +64,9 @@ pub struct Link {
     /// True if `groups` has the URLs and secrets of webhooks.
     #[prost(bool, tag = "14")]
     pub with_webhooks: bool,
+    /// The exchanges and bindings of the origin that lead to the queues in `groups`.
+    #[prost(message, optional, tag = "15")]
+    pub topology: Option<Topology>,
 }
 
 /// The access to an origin with TLS. Its `Debug` hides the token.
@@ -91,6 +94,9 @@ pub struct SetOriginGroups {
     pub link: String,
     #[prost(message, repeated, tag = "2")]
     pub groups: Vec<Group>,
+    /// See [`Link::topology`].
+    #[prost(message, optional, tag = "3")]
+    pub topology: Option<Topology>,
 }
 
 /// Records that are missing in a copied partition, because the origin deleted them first.
@@ -117,7 +123,13 @@ pub struct Gap {
 impl Link {
     /// Returns the link without what the cluster itself changes.
     pub fn settings(&self) -> Self {
-        Self { servers: Vec::new(), hand_overs: Vec::new(), groups: Vec::new(), ..self.clone() }
+        Self {
+            servers: Vec::new(),
+            hand_overs: Vec::new(),
+            groups: Vec::new(),
+            topology: None,
+            ..self.clone()
+        }
     }
 
     /// Adds the addresses that the nodes of the origin have now to those that the operator gave,
@@ -308,7 +320,12 @@ impl State {
         }
         let mut link = link.clone();
         if let Some(known) = self.links.remove(&link.name) {
-            link = Link { hand_overs: known.hand_overs, groups: known.groups, ..link };
+            link = Link {
+                hand_overs: known.hand_overs,
+                groups: known.groups,
+                topology: known.topology,
+                ..link
+            };
         }
         let cluster = RemoteCluster { id: link.cluster, servers: nodes.clone() };
         self.links.insert(link.name.clone(), link);
@@ -339,7 +356,7 @@ impl State {
                 }
             }
             for id in ids {
-                self.groups.delete(DeleteGroup { id, force: true, generation: None })?;
+                self.delete_group(DeleteGroup::forced(id, false))?;
             }
         }
         Ok(0)
@@ -357,6 +374,7 @@ impl State {
         // DURABILITY: the copies can accept records later. Without their groups, the copied offsets
         // would be deleted.
         let groups = link.groups.clone();
+        let topology = link.topology.clone().unwrap_or_default();
         let copies: BTreeMap<_, _> = self
             .topics
             .iter()
@@ -364,24 +382,26 @@ impl State {
             .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
             .collect();
         self.links.remove(name);
-        self.adopt_groups(groups, &copies, time_ms);
+        self.adopt_groups(groups, &topology, &copies, time_ms);
         for id in copies.values() {
             self.on_lost_records(*id);
         }
         Ok(())
     }
 
-    /// Creates the groups of another cluster that read some of its topics. `local_ids` has the ids
-    /// of these topics in this cluster.
+    /// Creates the groups of another cluster that read some of its topics, with the exchanges that
+    /// lead to them. `local_ids` has the ids of these topics in this cluster.
     pub(super) fn adopt_groups(
         &mut self,
         groups: Vec<Group>,
+        topology: &Topology,
         local_ids: &BTreeMap<Id, Id>,
         time_ms: i64,
     ) {
         let is_adopted = |topic: &&Topic| local_ids.values().any(|id| *id == topic.id);
         let adopted: Vec<_> = self.topics.iter().filter(is_adopted).cloned().collect();
         let names: Vec<_> = adopted.iter().map(|topic| topic.name.as_str()).collect();
+        let mut arrived = Vec::new();
         for group in groups {
             if !adopted.iter().any(|topic| reads(&group, topic)) {
                 continue;
@@ -392,8 +412,13 @@ impl State {
             });
             let group = Group { starts: starts.collect(), ..group };
             let is_in_use = is_in_use(self, group.id, &names);
+            let id = group.id;
             self.groups.take_over(group, &names, is_in_use, time_ms);
+            // The group is missing if a local group has its name.
+            arrived.extend(self.groups.get(id).map(|group| group.name.clone()));
         }
+        let queues: BTreeSet<&str> = arrived.iter().map(String::as_str).collect();
+        self.adopt_topology(&topology.leading_to(&queues), &queues);
     }
 
     fn link_mut(&mut self, name: &str) -> Result<&mut Link, Rejection> {
@@ -411,6 +436,7 @@ impl State {
             return Ok(0);
         }
         link.groups.clone_from(&set.groups);
+        link.topology.clone_from(&set.topology);
         self.groups.mark_moved(&set.groups);
         Ok(0)
     }
@@ -473,6 +499,7 @@ impl State {
     ) -> Result<CommandResult, Rejection> {
         let OpenMirrors { link, hand_over, is_forced } = open;
         let groups = self.link_mut(link)?.groups.clone();
+        let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
             return Err(Rejection::Stale);
         }
@@ -501,7 +528,7 @@ impl State {
         }
         link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
         local_ids.retain(|_, id| ids.contains(id));
-        self.adopt_groups(groups, &local_ids, time_ms);
+        self.adopt_groups(groups, &topology, &local_ids, time_ms);
         if *is_forced {
             for id in &ids {
                 self.on_lost_records(*id);
@@ -536,7 +563,7 @@ impl State {
             deleted.push(group.id);
         }
         for id in deleted {
-            let deleted = self.groups.delete(DeleteGroup { id, force: true, generation: None });
+            let deleted = self.delete_group(DeleteGroup::forced(id, false));
             deleted.expect("a forced deletion of an existing group succeeds");
         }
     }

@@ -7,6 +7,8 @@
 //! |---|---|---|
 //! | commands, checkpoint | `command`, `error` | entries of the metadata log |
 //! | state | `state`, `topic`, `topics` | the replicated state; no I/O |
+//! | exchanges | `exchanges` | routes published records to queues; no I/O |
+//! | declared queues | `queues` | queues that begin and end together with their topics |
 //! | placement | `placement`, `balance` | choice of nodes for replicas; no I/O |
 //! | metadata | `metadata` | the state machine of the Raft group |
 //! | identity | `identity` | identity of a node, and the bootstrap of a cluster |
@@ -33,6 +35,7 @@ mod compaction;
 mod copies;
 mod directories;
 mod error;
+mod exchanges;
 mod health;
 mod identity;
 mod links;
@@ -40,6 +43,7 @@ mod liveness;
 mod metadata;
 mod node;
 pub mod placement;
+mod queues;
 mod registry;
 mod reports;
 mod role;
@@ -59,6 +63,9 @@ pub use self::compaction::CompactionRules;
 pub use self::copies::{Copies, CopyStatus, LinkTotals};
 pub use self::directories::KnownDirectories;
 pub use self::error::Rejection;
+pub use self::exchanges::{
+    ANY_VALUE, Exchanges, HeaderLookup, MATCH_ARGUMENT, MATCH_VALUES, Route, TOPOLOGY_BYTES_MAX,
+};
 pub use self::health::{HealthInputs, HealthTotals, PartitionHealth, Unavailable};
 pub use self::identity::{
     ClusterBootstrap, Identity, IdentityError, InitialNode, NextStart, quarantine_replica,

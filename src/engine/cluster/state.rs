@@ -18,11 +18,12 @@ use super::command::{
     SetRebalance, Topic,
 };
 use super::error::Rejection;
+use super::exchanges::Exchanges;
 use super::timeline::Timeline;
 use super::topics::Topics;
 use super::users::Users;
 use crate::group::subscription::is_abandoned;
-use crate::group::{Group, Groups};
+use crate::group::{DeleteGroup, Group, Groups};
 
 /// Incarnation of the first nodes of a cluster.
 pub const INITIAL_INCARNATION: u64 = 1;
@@ -54,6 +55,7 @@ pub struct State {
     /// forgotten their votes.
     gone: BTreeSet<Id>,
     pub(super) groups: Groups,
+    pub(super) exchanges: Exchanges,
     pub(super) links: BTreeMap<String, Link>,
     /// The gaps of copied partitions, merged for each partition.
     pub(super) gaps: BTreeMap<(Id, u32), Gap>,
@@ -83,6 +85,7 @@ impl State {
             topics: Topics::default(),
             gone: BTreeSet::new(),
             groups: Groups::default(),
+            exchanges: Exchanges::default(),
             links: BTreeMap::new(),
             gaps: BTreeMap::new(),
             clusters: BTreeMap::new(),
@@ -307,17 +310,21 @@ impl State {
             CommandKind::AlterGroup(alter) => self.groups.alter(alter),
             CommandKind::SetSubscription(set) => self.groups.set_subscription(set),
             CommandKind::DeleteRetiredTopic(delete) => self.delete_retired_topic(delete.id),
-            CommandKind::DeleteGroup(delete) => self.groups.delete(*delete),
+            CommandKind::DeleteGroup(delete) => self.delete_group(*delete),
             CommandKind::LeavePartitions(leave) => self.groups.leave_partitions(leave),
             CommandKind::JoinGroup(join) => {
                 let done = self.groups.join(join);
                 self.groups.limit_topics(join.group, |name| self.topics.named(name).is_some());
                 done
             }
-            CommandKind::LeaveGroups(leave) => self.groups.leave(leave, time_ms),
+            CommandKind::LeaveGroups(leave) => self.leave_groups(leave, time_ms),
             CommandKind::SetTargetAssignment(plan) => self.groups.plan(plan),
             CommandKind::ReleaseAssignments(release) => self.groups.release(release),
             CommandKind::RaiseGenerations(raise) => self.groups.raise(raise),
+            CommandKind::CreateQueue(create) => self.create_queue(create, time_ms),
+            CommandKind::CreateExchange(exchange) => self.exchanges.create(exchange),
+            CommandKind::DeleteExchange(delete) => self.exchanges.delete(delete),
+            CommandKind::SetBinding(set) => self.set_binding(set),
         };
         self.topics.update_totals(&earlier);
         if result.is_ok() {
@@ -617,6 +624,9 @@ impl State {
     pub(super) fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
         self.note_deleted_copy(&topic);
+        if let Some(queue) = self.queue_of_topic(&topic.name) {
+            self.delete_group(DeleteGroup::forced(queue, false))?;
+        }
         self.groups.forget_topic(id, &topic.name);
         self.gaps.retain(|(topic, _), _| *topic != id);
         Ok(0)
@@ -742,6 +752,7 @@ impl State {
             users: self.users.values().cloned().collect(),
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
+            topology: self.exchanges.topology().unless_empty(),
         };
         checkpoint.encode_to_vec().into()
     }
@@ -766,6 +777,7 @@ impl State {
             topics: Topics::of(checkpoint.topics, checkpoint.deleted_below),
             gone: checkpoint.gone.into_iter().collect(),
             groups: Groups::of(checkpoint.groups),
+            exchanges: Exchanges::of(checkpoint.topology.unwrap_or_default()),
             links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect(),
             gaps: checkpoint
                 .gaps

@@ -35,6 +35,9 @@ pub struct TopicConfig {
     /// first group.
     #[prost(bool, tag = "7")]
     pub needs_subscribers: bool,
+    /// The topic belongs to a [temporary](crate::group::Group::is_temporary) queue.
+    #[prost(bool, tag = "8")]
+    pub is_temporary: bool,
 }
 
 /// A partition in the metadata. Replicas are ids as in [`ReplicaId`].

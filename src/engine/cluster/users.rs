@@ -10,8 +10,8 @@ use quipu_protocol::types::NAME_BYTES_MAX;
 
 use super::error::Rejection;
 use super::state::{CommandResult, State};
-use crate::group::CreateGroup;
 use crate::group::subscription::{is_pattern, matches};
+use crate::group::{CreateGroup, user_of_generated};
 
 /// Maximum number of users.
 const USERS_MAX: usize = 1_000;
@@ -212,6 +212,10 @@ impl User {
     pub fn owns(&self, permission: Permission, name: &str) -> bool {
         if name.starts_with(INTERNAL_PREFIX) {
             return false;
+        }
+        if let Some(user) = user_of_generated(name) {
+            // A user needs no permission for its own queues with generated names.
+            return user == self.name;
         }
         for grant in &self.grants {
             let granted = grant.permission();

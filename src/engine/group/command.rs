@@ -6,6 +6,7 @@ use std::fmt;
 use prost::Message;
 
 use super::classic::{ClassicMember, ClassicProtocol};
+use super::declaration::{DeadLetterRoute, Declaration, MaxLength, QueueRole};
 use super::subscription::Subscription;
 use crate::cluster::command::Id;
 
@@ -15,7 +16,7 @@ use crate::cluster::command::Id;
 pub enum Mode {
     /// Each partition is read in order by one member at a time.
     Ordered = 0,
-    /// Each record is processed by one worker. The group has no members: see
+    /// Each record is processed by one worker. Workers need not be members: see
     /// `quipu_node::api::queue`.
     Queue = 1,
     /// A queue that delivers the records of a key one after the other.
@@ -104,6 +105,11 @@ pub struct Member {
     /// IP address of the client.
     #[prost(string, tag = "10")]
     pub address: String,
+    #[prost(enumeration = "QueueRole", tag = "11")]
+    pub queue_role: i32,
+    /// The time at which the member of a queue has joined, in milliseconds since 1970.
+    #[prost(int64, tag = "12")]
+    pub joined_ms: i64,
 }
 
 impl Member {
@@ -252,6 +258,16 @@ pub struct Group {
     /// no topic.
     #[prost(bool, tag = "30")]
     pub is_share_group: bool,
+    /// True if a queue delivers returned records before new records, in the order of their offsets.
+    #[prost(bool, tag = "31")]
+    pub returns_first: bool,
+    #[prost(message, optional, tag = "32")]
+    pub max_length: Option<MaxLength>,
+    #[prost(message, optional, tag = "33")]
+    pub dead_letter_route: Option<DeadLetterRoute>,
+    /// Present if an AMQP client has created the queue.
+    #[prost(message, optional, tag = "34")]
+    pub declaration: Option<Declaration>,
 }
 
 /// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the
@@ -430,6 +446,18 @@ pub struct AlterGroup {
     /// Changes some of [`Group::kafka_settings`]. An empty value removes a setting.
     #[prost(btree_map = "string, string", tag = "8")]
     pub kafka_settings: BTreeMap<String, String>,
+    /// See [`Group::returns_first`].
+    #[prost(bool, optional, tag = "9")]
+    pub returns_first: Option<bool>,
+    /// Replaces the maximum length. The default value removes it.
+    #[prost(message, optional, tag = "10")]
+    pub max_length: Option<MaxLength>,
+    /// Replaces the route. The default value removes it.
+    #[prost(message, optional, tag = "11")]
+    pub dead_letter_route: Option<DeadLetterRoute>,
+    /// Raises [`Group::idle_since_ms`], because a client has used the queue without joining it.
+    #[prost(int64, optional, tag = "12")]
+    pub idle_since_ms: Option<i64>,
 }
 
 /// Notes that a group needs no more records of partitions, because its offsets there were deleted.
@@ -455,6 +483,16 @@ pub struct DeleteGroup {
     /// generation.
     #[prost(uint64, optional, tag = "3")]
     pub generation: Option<u64>,
+    /// Also deletes the topics that the group names.
+    #[prost(bool, tag = "4")]
+    pub with_topics: bool,
+}
+
+impl DeleteGroup {
+    /// Creates the command that deletes a group in any generation, even if the group has members.
+    pub fn forced(id: Id, with_topics: bool) -> Self {
+        Self { id, force: true, generation: None, with_topics }
+    }
 }
 
 /// Adds a member, or reconnects it. Returns the session.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `command`, `state` | the replicated state of groups, and the commands that change it |
 //! | `classic` | groups of Kafka clients |
+//! | `declaration` | the settings and the consumers of queues that work like those of RabbitMQ |
 //! | `subscription` | topics and patterns of a group, and their filters |
 //! | `assignor` | balanced, sticky and rack-aware assignment of partitions |
 //! | `target_assignment` | the changes that a group needs |
@@ -23,6 +24,7 @@
 pub mod assignor;
 mod classic;
 mod command;
+mod declaration;
 mod sessions;
 mod state;
 pub mod subscription;
@@ -38,6 +40,10 @@ pub use self::command::{
     LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, RaisedGeneration,
     ReleaseAssignments, ReleasedPartition, SetLinkGroup, SetTargetAssignment, Start, StartOffset,
     TargetAssignment, TopicPartitions, TopicStartOffsets, Webhook,
+};
+pub use self::declaration::{
+    DeadLetterRoute, Declaration, GENERATED_PREFIX, MaxLength, PRIORITY_ARGUMENT, PRIORITY_INFIX,
+    QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_topic, user_of_generated,
 };
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};
 pub use self::state::{GROUPS_MAX, Groups, MEMBERS_MAX, TOPICS_MAX};

@@ -12,6 +12,7 @@ use super::command::{
     LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, ReleaseAssignments,
     SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions,
 };
+use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
 use super::subscription::{Subscription, is_pattern, matches, reads};
 use crate::cluster::Rejection;
 use crate::cluster::bucket::GroupPlace;
@@ -103,8 +104,8 @@ impl Groups {
     }
 
     pub(crate) fn alter(&mut self, alter: &AlterGroup) -> Result<u64, Rejection> {
-        let group = self.by_id.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
-        let group = Arc::make_mut(group);
+        let known = self.group_mut(alter.id)?;
+        let mut group = known.clone();
         group.failures_max = alter.failures_max.unwrap_or(group.failures_max);
         group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
         group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
@@ -117,6 +118,21 @@ impl Groups {
             // An empty URL removes the webhook.
             group.webhook = if webhook.url.is_empty() { None } else { Some(webhook.clone()) };
         }
+        group.returns_first = alter.returns_first.unwrap_or(group.returns_first);
+        if let Some(max) = alter.max_length {
+            group.max_length = if max == MaxLength::default() { None } else { Some(max) };
+        }
+        if let Some(route) = &alter.dead_letter_route {
+            let is_removed = *route == DeadLetterRoute::default();
+            group.dead_letter_route = if is_removed { None } else { Some(route.clone()) };
+        }
+        if let Some(idle_since_ms) = alter.idle_since_ms {
+            group.idle_since_ms = group.idle_since_ms.max(idle_since_ms);
+            // DURABILITY: the new generation rejects a deletion that was decided before.
+            group.generation += 1;
+        }
+        group.check_max_length()?;
+        *known = group;
         Ok(0)
     }
 
@@ -139,9 +155,10 @@ impl Groups {
         Ok(group.generation)
     }
 
-    pub(crate) fn delete(&mut self, delete: DeleteGroup) -> Result<u64, Rejection> {
-        let group = self.by_id.get(&delete.id).ok_or_else(|| unknown(delete.id))?;
-        let members = group.members.len() as u64;
+    /// Deletes a group, and returns it.
+    pub(crate) fn delete(&mut self, delete: DeleteGroup) -> Result<Arc<Group>, Rejection> {
+        let group = self.by_id.get(&delete.id).ok_or_else(|| unknown(delete.id))?.clone();
+        let members = group.consumers().count() as u64;
         // DURABILITY: a member can have read records since, and left again.
         if delete.generation.is_some_and(|expected| expected != group.generation) {
             return Err(Rejection::Stale);
@@ -151,7 +168,7 @@ impl Groups {
         }
         self.by_name.remove(&group.name);
         self.by_id.remove(&delete.id);
-        Ok(0)
+        Ok(group)
     }
 
     /// Updates the groups that read one of the `changed` topics after these have moved to another
@@ -290,7 +307,7 @@ impl Groups {
         }
     }
 
-    pub(super) fn group_mut(&mut self, id: Id) -> Result<&mut Group, Rejection> {
+    pub(crate) fn group_mut(&mut self, id: Id) -> Result<&mut Group, Rejection> {
         self.by_id.get_mut(&id).map(Arc::make_mut).ok_or_else(|| unknown(id))
     }
 
@@ -326,15 +343,18 @@ impl Groups {
         Ok(session)
     }
 
-    /// Removes members. Members that have joined again stay.
-    pub(crate) fn leave(&mut self, leave: &LeaveGroups, time_ms: i64) -> Result<u64, Rejection> {
+    /// Removes members. Members that have joined again stay. Returns the groups that have lost a
+    /// member.
+    pub(crate) fn leave(&mut self, leave: &LeaveGroups, time_ms: i64) -> Vec<Id> {
+        let mut changed = Vec::new();
         for leaving in &leave.leaving {
             let Some(group) = self.by_id.get_mut(&leaving.group) else { continue };
             if matches_session(group, leaving) {
                 remove_member(Arc::make_mut(group), leaving.member, time_ms);
+                changed.push(leaving.group);
             }
         }
-        Ok(0)
+        changed
     }
 
     /// Stores a target assignment. A partition that has a member goes to its next member only when
@@ -469,6 +489,9 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
         return;
     }
     known.ttl_ms = arriving.ttl_ms;
+    known.returns_first = arriving.returns_first;
+    known.max_length = arriving.max_length;
+    known.dead_letter_route.clone_from(&arriving.dead_letter_route);
     known.breaker_failures = arriving.breaker_failures;
     known.kafka_settings.clone_from(&arriving.kafka_settings);
     // Also if the URL is missing: the records wait, instead of going to a URL that may have been
@@ -511,6 +534,10 @@ fn member_with_instance<'a>(group: &'a Group, new: &Member) -> Option<&'a Member
 
 fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {
     let reason = match group.mode() {
+        Mode::Queue | Mode::KeyedQueue if join.member.queue_role() != QueueRole::None => {
+            group.check_consumer(&join.member)?;
+            None
+        }
         Mode::Ordered | Mode::Classic if join.member.kafka.is_some() && group.has_filter() => {
             Some("the group has a filter, which Kafka clients cannot use; use another group")
         }
@@ -587,7 +614,7 @@ fn remove_member(group: &mut Group, member: Id, now_ms: i64) {
             end_assignment(group, at);
         }
     }
-    if group.members.is_empty() {
+    if !group.has_consumers() {
         group.idle_since_ms = now_ms;
     }
 }

@@ -278,6 +278,7 @@ impl Groups {
             )));
         }
         group.check_subscriptions()?;
+        group.check_max_length()?;
         group.generation += 1;
         *known = group;
         Ok(known.generation)
@@ -383,7 +384,8 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
 /// cluster copies the topic. A compacted topic keeps the records that delete their keys.
 pub fn may_need(group: &Group, topic: &Topic) -> bool {
     let is_kept = topic.config.is_kept_until_consumed || topic.is_compacted();
-    group.mode() == Mode::Link && is_kept && reads_name(group, &topic.name)
+    let is_copied = group.mode() == Mode::Link && !topic.config.is_temporary;
+    is_copied && is_kept && reads_name(group, &topic.name)
 }
 
 /// Returns the topics that a group reads, by id.

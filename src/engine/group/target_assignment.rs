@@ -22,7 +22,7 @@ type PartitionId = (Id, u32);
 /// A partition that is moving to a member counts as assigned to that member, so that a running
 /// change is not planned again.
 pub fn plan(state: &State, group: &Group) -> Option<SetTargetAssignment> {
-    if group.mode() == Mode::Classic {
+    if group.mode() == Mode::Classic || group.mode().is_queue() {
         return None;
     }
     let owners = owners(group);

@@ -134,11 +134,12 @@ fn names_and_ids_are_unique_and_can_be_reused_after_a_deletion() {
 fn only_force_deletes_a_group_with_members() {
     let mut log = Log::new();
     log.join(1, "", false).unwrap();
-    let delete =
-        |force| CommandKind::DeleteGroup(DeleteGroup { id: GROUP, force, generation: None });
+    let delete = |force| {
+        CommandKind::DeleteGroup(DeleteGroup { id: GROUP, force, ..DeleteGroup::default() })
+    };
     let refused = Rejection::GroupNotEmpty { group: "g".into(), members: 1 };
     assert_eq!(log.follow(delete(false)), Err(refused));
-    let late = DeleteGroup { id: GROUP, force: true, generation: Some(0) };
+    let late = DeleteGroup { id: GROUP, force: true, generation: Some(0), with_topics: false };
     let late = log.follow(CommandKind::DeleteGroup(late));
     assert_eq!(late, Err(Rejection::Stale), "a member has joined since the group was idle");
     log.follow(delete(true)).unwrap();

@@ -13,7 +13,7 @@ use super::archive::SetArchive;
 use super::error::CommandError;
 use super::queue::command::{
     AddRecords, ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled,
-    UPCOMING_MAX,
+    TrimQueue, UPCOMING_MAX,
 };
 use super::transaction::coordinator::Coordinate;
 use super::transaction::{EndTransaction, HoldOffset, HoldRecords};
@@ -84,6 +84,9 @@ pub struct ResetOffsets {
     /// records are below it.
     #[prost(bool, tag = "6")]
     pub keeps_dead_letters: bool,
+    /// True if a queue that keeps its dead letters also keeps the records that workers have.
+    #[prost(bool, tag = "7")]
+    pub keeps_leases: bool,
 }
 
 /// Starts a new generation: commits of older ones are rejected from here on.
@@ -205,11 +208,16 @@ pub enum Command {
     AddRecords(AddRecords),
     #[prost(message, boxed, tag = "17")]
     SetArchive(Box<SetArchive>),
+    #[prost(message, tag = "18")]
+    TrimQueue(TrimQueue),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Payload {
-    #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
+    #[prost(
+        oneof = "Command",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
+    )]
     command: Option<Command>,
 }
 
@@ -336,6 +344,7 @@ impl Command {
             | Self::EndTransaction(_)
             | Self::Coordinate(_)
             | Self::AddRecords(_)
+            | Self::TrimQueue(_)
             | Self::SetArchive(_)
             | Self::SetRole(_) => Level::FIRST,
         }

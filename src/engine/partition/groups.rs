@@ -28,7 +28,7 @@ use super::command::{
 use super::error::{CommandError, Rejection};
 use super::queue::by_group::Queues;
 use super::queue::command::{
-    AddRecords, LeaseRecords, Leased, SettleRecords, Settlement, Upcoming,
+    AddRecords, LeaseRecords, Leased, SettleRecords, Settlement, TrimQueue, Upcoming,
 };
 use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
 use super::transaction::HoldOffset;
@@ -350,6 +350,7 @@ impl Groups {
             Command::FenceGeneration(fence) => Some(self.fence(fence, context)),
             Command::LeaseRecords(lease) => Some(self.lease(lease, context)),
             Command::AddRecords(add) => Some(self.add(add, context)),
+            Command::TrimQueue(trim) => Some(self.trim(trim, context)),
             Command::SettleRecords(settle) => Some(self.settle(settle, context)),
             Command::InitProducer(_)
             | Command::SetRole(_)
@@ -528,7 +529,7 @@ impl Groups {
         self.put(reset.group, group);
         self.queues.change(&reset.group, |queue, _| {
             if reset.keeps_dead_letters {
-                queue.keep_only_dead();
+                queue.purge(reset.keeps_leases);
             } else {
                 queue.reset(context.now_ms);
             }
@@ -606,10 +607,17 @@ impl Groups {
             Some(&add.upcoming),
             context,
             |queue, new, conditions| Leased {
-                cursor: queue.add(&add.upcoming, &new, conditions.limit),
+                cursor: queue.add(&add.upcoming, &new, conditions),
                 ..Leased::default()
             },
         )
+    }
+
+    fn trim(&mut self, trim: &TrimQueue, context: ApplyContext<'_>) -> Result<Reply, Rejection> {
+        let queue = QueueRef { group: trim.group, start: trim.start };
+        self.move_cursor(queue, trim.generation, None, context, |queue, new, conditions| {
+            queue.trim(trim, new, conditions)
+        })
     }
 
     /// Calls `take` with a queue and the offsets of its new records, and stores the cursor that

@@ -89,9 +89,12 @@ pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED, ProducerSummary};
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
     AddRecords, Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return,
-    SETTLED_MAX, SettleRecords, Settled, Settlement, UPCOMING_MAX, Upcoming, UpcomingRecord,
+    SETTLED_MAX, SettleRecords, Settled, Settlement, TrimQueue, UPCOMING_MAX, Upcoming,
+    UpcomingRecord,
 };
-pub use self::queue::{FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts};
+pub use self::queue::{
+    EXPIRED, FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts, TOO_LONG,
+};
 pub use self::replica::{Acks, Replica, Request, Response};
 pub use self::state::{Applied, Effect, State, StoredBatch};
 pub use self::transaction::coordinator::{

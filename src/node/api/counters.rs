@@ -169,6 +169,16 @@ pub struct Counters {
     pub queue_postponed: AtomicU64,
     /// Records that queues have dropped because of their age.
     pub queue_expired: AtomicU64,
+    /// Records that queues have dropped because of their maximum length.
+    pub queue_trimmed: AtomicU64,
+    /// Copies of published records that are stored, and that have failed.
+    pub copies_stored: AtomicU64,
+    pub copies_failed: AtomicU64,
+    /// Published records that have reached no queue.
+    pub unroutable: AtomicU64,
+    /// Dead letters whose route has led to a queue, and to no queue.
+    pub dead_letters_routed: AtomicU64,
+    pub dead_letters_unroutable: AtomicU64,
     /// Records that the filters of groups have selected, and left out.
     pub filter_matched: AtomicU64,
     pub filter_skipped: AtomicU64,

@@ -13,7 +13,7 @@ use quipu_protocol::types::{NodeId, is_sequence_from};
 use super::access::AccessError;
 use super::error_detail::{
     EXPECTED_SEQUENCE, FOUND_SEQUENCE, GENERATION, LEADER_NODE, LIMIT, LOG_START, PRODUCERS,
-    REQUESTED,
+    QUEUE_LENGTH, REQUESTED,
 };
 use super::limits::{Refusal, TooManyConnections};
 use crate::peer::{CallError, ProposeError};
@@ -143,6 +143,15 @@ pub enum Error {
          see `quipu doctor`"
     )]
     QueueFull { group: String, topic: String, partition: u32 },
+    /// The queue of the topic has its maximum length, and rejects new records.
+    #[error(
+        "the queue has reached its maximum length, and rejects new records; try again when its \
+         workers have caught up"
+    )]
+    QueueTooLong,
+    /// A copy of a published record has failed. Other copies may be stored.
+    #[error("some copies of the records may be stored, and another copy has failed: {0}")]
+    PartlyPublished(Box<Error>),
     /// The partition is not assigned to the member.
     #[error("the partition is not assigned to the member; commit only assigned partitions")]
     NotOwner,
@@ -378,6 +387,11 @@ impl Error {
             }
             _ => false,
         }
+    }
+
+    /// Returns true for [`Self::QueueTooLong`], also if it comes from another node.
+    pub(crate) fn is_queue_too_long(&self) -> bool {
+        self.detail().metadata.get(LIMIT).is_some_and(|limit| limit == QUEUE_LENGTH)
     }
 
     /// Returns true if stored records are corrupt or unreadable on the node that tried.

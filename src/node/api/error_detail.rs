@@ -26,6 +26,7 @@ pub(super) const FOUND_SEQUENCE: &str = "found";
 /// The limit that is reached.
 pub(super) const LIMIT: &str = "limit";
 pub(super) const PRODUCERS: &str = "producers";
+pub(super) const QUEUE_LENGTH: &str = "queue length";
 const LEADER_ADDRESS: &str = "leader_address";
 /// The offset that a failed read requested.
 pub(super) const REQUESTED: &str = "requested";
@@ -144,6 +145,8 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::LimitReached { limit, max } => {
             (Reason::LimitReached, vec![("limit", text(limit)), ("max", text(max))])
         }
+        Error::QueueTooLong => (Reason::LimitReached, vec![(LIMIT, text(QUEUE_LENGTH))]),
+        Error::PartlyPublished(_) => (Reason::OutcomeUnknown, vec![]),
         Error::SlowConsumer => (Reason::SlowConsumer, vec![]),
         Error::SessionExpired => (Reason::SessionExpired, vec![]),
         Error::TlsRequired => (Reason::TlsRequired, vec![]),
@@ -398,6 +401,9 @@ fn of_metadata(rejection: &MetadataRejection) -> (Reason, Metadata) {
         }
         MetadataRejection::LinkExists(link) => (Reason::LinkExists, vec![("link", text(link))]),
         MetadataRejection::UnknownLink(link) => (Reason::UnknownLink, vec![("link", text(link))]),
+        MetadataRejection::UnknownExchange(name) => {
+            (Reason::UnknownExchange, vec![("exchange", text(name))])
+        }
         MetadataRejection::LimitReached(max) | MetadataRejection::AboveQuota { max, .. } => {
             (Reason::LimitReached, vec![("max", text(max))])
         }

@@ -9,6 +9,7 @@
 //! * [`Freshness::SinceStart`]: the start of this node, if the metadata has a leader. It costs one
 //!   request after the start.
 //! * [`Freshness::Recent`]: [`METADATA_LEASE`] ago. It costs one request in that time.
+//! * [`Freshness::Since`]: the given time. It costs one request for all callers with such a time.
 //! * [`Freshness::Linearizable`]: the call. It costs one request, which concurrent callers share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,6 +40,8 @@ pub enum Freshness {
     SinceStart,
     /// All changes that are older than [`METADATA_LEASE`]. This is cheap enough for each batch.
     Recent,
+    /// All changes that were committed before this time, such as the arrival of a request.
+    Since(Instant),
     /// All changes that were committed before the call.
     Linearizable,
 }
@@ -103,8 +106,11 @@ impl Context {
     pub async fn state(&self, freshness: Freshness) -> Result<Arc<State>, Error> {
         match freshness {
             Freshness::SinceStart => self.state_since_start().await,
-            Freshness::Recent => self.state_younger_than(METADATA_LEASE).await,
-            Freshness::Linearizable => self.state_younger_than(Duration::ZERO).await,
+            Freshness::Recent => self.state_younger_than(METADATA_LEASE, Instant::now()).await,
+            Freshness::Since(time) => self.state_younger_than(Duration::ZERO, time).await,
+            Freshness::Linearizable => {
+                self.state_younger_than(Duration::ZERO, Instant::now()).await
+            }
         }
     }
 
@@ -161,15 +167,18 @@ impl Context {
         self.local_state()
     }
 
-    /// Returns metadata with all changes that were committed at least `age_max` before the call.
+    /// Returns metadata with all changes that were committed at least `age_max` before `arrived`.
     /// Asks the leader of the metadata only if no request that began since then has succeeded.
-    async fn state_younger_than(&self, age_max: Duration) -> Result<Arc<State>, Error> {
+    async fn state_younger_than(
+        &self,
+        age_max: Duration,
+        arrived: Instant,
+    ) -> Result<Arc<State>, Error> {
         let confirmations = self.confirmations();
-        let arrived = Instant::now();
         if confirmations.is_confirmed(arrived, age_max) {
             return Ok(self.node().state());
         }
-        let deadline = arrived + CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let Ok(_requesting) = timeout_at(deadline, confirmations.requesting.lock()).await else {
             return Err(Error::NoLeader);
         };

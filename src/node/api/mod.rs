@@ -13,6 +13,7 @@
 //! | `consume` | streams of records for groups and single clients |
 //! | `group` | consumer groups and their offsets |
 //! | `queue` | records for single workers |
+//! | `exchange` | routes published records to queues |
 //! | `transaction` | changes in several partitions that become visible together |
 //! | `topic`, `cluster` | administration |
 //! | `bucket` | reads records that have left the disks |
@@ -66,6 +67,7 @@ pub mod convert;
 pub mod counters;
 mod error;
 mod error_detail;
+pub(crate) mod exchange;
 mod freshness;
 pub(crate) mod group;
 mod history;

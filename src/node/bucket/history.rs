@@ -254,8 +254,9 @@ impl History {
     ) -> Result<Option<Moment>, BucketError> {
         let Some(before) = self.before(time_ms).await? else { return Ok(None) };
         let replay = self.replay_metadata(&before.metadata, time_ms).await?;
+        let is_restorable = |topic: &Topic| topic.restore.is_none() && !topic.config.is_temporary;
         let topics =
-            replay.state.topics().filter(|topic| topic.restore.is_none() && is_selected(topic));
+            replay.state.topics().filter(|topic| is_restorable(topic) && is_selected(topic));
         let topics: Vec<_> = topics.cloned().collect();
         let logs = logs_of(topics.iter().filter(|topic| is_uploaded(topic)));
         let mut earlier_rows = before.rows;

@@ -78,6 +78,8 @@ pub struct ServerConfig {
     pub limits: api::Limits,
     /// Kafka clients.
     pub kafka: kafka::Config,
+    /// Serve AMQP clients.
+    pub is_amqp_enabled: bool,
     /// HTTP on the port for clients.
     pub is_web_enabled: bool,
 }
@@ -126,6 +128,7 @@ impl ServerConfig {
             // Both keys default to true. The fields are false here, so that a test can see that the
             // keys set them.
             kafka: kafka::Config { is_enabled: false, ..kafka::Config::default() },
+            is_amqp_enabled: false,
             is_web_enabled: false,
         }
     }

@@ -221,6 +221,13 @@ pub static KEYS: &[Key] = &[
          requires one",
     ),
     key(
+        "amqp.enabled",
+        Text("true"),
+        Kind::Switch(|c, v| c.is_amqp_enabled = v),
+        "Also serve the clients of RabbitMQ on `listen`, in AMQP 0-9-1. With TLS, their password \
+         is a token",
+    ),
+    key(
         "kafka.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.kafka.is_enabled = v),

@@ -29,7 +29,8 @@ use crate::tasks::{Failures, Task};
 /// A node that sent nothing for this time counts as failed.
 const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shorter than [`WATCH_EVERY`], so that each regular step looks for expired members and groups.
+const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 const FORGET_EVERY: Duration = Duration::from_secs(30);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Minimum time between two assignments of a group. Clients that join and leave all the time cause
@@ -207,8 +208,10 @@ impl Coordinator {
         self.next_plan = Instant::now() + ASSIGN_INTERVAL;
         self.seen.retain(|id, _| state.groups().get(*id).is_some());
         self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
-        // Queues and idle groups have no members.
-        for group in state.groups().iter().filter(|group| !group.members.is_empty()) {
+        for group in state.groups().iter() {
+            if group.members.is_empty() || group.mode().is_queue() {
+                continue;
+            }
             let digest = LazyLock::new(|| digest_of_topics(state, group));
             if let Some((generation, topics)) = self.seen.get(&group.id)
                 && *generation == group.generation
@@ -297,10 +300,14 @@ impl Coordinator {
             if !is_expired(group, |age| time.before(age)) {
                 continue;
             }
+            let with_topics = group.declaration.is_some();
+            if with_topics && !state.owns_topics(group) {
+                continue;
+            }
             tracing::info!(group = %group.name, "deleting an idle group");
             // With the generation, the metadata rejects the command if the group has changed since.
             let generation = Some(group.generation);
-            let delete = DeleteGroup { id: group.id, force: false, generation };
+            let delete = DeleteGroup { id: group.id, force: false, generation, with_topics };
             let delete = CommandKind::DeleteGroup(delete);
             let deleted = self.context.proposer().propose(delete, Instant::now() + DEADLINE).await;
             match deleted {
@@ -342,7 +349,7 @@ fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
         // The group has no idle timeout.
         return false;
     }
-    if !group.members.is_empty() {
+    if group.has_consumers() {
         return false;
     }
     if group.has_moved_topics {

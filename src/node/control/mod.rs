@@ -19,7 +19,7 @@
 //! | `records` | copies compacted records that a replica lacks |
 //! | `clock` | records the time, so that all nodes notice a jump of the clocks |
 //! | `scan` | finds the matching records of filtered queues |
-//! | `expiry` | drops the expired records of queues without workers |
+//! | `upkeep` | drops the expired and excess records of queues, and routes their dead letters |
 //! | `subscriptions` | removes finished subscriptions and retired topics |
 //! | `scrub` | reads all segments regularly to find corruption |
 //! | `transactions` | ends transactions that stay open |
@@ -30,7 +30,6 @@ pub(crate) mod clock;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod disk;
-pub(crate) mod expiry;
 pub(crate) mod group_lag;
 pub(crate) mod heartbeat;
 pub(crate) mod issuer;
@@ -48,6 +47,7 @@ pub(crate) mod subscriptions;
 pub(crate) mod transactions;
 mod transfers;
 pub(crate) mod upgrade;
+pub(crate) mod upkeep;
 mod verification;
 
 pub(crate) use self::readiness::{IsReady, Readiness};

@@ -34,6 +34,7 @@ use super::decode::{decode, item_bytes};
 use crate::api::access::audit::{Actor, Change};
 use crate::api::access::user;
 use crate::api::access::{Access, Caller, Credential, Principal, View};
+use crate::api::exchange::publisher::Publisher;
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use crate::api::limits::calls::{CallPermit, Holder};
@@ -43,8 +44,8 @@ use crate::api::queue::session::Session;
 use crate::api::queue::work::WorkStream;
 use crate::api::shared::Shared;
 use crate::api::{
-    Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
-    transaction,
+    Context, Counters, Error, cluster, commands, consume, exchange, group, measurements, queue,
+    topic, transaction,
 };
 use crate::connection::{Connection, Listener};
 use crate::peer::RequestContext;
@@ -70,6 +71,7 @@ struct Features {
     kafka: Option<kafka::Server>,
     key_orders: Arc<queue::key_order::KeyOrders>,
     problems: Shared<problems::Found>,
+    publisher: Publisher,
     writers: transaction::Writers,
 }
 
@@ -288,6 +290,18 @@ fn dispatch(call: Call) -> Answering {
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),
+        Method::CreateExchange => unary!(call, exchange::create),
+        Method::ListExchanges => list!(call, exchange::list),
+        Method::DeleteExchange => unary!(call, exchange::delete),
+        Method::Bind => unary!(call, exchange::bind),
+        Method::Unbind => unary!(call, exchange::unbind),
+        Method::ListBindings => list!(call, exchange::list_bindings),
+        Method::Publish => call.unary(async |call, request| {
+            let publisher = &call.features.publisher;
+            let throttle = Caller::throttle(call.caller.as_deref());
+            exchange::publish::publish(&call.state, publisher, &throttle, request, call.context)
+                .await
+        }),
         Method::Write => call.unary(async |call, request| {
             let user = Caller::user_name(call.caller.as_deref());
             let writers = call.features.writers.clone();
@@ -377,7 +391,7 @@ impl Call {
         let Self { method, state, gate, features, context, mut request } = self;
         let arrived = Instant::now();
         let bytes_max = match method {
-            Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
+            Method::Produce | Method::Write | Method::Publish => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
             _ => PEER_MESSAGE_BYTES_MAX,
         };
@@ -470,6 +484,8 @@ impl Received {
         let wait_max = quota_wait_max(self.call.context).saturating_sub(self.arrived.elapsed());
         match self.method {
             Method::Produce | Method::Write => throttle.write(self.request_bytes, wait_max).await?,
+            // Each copy of a record counts, so `publish` waits after it has routed the records.
+            Method::Publish => {}
             method if reads_records(method) => throttle.wait_to_read(wait_max).await?,
             method if !method.is_read_only() => {
                 throttle.change(self.request_bytes, wait_max).await?;

@@ -233,6 +233,7 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::OffsetRegressed
         | Reason::LinkExists
         | Reason::UnknownLink
+        | Reason::UnknownExchange
         | Reason::Diverged
         | Reason::UnknownUser
         | Reason::UserExists

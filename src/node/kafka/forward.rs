@@ -144,7 +144,7 @@ impl Server {
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
         let caller = match self.access.clone() {
             Some(access) => {
-                Some(Caller::admit_kafka(access, head.api.name(), address, Ok(user)).await?)
+                Some(Caller::admit_sasl(access, head.api.name(), address, Ok(user)).await?)
             }
             None => None,
         };

@@ -143,7 +143,7 @@ impl Admission {
     /// Admits a request, and returns the client for the function that serves it.
     ///
     /// # Errors
-    /// Those of [`Caller::admit_kafka`].
+    /// Those of [`Caller::admit_sasl`].
     pub(super) async fn admit(
         &self,
         Head { api, version, .. }: Head,
@@ -183,7 +183,7 @@ impl Admission {
     ) -> Result<Option<Arc<Caller>>, Error> {
         let Some(access) = self.access.clone() else { return Ok(None) };
         let credential = if self.is_encrypted { credential } else { Err(Error::TlsRequired) };
-        Caller::admit_kafka(access, api.name(), self.address, credential).await.map(Some)
+        Caller::admit_sasl(access, api.name(), self.address, credential).await.map(Some)
     }
 
     /// Checks the result of a login, and makes it the login of the connection. The connection then

@@ -7,11 +7,11 @@
 //! | OAUTHBEARER | a token | RFC 7628 |
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quipu_protocol::tls::{self, Scram, is_jwt};
+use quipu_protocol::tls::Scram;
 use uuid::Uuid;
 
 use crate::api::Error;
-use crate::api::access::{Access, AccessError, Credential, invalid};
+use crate::api::access::{Access, AccessError, Credential, invalid, password};
 
 /// The mechanisms, each with its first state.
 pub(super) const MECHANISMS: [(&str, Exchange); 4] = [
@@ -151,17 +151,7 @@ fn plain(message: &str) -> Result<Credential<'_>, AccessError> {
         // The authorization identity names another user. No user may act as another one.
         return Err(malformed());
     }
-    match tls::user_of(token) {
-        Some(owner) if owner == name => Ok(Credential::Token(token)),
-        Some(owner) => {
-            Err(invalid(format!("this is a token of {owner}: use {owner} as the user name, too")))
-        }
-        // Only the cluster knows the user of a JWT, so any name will do.
-        None if is_jwt(token) => Ok(Credential::Token(token)),
-        None => Err(invalid(
-            "the password is no token: a token begins with quipu_ and the name of the user",
-        )),
-    }
+    password(name, token)
 }
 
 /// Returns the token in a message of OAUTHBEARER, like `n,,\x01auth=Bearer TOKEN\x01\x01`.

@@ -9,7 +9,7 @@ use prost::Message as _;
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, ChangeRoles, CommandKind, CreateMirror, CreateTopic,
-    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic,
+    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, Topology,
 };
 use quipu_engine::cluster::{State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
@@ -424,10 +424,18 @@ pub(super) async fn follow_groups(
         // An ordinary description leaves out the URLs and secrets of webhooks.
         groups = moving_groups(link, &Origin::with_webhooks(link).await?, &topics)?;
     }
-    if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
+    let Ok(topology) = replicated::decode::<Topology>(&origin.topology) else {
+        let text = "the exchanges of the origin have settings that this version does not know; \
+                    upgrade this cluster";
+        return Err(Error::Precondition(text.to_owned()));
+    };
+    let queues = groups.iter().map(|group| &*group.name).collect();
+    let topology = topology.leading_to(&queues).unless_empty();
+    let is_known = groups == link.groups && topology == link.topology;
+    if is_known && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());
     }
-    let set = SetOriginGroups { link: link.name.clone(), groups };
+    let set = SetOriginGroups { link: link.name.clone(), groups, topology };
     context.propose(CommandKind::SetOriginGroups(set)).await.map(drop)
 }
 

@@ -93,6 +93,7 @@ pub(crate) async fn create(
         rate_bytes: request.rate_bytes,
         access,
         with_webhooks: request.with_webhooks,
+        topology: None,
     };
     link.set_servers(&origin.servers);
     if link.with_webhooks {

@@ -67,12 +67,14 @@ pub(crate) async fn describe(
     if request.page_token.is_empty() {
         response.servers = addresses(&state);
         response.partners = state.clusters().map(show_cluster).collect();
+        response.topology = state.exchanges().topology().encode_to_vec().into();
     }
     let mut page = Page::beside(&response);
     // After the last topic, a token has the name of the next group.
     let group_name = request.page_token.strip_prefix(':');
     if group_name.is_none() {
-        let topics = state.topics_from(&request.page_token).map(describe_topic);
+        let topics = state.topics_from(&request.page_token);
+        let topics = topics.filter(|topic| !topic.config.is_temporary).map(describe_topic);
         let (topics, next) = page.take(topics, PAGE_SIZE);
         response.topics = topics;
         if let Some(next) = next {
@@ -83,7 +85,7 @@ pub(crate) async fn describe(
     let groups = state
         .groups()
         .named_from(group_name.unwrap_or_default())
-        .filter(|group| is_own_group(&state, group))
+        .filter(|group| is_own_group(&state, group) && !group.is_temporary())
         .map(|group| describe_group(group, request.with_webhooks));
     let (groups, next) = page.take(groups, usize::MAX);
     response.groups = groups;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quipu_client::{self as client, Client, ClientConfig, Tls, Token};
 use quipu_engine::cluster::command::{Id, Link, LinkAccess, RemoteCluster};
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
@@ -93,6 +94,8 @@ pub(super) struct Origin {
     pub(super) cluster: Uuid,
     pub(super) topics: Vec<api::OriginTopic>,
     pub(super) groups: Vec<api::GroupName>,
+    /// Its exchanges and bindings, encoded.
+    pub(super) topology: Bytes,
     /// Addresses of its nodes.
     pub(super) servers: Vec<String>,
     /// Other clusters that share topics with it.
@@ -173,6 +176,7 @@ impl Origin {
             cluster: id(&described.cluster_id),
             topics: described.topics,
             groups: described.groups,
+            topology: described.topology,
             servers: described.servers,
             partners: partners.collect(),
             is_complete: described.complete,

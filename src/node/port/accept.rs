@@ -8,8 +8,9 @@
 //! The preface has a time limit of its own. Each connection holds a permit, of the node and of its
 //! address, from the accept until it is dropped.
 //!
-//! The first byte of a connection tells its protocol: 0 is Kafka, 0x16 is TLS, and a capital letter
-//! is HTTP/2 or HTTP/1.1. Connections of Kafka clients are passed on, with their permit.
+//! The first bytes of a connection tell its protocol: 0 is Kafka, 0x16 is TLS, `AMQP` is AMQP, and
+//! other capital letters are HTTP/2 or HTTP/1.1. Connections of Kafka and AMQP clients are passed
+//! on, with their permit.
 //!
 //! Connections whose clients have not shown a valid token make room for others. So idle ones cannot
 //! occupy a node.
@@ -52,6 +53,8 @@ use crate::connection::{Connection, Listener};
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The first byte that a Kafka client sends: the highest one of the length of a small request.
 const KAFKA_REQUEST: u8 = 0;
+/// The first bytes that an AMQP client sends.
+const AMQP: &[u8] = b"AMQP";
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Maximum number of bytes that are read from an HTTP/1.1 connection at once. The HTTP library
@@ -81,9 +84,9 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// other responses and pings wait for this data.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// A connection of a Kafka client.
+/// A connection whose protocol is not based on HTTP.
 #[derive(Debug)]
-pub(crate) struct KafkaConnection {
+pub(crate) struct RawConnection {
     pub(crate) stream: Stream,
     /// The first bytes, which were read already.
     pub(crate) received: Vec<u8>,
@@ -91,8 +94,8 @@ pub(crate) struct KafkaConnection {
     pub(crate) permit: ConnectionPermit,
 }
 
-/// The receiver of Kafka connections, if there is one. Without it, they are closed.
-pub(super) type KafkaReceiver = Arc<OnceLock<mpsc::Sender<KafkaConnection>>>;
+/// The receiver of one protocol's connections, if there is one. Without it, they are closed.
+pub(super) type RawReceiver = Arc<OnceLock<mpsc::Sender<RawConnection>>>;
 
 /// The protocol of a connection, after its first bytes were read.
 enum Protocol {
@@ -103,13 +106,17 @@ enum Protocol {
     Kafka {
         received: Vec<u8>,
     },
+    Amqp {
+        received: Vec<u8>,
+    },
 }
 
 /// The protocols that a port serves in addition to HTTP/2.
 #[derive(Debug, Clone, Default)]
 pub(super) struct OtherProtocols {
     pub http1: bool,
-    pub kafka: KafkaReceiver,
+    pub kafka: RawReceiver,
+    pub amqp: RawReceiver,
 }
 
 /// Accepts connections from `listener` until `shutdown` is done. Yields the HTTP connections. With
@@ -382,7 +389,7 @@ impl Acceptor {
     }
 
     /// Admits or refuses an accepted connection. Then a new task makes the TLS handshake, detects
-    /// the protocol, and passes the connection to the HTTP server or to the Kafka server.
+    /// the protocol, and passes the connection to the server of that protocol.
     fn take(&self, stream: TcpStream, from: SocketAddr) {
         let client = self.limiter.open_account();
         let taken = ConnectionLimiter::take(&self.limiter, from.ip(), &client);
@@ -406,7 +413,10 @@ impl Acceptor {
             };
             match opened {
                 Ok(Ok((stream, Protocol::Kafka { received }))) => {
-                    acceptor.pass_on(stream, received, decision).await;
+                    pass_on(&acceptor.others.kafka, stream, received, decision).await;
+                }
+                Ok(Ok((stream, Protocol::Amqp { received }))) => {
+                    pass_on(&acceptor.others.amqp, stream, received, decision).await;
                 }
                 Ok(Ok((stream, Protocol::Http { received }))) => {
                     if let Decision::Admitted { permit } = &mut decision
@@ -467,16 +477,6 @@ impl Acceptor {
         is_required(self.tls.as_deref())
     }
 
-    /// Hands over the connection of a Kafka client, or closes it if it is refused.
-    async fn pass_on(&self, stream: Stream, received: Vec<u8>, decision: Decision) {
-        if let Decision::Admitted { permit } = decision
-            && let Some(kafka) = self.others.kafka.get()
-        {
-            #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
-            let _ = kafka.send(KafkaConnection { stream, received, permit }).await;
-        }
-    }
-
     /// Makes the TLS handshake, if the other side begins one, and reads the first bytes.
     async fn open(&self, stream: TcpStream) -> io::Result<(Stream, Protocol)> {
         set_options(&stream)?;
@@ -530,6 +530,16 @@ impl Acceptor {
     }
 }
 
+/// Hands a connection to the server of its protocol, or closes the connection if it is refused.
+async fn pass_on(server: &RawReceiver, stream: Stream, received: Vec<u8>, decision: Decision) {
+    if let Decision::Admitted { permit } = decision
+        && let Some(server) = server.get()
+    {
+        #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
+        let _ = server.send(RawConnection { stream, received, permit }).await;
+    }
+}
+
 /// Returns true if clients and nodes must use TLS.
 fn is_required(tls: Option<&NodeTls>) -> bool {
     tls.is_some_and(|tls| !tls.is_optional())
@@ -561,7 +571,10 @@ async fn read_protocol(stream: &mut Stream, others: &OtherProtocols) -> io::Resu
             KAFKA_REQUEST if others.kafka.get().is_some() => {
                 return Ok(Protocol::Kafka { received: received.to_vec() });
             }
-            _ if *received == PREFACE[..len] => {}
+            _ if received.starts_with(AMQP) => {
+                return Ok(Protocol::Amqp { received: received.to_vec() });
+            }
+            _ if *received == PREFACE[..len] || AMQP.starts_with(received) => {}
             b'A'..=b'Z' if others.http1 => break,
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }

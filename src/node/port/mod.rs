@@ -1,7 +1,7 @@
 //! The ports of a node: accepts connections, and routes each request to its protocol.
 //!
-//! All clients use one port. The first byte of a connection tells Kafka from HTTP, and the headers
-//! of an HTTP request tell gRPC from AWS and plain HTTP. The other nodes use a second port.
+//! All clients use one port. The first bytes of a connection tell Kafka and AMQP from HTTP, and the
+//! headers of an HTTP request tell gRPC from AWS and plain HTTP. The other nodes use a second port.
 //!
 //! Both ports are open from the start to the end of a node, so that connections survive the
 //! start-up. Until the node runs, calls fail with "starting". After a restart, calls wait a moment
@@ -44,8 +44,8 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower::Service;
 use tower::util::BoxCloneService;
 
-pub(crate) use self::accept::KafkaConnection;
-use self::accept::{KafkaReceiver, OtherProtocols};
+pub(crate) use self::accept::RawConnection;
+use self::accept::{OtherProtocols, RawReceiver};
 use self::server::server_builder;
 use crate::api::access::Access;
 use crate::api::limits::Refusal;
@@ -67,7 +67,8 @@ pub(crate) struct Ports {
     limits: Limits,
     known_clients: Arc<Clients>,
     tls: Option<Arc<NodeTls>>,
-    kafka: KafkaReceiver,
+    kafka: RawReceiver,
+    amqp: RawReceiver,
 }
 
 /// Time for which calls wait for a node that was restarted. The libraries of other languages send
@@ -75,8 +76,8 @@ pub(crate) struct Ports {
 const RESTART_TIME: Duration = Duration::from_secs(5);
 /// Time in which the last connections can send their first bytes after a port has closed.
 const FIRST_BYTES_TIME: Duration = Duration::from_millis(500);
-/// Maximum number of connections of Kafka clients that wait for their server.
-const KAFKA_READY_MAX: usize = 64;
+/// Maximum number of connections of Kafka or AMQP clients that wait for their server.
+const RAW_READY_MAX: usize = 64;
 
 impl Ports {
     /// Creates the ports of a node that does not run yet. Clients get the error that it is
@@ -127,7 +128,8 @@ impl Ports {
             limits,
             known_clients,
             tls,
-            kafka: KafkaReceiver::default(),
+            kafka: RawReceiver::default(),
+            amqp: RawReceiver::default(),
         }
     }
 
@@ -152,11 +154,13 @@ impl Ports {
     ///
     /// # Panics
     /// Panics if it was called before.
-    pub(crate) fn accept_kafka(&self) -> mpsc::Receiver<KafkaConnection> {
-        let (sender, connections) = mpsc::channel(KAFKA_READY_MAX);
-        let opened = self.kafka.set(sender);
-        assert!(opened.is_ok(), "the Kafka connections have one receiver");
-        connections
+    pub(crate) fn accept_kafka(&self) -> mpsc::Receiver<RawConnection> {
+        receive_from(&self.kafka)
+    }
+
+    /// Like [`Self::accept_kafka`], for AMQP clients.
+    pub(crate) fn accept_amqp(&self) -> mpsc::Receiver<RawConnection> {
+        receive_from(&self.amqp)
     }
 
     /// Reports the state of the node through the health service.
@@ -219,7 +223,9 @@ impl Ports {
         // gRPC always uses HTTP/2, so a port accepts HTTP/1.1 only if it also serves plain HTTP.
         let http1 = service.web.is_some();
         let others = match port {
-            Listener::Clients => OtherProtocols { http1, kafka: self.kafka.clone() },
+            Listener::Clients => {
+                OtherProtocols { http1, kafka: self.kafka.clone(), amqp: self.amqp.clone() }
+            }
             Listener::Peers => OtherProtocols::default(),
         };
         async move {
@@ -236,6 +242,12 @@ impl Ports {
             }
         }
     }
+}
+
+fn receive_from(protocol: &RawReceiver) -> mpsc::Receiver<RawConnection> {
+    let (sender, connections) = mpsc::channel(RAW_READY_MAX);
+    assert!(protocol.set(sender).is_ok(), "the connections of a protocol have one receiver");
+    connections
 }
 
 /// Sets the state of the node, which has no name, and of each service of the API.

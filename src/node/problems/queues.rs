@@ -1,9 +1,14 @@
-//! Finds queues that deliver no new records, because too many are unfinished.
+//! Finds queues that deliver no new records because too many are unfinished, and dead letters that
+//! need an operator.
 
 use std::collections::BTreeMap;
 
+use quipu_engine::cluster::State;
+use quipu_engine::group::Group;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
 use quipu_protocol::types::text::count;
+
+use crate::api::group::admin::dead_end_of;
 
 /// The offsets of a queue in its partitions.
 pub(super) struct Queue {
@@ -50,6 +55,15 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
          queue drop {queue}`"
     );
     Some(Finding::note(&format!("group {queue}"), what, remedy))
+}
+
+/// Returns a note if the route for the dead letters of a queue leads nowhere. Like RabbitMQ, the
+/// cluster drops such letters.
+pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Finding> {
+    let reason = dead_end_of(state, queue.dead_letter_route.as_ref()?)?;
+    let remedy = "bind a queue for them: see `quipu exchange --help`";
+    let what = format!("drops its dead letters, because {reason}");
+    Some(Finding::note(&format!("group {}", queue.name), what, remedy))
 }
 
 /// Returns the queue with the most unfinished records in a partition, their most frequent state,

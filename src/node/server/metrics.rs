@@ -247,6 +247,23 @@ impl Snapshot {
         ]
     }
 
+    fn routed_dead_letters(&self) -> Vec<Series> {
+        let counters = self.counters();
+        vec![
+            series("stored", load(&counters.dead_letters_routed)),
+            series("unroutable", load(&counters.dead_letters_unroutable)),
+        ]
+    }
+
+    fn published_copies(&self) -> Vec<Series> {
+        let counters = self.counters();
+        vec![
+            series("stored", load(&counters.copies_stored)),
+            series("failed", load(&counters.copies_failed)),
+            series("unroutable", load(&counters.unroutable)),
+        ]
+    }
+
     fn queue_outcomes(&self) -> Vec<Series> {
         let counters = self.counters();
         vec![
@@ -554,6 +571,23 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "quipu_queue_expired_records",
         "Records that queues have dropped because their time to live had ended",
         Read::Counter(|s| load(&s.counters().queue_expired)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_trimmed_records",
+        "Records that queues have dropped because they were above their maximum length",
+        Read::Counter(|s| load(&s.counters().queue_trimmed)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_routed_dead_letters",
+        "Dead letters that this node has published to the route of their queue. An unroutable \
+         dead letter is dropped",
+        Read::Counters(&["outcome"], Snapshot::routed_dead_letters),
+    ),
+    CollectedMetric::new(
+        "quipu_published_copies",
+        "Copies of published records that this node has stored in queues, or could not store. A \
+         record that reaches no queue counts once, as unroutable",
+        Read::Counters(&["outcome"], Snapshot::published_copies),
     ),
     CollectedMetric::new(
         "quipu_filtered_records",

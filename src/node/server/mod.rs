@@ -186,7 +186,7 @@ impl Server {
         );
         let tasks = tasks::start(&config, &context, registration, readiness, connectors, capacity);
         metrics::connect(&ports.samples, context.clone(), ready.clone());
-        ports.open(&context, config.kafka, ready.clone());
+        ports.open(&context, &config, ready.clone());
         let reassignment = ReassignmentTask::new(context.clone());
         let drain_timeout = config.drain_timeout;
         let server = Self {

@@ -22,10 +22,9 @@ use crate::api::access::Access;
 use crate::api::{Clients, Context};
 use crate::config::ServerConfig;
 use crate::control::IsReady;
-use crate::kafka;
 use crate::peer::PeerServer;
-use crate::port;
 use crate::web::Web;
+use crate::{amqp, kafka, port};
 
 /// Interval at which a node that stops checks whether calls are in progress.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -86,7 +85,7 @@ pub(super) struct Ports {
     stop: watch::Sender<bool>,
     shutdown: Shutdown,
     tasks: JoinSet<()>,
-    /// The port for clients, which closes before the others.
+    /// The port for clients, which closes before the others, and the connections of AMQP clients.
     clients: JoinSet<()>,
     release: watch::Sender<bool>,
 }
@@ -160,10 +159,16 @@ impl Ports {
     }
 
     /// Starts to serve all calls through the running node.
-    pub(super) fn open(&mut self, context: &Context, kafka: kafka::Config, is_ready: IsReady) {
+    pub(super) fn open(&mut self, context: &Context, config: &ServerConfig, is_ready: IsReady) {
+        let kafka = config.kafka;
         let access = self.tls.clone().map(|tls| Access::new(context.clone(), tls));
         let server = kafka::Server::new(context.clone(), kafka, access.clone());
         let server = kafka.is_enabled.then_some(server);
+        if config.is_amqp_enabled {
+            let server = amqp::Server::new(context.clone(), access.clone());
+            let serving = serve_amqp(server, self.api.accept_amqp(), self.release.subscribe());
+            self.clients.spawn(context.runner().guard("amqp", serving));
+        }
         self.api.open(context, access, server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
@@ -251,7 +256,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
 /// Serves the connections of Kafka clients until the node stops.
 async fn serve_kafka(
     server: kafka::Server,
-    mut connections: mpsc::Receiver<port::KafkaConnection>,
+    mut connections: mpsc::Receiver<port::RawConnection>,
     stops: watch::Receiver<bool>,
 ) {
     let mut open = JoinSet::new();
@@ -260,7 +265,7 @@ async fn serve_kafka(
     loop {
         tokio::select! {
             Some(connection) = connections.recv() => {
-                let port::KafkaConnection { stream, received, permit } = connection;
+                let port::RawConnection { stream, received, permit } = connection;
                 let server = server.clone();
                 let stops = stops.clone();
                 open.spawn(async move {
@@ -275,5 +280,31 @@ async fn serve_kafka(
     }
     // The connections end after their last responses.
     server.stop_coordinating();
+    while open.join_next().await.is_some() {}
+}
+
+/// Serves the connections of AMQP clients until the node releases its clients. Each connection then
+/// returns its deliveries, and tells its client to use another node.
+async fn serve_amqp(
+    server: Arc<amqp::Server>,
+    mut connections: mpsc::Receiver<port::RawConnection>,
+    mut released: watch::Receiver<bool>,
+) {
+    let mut open = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(connection) = connections.recv() => {
+                let port::RawConnection { stream, received, permit } = connection;
+                let server = server.clone();
+                open.spawn(async move {
+                    server.serve(stream, &received, permit.client.clone()).await;
+                    drop(permit);
+                });
+            }
+            Some(_) = open.join_next(), if !open.is_empty() => {}
+            _ = released.wait_for(|is_released| *is_released) => break,
+        }
+    }
+    drop(connections);
     while open.join_next().await.is_some() {}
 }

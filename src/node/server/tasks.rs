@@ -12,9 +12,9 @@ use crate::api::Context;
 use crate::api::access::audit;
 use crate::config::ServerConfig;
 use crate::control::{
-    Readiness, clock, compaction, coordinator, disk, expiry, heartbeat, issuer, measurements,
-    membership, reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
-    transactions, upgrade,
+    Readiness, clock, compaction, coordinator, disk, heartbeat, issuer, measurements, membership,
+    reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
+    upgrade, upkeep,
 };
 use crate::{bucket, link, webhook};
 
@@ -43,6 +43,7 @@ pub(super) fn start(
     tasks.spawn(runner.guard("groups", coordinator::publish_groups(context.clone())));
     tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clone())));
     tasks.spawn(runner.guard("queue_scans", scan::scan_queues(context.clone())));
+    tasks.spawn(runner.guard("queue_upkeeps", upkeep::keep_up_queues(context.clone())));
     tasks.spawn(
         runner.guard("webhooks", webhook::send_queues(context.clone(), connectors.webhooks)),
     );
@@ -77,7 +78,6 @@ pub(super) fn start(
     tasks.spawn(runner.run(coordinator::SessionExpiry::new(context)));
     tasks.spawn(runner.run(coordinator::OffsetCleanup::new(context)));
     tasks.spawn(runner.run(subscriptions::Removals::new(context)));
-    tasks.spawn(runner.run(expiry::QueueExpiry::new(context)));
 
     // Links to other clusters.
     tasks.spawn(runner.run(link::follow::OwnerCheck::new(context)));

@@ -75,11 +75,18 @@ pub(super) mod kinds {
 
     use super::{Need, Object, Permission, REDRIVE_POLICY_KEY};
     use crate::proto::v1::offset_spec::Spec;
+    use crate::proto::v1::{DeadLetterRoute, MaxLength};
 
     type Visit<'a> = &'a mut dyn FnMut(Need<'_>);
 
     pub(crate) fn name(permission: Permission, name: &str, visit: Visit<'_>) {
         visit(Need::new(permission, Object::Name, name));
+    }
+
+    pub(crate) fn if_named(permission: Permission, optional: &str, visit: Visit<'_>) {
+        if !optional.is_empty() {
+            name(permission, optional, visit);
+        }
     }
 
     pub(crate) fn names(permission: Permission, names: &[String], visit: Visit<'_>) {
@@ -135,6 +142,43 @@ pub(super) mod kinds {
     ) {
         if let Some(policy) = settings.get(REDRIVE_POLICY_KEY) {
             visit(Need::new(permission, Object::RedrivePolicy, policy));
+        }
+    }
+
+    /// Without an exchange, the routing key of the route is the name of a queue.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn route(permission: Permission, route: &Option<DeadLetterRoute>, visit: Visit<'_>) {
+        let Some(DeadLetterRoute { exchange, routing_key }) = route else { return };
+        if !exchange.is_empty() {
+            name(permission, exchange, visit);
+        } else if let Some(queue) = routing_key {
+            name(permission, queue, visit);
+        }
+    }
+
+    /// A route gives the records of a queue to others, as if the caller had read them.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn routed_topics(
+        permission: Permission,
+        queue: &str,
+        route: &Option<DeadLetterRoute>,
+        visit: Visit<'_>,
+    ) {
+        if route.is_some() {
+            topics_of(permission, queue, visit);
+        }
+    }
+
+    /// A queue that rejects new records stops the producers of the topic with its name.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn rejecting_topic(
+        permission: Permission,
+        queue: &str,
+        max_length: &Option<MaxLength>,
+        visit: Visit<'_>,
+    ) {
+        if max_length.is_some_and(|max_length| max_length.reject_new) {
+            name(permission, queue, visit);
         }
     }
 

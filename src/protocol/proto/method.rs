@@ -122,6 +122,7 @@ impl Method {
                 | Self::ProduceStream
                 | Self::InitProducer
                 | Self::Write
+                | Self::Publish
                 | Self::Consume
                 | Self::CommitOffsets
                 | Self::Receive
@@ -182,8 +183,8 @@ mod tests {
             all.map(|method| method.name().split('/').nth(1).unwrap())
         };
         let adds = [
-            "Add", "Consume", "Create", "Delete", "Drop", "Produce", "Promote", "Recover",
-            "Redrive", "Reset", "Restore", "Work", "Write",
+            "Add", "Consume", "Create", "Delete", "Drop", "Produce", "Promote", "Publish",
+            "Recover", "Redrive", "Reset", "Restore", "Work", "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

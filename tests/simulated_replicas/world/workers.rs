@@ -108,7 +108,7 @@ impl Workers {
             key: key(offset).filter(|_| self.is_keyed),
         };
         let records = (start..end).filter(|offset| self.matches(*offset)).map(record).collect();
-        Upcoming { start, end, records, expired: Vec::new() }
+        Upcoming { start, end, records, ..Upcoming::default() }
     }
 
     /// Requests records. A request without a response is repeated.

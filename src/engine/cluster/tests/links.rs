@@ -153,7 +153,7 @@ fn a_group_moves_only_with_a_topic_that_it_reads() {
         topics: vec!["topic-2".to_owned()],
         ..Group::default()
     };
-    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group] };
+    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group], topology: None };
     log.follow(CommandKind::SetOriginGroups(set)).unwrap();
     log.follow(force(&hand_over(1, &[1]))).unwrap();
     assert!(log.0.groups().named("billing").is_none());
@@ -179,7 +179,7 @@ fn a_former_filter_drops_no_new_record_after_a_forced_move() {
         subscriptions: vec![subscription],
         ..Group::default()
     };
-    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group] };
+    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group], topology: None };
     log.follow(CommandKind::SetOriginGroups(set)).unwrap();
     log.follow(force(&hand_over(1, &[1]))).unwrap();
     let mut moved = log.0.groups().get(directory(8)).unwrap().subscriptions[0].clone();

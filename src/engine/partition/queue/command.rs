@@ -64,6 +64,32 @@ pub struct LeaseRecords {
     /// probes.
     #[prost(bool, tag = "14")]
     pub has_current_breaker: bool,
+    /// True if records that come again go before new records, in the order of their offsets.
+    #[prost(bool, tag = "15")]
+    pub returns_first: bool,
+}
+
+/// Drops the oldest records that wait for a worker, until at most `length_max` are left.
+///
+/// One command may leave some of the excess. [`Leased::count`] is the number of dropped records.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct TrimQueue {
+    #[prost(message, required, tag = "1")]
+    pub group: GroupId,
+    /// See [`LeaseRecords::start`].
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// See [`LeaseRecords::generation`].
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+    #[prost(uint64, tag = "4")]
+    pub length_max: u64,
+    /// New records from this offset on do not count, because workers may be about to get them.
+    #[prost(uint64, tag = "5")]
+    pub end: u64,
+    /// True if the dropped records become dead letters, with the error [`super::TOO_LONG`].
+    #[prost(bool, tag = "6")]
+    pub keeps_dropped: bool,
 }
 
 /// Gives a filtered queue its next matching records, and moves its cursor past all other records.
@@ -101,6 +127,9 @@ pub struct Upcoming {
     /// The offsets of expired records, for metrics and traces. They count for [`UPCOMING_MAX`].
     #[prost(uint64, repeated, tag = "4")]
     pub expired: Vec<u64>,
+    /// True if the expired records become dead letters, with the error [`super::EXPIRED`].
+    #[prost(bool, tag = "5")]
+    pub keeps_expired: bool,
 }
 
 impl Upcoming {
@@ -150,6 +179,12 @@ pub struct SettleRecords {
     /// The content of each record, for [`Settlement::Keep`].
     #[prost(message, repeated, tag = "11")]
     pub contents: Vec<Content>,
+    /// See [`LeaseRecords::returns_first`].
+    #[prost(bool, tag = "16")]
+    pub returns_first: bool,
+    /// See [`Upcoming::keeps_expired`].
+    #[prost(bool, tag = "17")]
+    pub keeps_expired: bool,
 }
 
 /// The content of a record.
@@ -265,4 +300,7 @@ pub struct Return {
     /// operator finds the record.
     #[prost(bool, tag = "6")]
     pub has_reason: bool,
+    /// True if the worker has not seen the record in this delivery.
+    #[prost(bool, tag = "7")]
+    pub is_unseen: bool,
 }

@@ -24,6 +24,9 @@
 //! queue delivers its open records in the order in which they have become due, and gets further
 //! records as soon as no untried record is ready.
 //!
+//! A queue with [`LeaseRecords::returns_first`] gives up this fairness for the order of its
+//! records: a record that a worker returns without a delay is the next one again.
+//!
 //! # Time
 //! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So
 //! each command has the monotonic time of the leader that proposed it. The time of a queue advances
@@ -47,7 +50,7 @@ use self::breaker::Breaker;
 use self::by_group::QueueSize;
 use self::command::{
     Content, DeliveryId, LeaseRecords, Leased, Return, SettleRecords, Settled, Settlement,
-    UPCOMING_MAX, Upcoming, UpcomingRecord,
+    TrimQueue, UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
 use self::open_records::{Block, OpenRecord, OpenRecords, RecordState};
 
@@ -64,6 +67,10 @@ pub const KEPT_BYTES_MAX: u64 = 2 << 20;
 const LATE_CHANGES_MAX: usize = 1_000;
 /// Error of a delivery whose lease ended.
 const NO_ANSWER: &str = "the worker did not answer";
+/// Errors of the records that a queue with a route for dead letters has dropped: after their time
+/// to live, and above the maximum length. RabbitMQ has the same words.
+pub const EXPIRED: &str = "expired";
+pub const TOO_LONG: &str = "maxlen";
 /// Delay after the first failure of a record. It doubles with each further one.
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 10 * 60 * 1_000;
@@ -98,6 +105,11 @@ impl QueueCounts {
     pub fn lag(&self, log_end: u64, log_start: u64) -> u64 {
         let unread = log_end.saturating_sub(self.cursor.max(log_start));
         unread + self.blocked + self.leased + self.retrying
+    }
+
+    /// Returns the number of records that wait for a worker. The maximum length limits this number.
+    pub fn length(&self, log_end: u64) -> u64 {
+        log_end.saturating_sub(self.cursor) + self.blocked + self.retrying
     }
 
     /// Returns the counts as if the cursor had passed so many further offsets.
@@ -260,12 +272,12 @@ impl Queue {
         *self = Self { state: QueueState { epoch, ..next.state }, ..next };
     }
 
-    /// Finishes all open records except the dead letters. Workers that have dead letters can still
-    /// finish them.
-    pub(super) fn keep_only_dead(&mut self) {
+    /// Finishes all open records except the dead letters, and with `keeps_leases` the records that
+    /// workers have. Workers can still finish or return the records that stay.
+    pub(super) fn purge(&mut self, keeps_leases: bool) {
         let mut kept = Self { state: self.state.clone(), ..Self::default() };
-        for (offset, record) in self.open.range(0, |block| block.has_failed) {
-            if record.is_dead {
+        for (offset, record) in self.open.range(0, |block| block.has_failed || block.has_pending) {
+            if record.is_dead || (keeps_leases && record.is_leased()) {
                 kept.put(offset, record);
             }
         }
@@ -534,9 +546,7 @@ impl Queue {
 
     /// Returns the first record that is due for another delivery. Leases that have ended are
     /// failures, which can make records dead letters.
-    fn first_due(&mut self, failures_max: u32, context: QueueContext) -> Option<u64> {
-        let has_space = self.size().text_bytes < context.limit.text_bytes;
-        let error = if has_space { NO_ANSWER } else { "" };
+    fn first_due(&mut self, command: &LeaseRecords, context: QueueContext) -> Option<u64> {
         for _ in 0..LATE_CHANGES_MAX {
             let (due_ms, offset) = self.open.first_due()?;
             if due_ms > self.state.now_ms {
@@ -545,27 +555,55 @@ impl Queue {
             if !self.open.get(offset)?.is_leased() {
                 return Some(offset);
             }
-            // The lease has ended without an answer of the worker.
-            let mut record = self.take(offset)?;
-            if self.is_deleted(offset, &record) {
-                // The record cannot be delivered again, so it stays removed.
-                continue;
+            // The order of the offsets counts with `returns_first`, and not that of the lease ends.
+            let ended = if command.returns_first { self.ended_leases() } else { vec![offset] };
+            for offset in ended {
+                self.time_out(offset, command, context);
             }
-            let is_shortened = record.is_shortened;
-            record.end_lease();
-            record.note_error(error, context.log_time_ms);
-            if self.is_attempt(offset, &record) {
-                record.fail(failures_max);
-            }
-            if record.failures > 1 && !is_shortened && !record.is_dead {
-                // The first failure has no delay, so that another worker takes over from a crashed
-                // worker at once. Later failures have one: if no worker answers, the record must
-                // not become a dead letter within minutes.
-                record.due_ms += retry_delay_ms(offset, record.failures - 1);
-            }
-            self.put(offset, record);
         }
         None
+    }
+
+    /// Returns the lowest offsets whose leases have ended, apart from dead letters.
+    fn ended_leases(&self) -> Vec<u64> {
+        let leased = self.by_call.iter().map(|(_, offset)| *offset);
+        let first = leased.clone().min().unwrap_or(0);
+        let last = leased.max().unwrap_or(0);
+        let mut ended = Vec::new();
+        for (offset, record) in self.open.range(first, |_| true) {
+            if offset > last || ended.len() == LATE_CHANGES_MAX {
+                break;
+            }
+            if record.state() == RecordState::Leased && record.due_ms <= self.state.now_ms {
+                ended.push(offset);
+            }
+        }
+        ended
+    }
+
+    /// Counts a lease that has ended without an answer of the worker as a failure.
+    fn time_out(&mut self, offset: u64, command: &LeaseRecords, context: QueueContext) {
+        let has_space = self.size().text_bytes < context.limit.text_bytes;
+        let Some(mut record) = self.take(offset) else { return };
+        if self.is_deleted(offset, &record) {
+            // The record cannot be delivered again, so it stays removed.
+            return;
+        }
+        let is_shortened = record.is_shortened;
+        record.end_lease();
+        record.note_error(if has_space { NO_ANSWER } else { "" }, context.log_time_ms);
+        if self.is_attempt(offset, &record) {
+            record.fail(command.failures_max);
+        }
+        if command.returns_first {
+            record.due_ms = 0;
+        } else if record.failures > 1 && !is_shortened && !record.is_dead {
+            // The first failure has no delay, so that another worker takes over from a crashed
+            // worker at once. Later failures have one: if no worker answers, the record must
+            // not become a dead letter within minutes.
+            record.due_ms += retry_delay_ms(offset, record.failures - 1);
+        }
+        self.put(offset, record);
     }
 
     /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an
@@ -660,13 +698,29 @@ impl Queue {
     }
 
     /// Adds the next records to the open ones. Returns the offset after them.
-    pub(super) fn add(&mut self, upcoming: &Upcoming, new: &Range<u64>, limit: QueueSize) -> u64 {
+    pub(super) fn add(
+        &mut self,
+        upcoming: &Upcoming,
+        new: &Range<u64>,
+        QueueContext { limit, log_time_ms }: QueueContext,
+    ) -> u64 {
         let mut cursor = new.start;
         if upcoming.start > cursor {
             // The command does not describe the records at the cursor, which would be skipped.
             return cursor;
         }
         let end = upcoming.end.min(new.end);
+        if upcoming.keeps_expired && !upcoming.expired.is_empty() {
+            if self.open.len() + upcoming.count() > limit.records {
+                // DURABILITY: the cursor must not pass an expired record that has no space.
+                return cursor;
+            }
+            for &offset in &upcoming.expired {
+                if (cursor..end).contains(&offset) {
+                    self.put(offset, OpenRecord::default().into_dead_letter(EXPIRED, log_time_ms));
+                }
+            }
+        }
         let is_urgent = self.state.breaker.as_ref().is_some_and(Breaker::prefers_new_records);
         let due_ms = if is_urgent { 0 } else { self.state.now_ms };
         for record in &upcoming.records {
@@ -691,6 +745,48 @@ impl Queue {
         cursor.max(end)
     }
 
+    /// Drops the oldest waiting records above the maximum length. `new` are the records between the
+    /// cursor and the log end.
+    pub(super) fn trim(
+        &mut self,
+        command: &TrimQueue,
+        new: Range<u64>,
+        QueueContext { limit, log_time_ms }: QueueContext,
+    ) -> Leased {
+        let counts = QueueCounts { cursor: new.start, ..self.counts };
+        let excess = counts.length(new.end.min(command.end)).saturating_sub(command.length_max);
+        let open_excess = excess.min(counts.blocked + counts.retrying);
+        let mut oldest = Vec::new();
+        for (offset, record) in self.open.range(0, |block| block.has_pending) {
+            if oldest.len() == LATE_CHANGES_MAX.min(open_excess as usize) {
+                break;
+            }
+            if matches!(record.state(), RecordState::Undelivered | RecordState::Retrying) {
+                oldest.push(offset);
+            }
+        }
+        for &offset in &oldest {
+            let record = self.take(offset).expect("the record was just found");
+            if command.keeps_dropped {
+                self.put(offset, record.into_dead_letter(TOO_LONG, log_time_ms));
+            }
+        }
+        // New records are younger than all open records, so they wait for the next command while
+        // open records are left to drop.
+        let mut passed = if oldest.len() as u64 == open_excess { excess - open_excess } else { 0 };
+        if command.keeps_dropped {
+            let free = limit.records.saturating_sub(self.open.len());
+            passed = passed.min(free.min(LATE_CHANGES_MAX) as u64);
+            for offset in new.start..new.start + passed {
+                self.put(offset, OpenRecord::default().into_dead_letter(TOO_LONG, log_time_ms));
+            }
+        }
+        let cursor = new.start + passed;
+        assert!(passed == 0 || cursor <= new.end, "a trim to {cursor} passes the end of {new:?}");
+        let count = u32::try_from(oldest.len() as u64 + passed).unwrap_or(u32::MAX);
+        Leased { cursor, count, ..Leased::default() }
+    }
+
     /// Leases records. `new` are those between the cursor and the log end.
     pub(super) fn lease(
         &mut self,
@@ -700,7 +796,7 @@ impl Queue {
         context: QueueContext,
     ) -> Leased {
         if let Some(upcoming) = &command.upcoming {
-            new.start = self.add(upcoming, &new, context.limit);
+            new.start = self.add(upcoming, &new, context);
         }
         self.end_delays(leader.wall_ms);
         self.state.breaker = Breaker::after(self.state.breaker.take(), command);
@@ -726,12 +822,14 @@ impl Queue {
             self.tell_breaker(|breaker| breaker.on_lease(now_ms));
         }
         let due_ms = self.state.now_ms.saturating_add(command.lease_ms);
+        let mut is_redelivered = false;
         for offset in leased.clone() {
             self.change(offset, |record| {
                 record.call = command.call;
                 record.repetition = repetition;
                 record.due_ms = if is_repeated { record.due_ms.max(due_ms) } else { due_ms };
                 record.delivery = record.delivery.saturating_add(u32::from(!is_repeated));
+                is_redelivered |= record.is_redelivered();
             });
         }
         let first = match self.open.get(leased.start) {
@@ -745,6 +843,7 @@ impl Queue {
             delivery: first.map_or(0, |record| record.delivery),
             failures: first.map_or(0, |record| record.failures),
             is_on_time: first.is_some_and(|record| record.is_on_time),
+            is_redelivered,
             repetition: first.map_or(0, |record| record.repetition),
             cursor: new.start,
             has_more: may_deliver && new.start < new.end,
@@ -766,8 +865,8 @@ impl Queue {
         let new_max = if command.is_keyed { 0 } else { count_max.into() };
         let count = new.end.saturating_sub(new.start).min(new_max).min(free);
         // New records and open records take turns, so that neither kind waits without a limit.
-        let may_retry = count == 0 || !self.state.has_retried;
-        let retry = if may_retry { self.first_due(command.failures_max, context) } else { None };
+        let may_retry = count == 0 || !self.state.has_retried || command.returns_first;
+        let retry = if may_retry { self.first_due(command, context) } else { None };
         self.state.has_retried = retry.is_some();
         if let Some(first) = retry {
             return self.due_together(first, count_max);
@@ -836,7 +935,7 @@ impl Queue {
             }
             // A record below the cursor that is not open is finished already.
             let Some(record) = self.take(id.offset) else { continue };
-            if settlement == Settlement::DISCARD_EXPIRED {
+            if settlement == Settlement::DISCARD_EXPIRED && !record.is_dead {
                 settled.expired += 1;
             }
             if let Some(record) = self.settle_one(n, record, settle, settlement, context) {
@@ -865,6 +964,9 @@ impl Queue {
         match settlement {
             Settlement::Finish(_) | Settlement::Discard(_) => {
                 self.on_finished(&record, settlement);
+                if settlement == Settlement::DISCARD_EXPIRED && settle.keeps_expired {
+                    return Some(record.into_dead_letter(EXPIRED, log_time_ms));
+                }
                 return None;
             }
             Settlement::Extend(lease_ms) if record.is_leased() => {
@@ -892,7 +994,9 @@ impl Queue {
                 if self.is_deleted(offset, &record) {
                     return None;
                 }
+                let is_unseen = returned.is_unseen && !record.is_redelivered();
                 record.end_lease();
+                record.is_unseen = is_unseen;
                 let was_dead = record.is_dead;
                 record.is_dead |= returned.is_rejected;
                 if returned.has_failed || returned.has_reason {
@@ -906,7 +1010,9 @@ impl Queue {
                 let delay_ms = returned.delay_ms.unwrap_or(retry_delay_ms(offset, record.failures));
                 // A new dead letter can be leased at once.
                 let is_new_letter = record.is_dead && !was_dead;
-                record.due_ms = if is_new_letter { 0 } else { now_ms.saturating_add(delay_ms) };
+                let keeps_place = settle.returns_first && delay_ms == 0;
+                record.due_ms =
+                    if is_new_letter || keeps_place { 0 } else { now_ms.saturating_add(delay_ms) };
                 record.deliver_at_ms = returned.deliver_at_ms.max(0);
             }
             Settlement::LeaseDead(lease) if record.is_dead => {

@@ -38,6 +38,7 @@ const ON_TIME: u64 = 2;
 const KEPT: u64 = 4;
 const BEHIND: u64 = 8;
 const SHORTENED: u64 = 16;
+const UNSEEN: u64 = 32;
 
 /// The state of an open record, as of the last command. A lease or a delay whose time is over
 /// counts until a command notices that.
@@ -91,6 +92,8 @@ pub(super) struct OpenRecord {
     /// True if the worker has chosen an earlier end of its lease. See
     /// [`crate::partition::Settlement::SetLease`].
     pub(super) is_shortened: bool,
+    /// True if nodes have returned all earlier deliveries before a worker saw the record.
+    pub(super) is_unseen: bool,
     /// Orders the commands that have leased it for the same call: see `repetition_after` in
     /// [`super`].
     pub(super) repetition: u32,
@@ -147,6 +150,7 @@ impl OpenRecord {
             (self.content.is_some(), KEPT),
             (self.is_behind, BEHIND),
             (self.is_shortened, SHORTENED),
+            (self.is_unseen, UNSEEN),
         ];
         [
             self.deliver_at_ms.cast_unsigned(),
@@ -193,6 +197,7 @@ impl OpenRecord {
             is_behind: flags & BEHIND != 0,
             is_on_time: flags & ON_TIME != 0,
             is_shortened: flags & SHORTENED != 0,
+            is_unseen: flags & UNSEEN != 0,
             repetition: repetition.try_into().ok()?,
             content,
         };
@@ -220,6 +225,19 @@ impl OpenRecord {
         self.call = 0;
         self.repetition = 0;
         self.is_shortened = false;
+        self.is_unseen = false;
+    }
+
+    /// Returns true if a worker may have seen the record before its last delivery.
+    pub(super) fn is_redelivered(&self) -> bool {
+        self.delivery > 1 && !self.is_unseen
+    }
+
+    /// Makes the record a dead letter although no worker has failed.
+    pub(super) fn into_dead_letter(mut self, error: &str, log_time_ms: i64) -> Self {
+        self.end_lease();
+        self.note_error(error, log_time_ms);
+        Self { is_dead: true, due_ms: 0, deliver_at_ms: 0, ..self }
     }
 
     /// Counts a failure. The last one makes the record a dead letter.
@@ -613,6 +631,7 @@ mod tests {
                     is_behind,
                     is_on_time,
                     is_shortened,
+                    is_unseen: due_ms % 2 == 0,
                     repetition: delivery,
                     content: is_kept.then(content),
                 }

@@ -24,6 +24,7 @@ fn commands() -> [Command; 6] {
             id: 0,
             after: None,
             keeps_dead_letters: false,
+            keeps_leases: false,
         }),
         Command::DeleteGroup(group("g")),
         Command::FenceGeneration(fence),

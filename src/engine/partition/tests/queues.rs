@@ -19,6 +19,7 @@ use crate::storage::PAYLOAD_BYTES_MAX;
 mod breaker;
 mod dead_letters;
 mod filtered;
+mod length;
 
 const FAILED: Settlement = Settlement::Return(Return {
     has_failed: true,
@@ -27,6 +28,7 @@ const FAILED: Settlement = Settlement::Return(Return {
     deliver_at_ms: 0,
     repetition: None,
     has_reason: false,
+    is_unseen: false,
 });
 /// The worker did not begin.
 const POSTPONED: Settlement = Settlement::Return(Return {
@@ -36,6 +38,7 @@ const POSTPONED: Settlement = Settlement::Return(Return {
     deliver_at_ms: 0,
     repetition: None,
     has_reason: false,
+    is_unseen: false,
 });
 const FINISHED: Settlement = Settlement::Finish(true);
 
@@ -64,6 +67,7 @@ struct Cluster {
     is_keyed: bool,
     cursor: u64,
     breaker_failures: u32,
+    returns_first: bool,
     calls: Cell<u64>,
     /// A request whose response was lost.
     lost: Option<LeaseRecords>,
@@ -97,6 +101,7 @@ impl Cluster {
             is_keyed: false,
             cursor: 0,
             breaker_failures: 0,
+            returns_first: false,
             calls: Cell::new(0),
             lost: None,
             late: None,
@@ -114,7 +119,7 @@ impl Cluster {
             deliver_at_ms: deliver_at_ms(offset),
             key: key(offset),
         });
-        let upcoming = Upcoming { start, end, records: records.collect(), expired: Vec::new() };
+        let upcoming = Upcoming { start, end, records: records.collect(), ..Upcoming::default() };
         self.calls.set(self.calls.get() + 1);
         LeaseRecords {
             group: group("q"),
@@ -131,6 +136,7 @@ impl Cluster {
             generation: 0,
             breaker_failures: self.breaker_failures,
             has_current_breaker: true,
+            returns_first: self.returns_first,
         }
     }
 
@@ -252,6 +258,8 @@ impl Cluster {
             error: "failed".to_owned(),
             failures_max: if self.is_keyed { u32::MAX } else { 0 },
             contents: vec![content(1)],
+            returns_first: self.returns_first,
+            keeps_expired: false,
         };
         let Ok(Reply::Settled(settled)) = self.apply(&Command::SettleRecords(settle)) else {
             panic!("the outcome of {id:?} was rejected")

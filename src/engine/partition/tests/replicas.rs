@@ -9,7 +9,7 @@ use super::*;
 use crate::partition::{
     Confirm, Coordinate, DeliveryId, EndTransaction, FenceGeneration, Finish, HoldOffset,
     HoldRecords, Join, LeaseRecords, PRODUCER_IDLE_MS, ProducerEpoch, ResetOffsets, SettleRecords,
-    Settlement, Start, Step, Upcoming, UpcomingRecord, Write,
+    Settlement, Start, Step, TrimQueue, Upcoming, UpcomingRecord, Write,
 };
 
 /// A log entry without its position.
@@ -79,6 +79,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         group,
         offset,
         keeps_dead_letters: offset % 3 == 0,
+        keeps_leases: offset % 2 == 0,
         ..ResetOffsets::default()
     });
     let add = (id.clone(), upcoming()).prop_map(|(group, upcoming)| crate::partition::AddRecords {
@@ -102,6 +103,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         repetition: ms as u32 % 3,
         generation: ms % 2,
         breaker_failures: ms as u32 % 5,
+        returns_first: ms % 7 < 3,
         has_current_breaker: ms % 7 > 0,
     });
     let settle = (id.clone(), 0..12u64, 0..1_000u64, 1..3u32, 0..4_000u64);
@@ -112,18 +114,27 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         leader_ms,
         ..SettleRecords::default()
     });
+    let trim = (id.clone(), 0..4u64, 0..12u64, any::<bool>());
+    let trim = trim.prop_map(|(group, length_max, end, keeps_dropped)| TrimQueue {
+        group,
+        length_max,
+        end,
+        keeps_dropped,
+        ..TrimQueue::default()
+    });
     prop_oneof![
-            8 => of_transaction(),
-            2 => lease.prop_map(Command::LeaseRecords),
-            1 => add.prop_map(Command::AddRecords),
-    1 => settle.prop_map(Command::SettleRecords),
-            3 => init.prop_map(Command::InitProducer),
-            4 => commit.clone().prop_map(Command::OffsetCommit),
-            2 => commit.prop_map(Command::SetOffset),
-            2 => fence.prop_map(Command::FenceGeneration),
-            1 => reset.prop_map(Command::ResetOffsets),
-            1 => id.prop_map(Command::DeleteGroup),
-        ]
+        8 => of_transaction(),
+        2 => lease.prop_map(Command::LeaseRecords),
+        1 => add.prop_map(Command::AddRecords),
+        1 => settle.prop_map(Command::SettleRecords),
+        1 => trim.prop_map(Command::TrimQueue),
+        3 => init.prop_map(Command::InitProducer),
+        4 => commit.clone().prop_map(Command::OffsetCommit),
+        2 => commit.prop_map(Command::SetOffset),
+        2 => fence.prop_map(Command::FenceGeneration),
+        1 => reset.prop_map(Command::ResetOffsets),
+        1 => id.prop_map(Command::DeleteGroup),
+    ]
 }
 
 fn upcoming() -> impl Strategy<Value = Upcoming> {
@@ -134,7 +145,12 @@ fn upcoming() -> impl Strategy<Value = Upcoming> {
         key,
     });
     let upcoming = (0..12u64, 0..12u64, vec(upcoming, 0..9));
-    upcoming.prop_map(|(start, end, records)| Upcoming { start, end, records, expired: Vec::new() })
+    upcoming.prop_map(|(start, end, records)| Upcoming {
+        start,
+        end,
+        records,
+        ..Upcoming::default()
+    })
 }
 
 /// Returns a command of a transaction, to a partition or to a coordinator.

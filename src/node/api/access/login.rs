@@ -320,6 +320,21 @@ impl Access {
     }
 }
 
+/// Returns the credential of a client that has sent a name and a password, which must be a token.
+pub(crate) fn password<'a>(name: &str, token: &'a str) -> Result<Credential<'a>, AccessError> {
+    match user_of(token) {
+        Some(owner) if owner == name => Ok(Credential::Token(token)),
+        Some(owner) => {
+            Err(invalid(format!("this is a token of {owner}: use {owner} as the user name, too")))
+        }
+        // Only the cluster knows the user of a JWT, so any name will do.
+        None if is_jwt(token) => Ok(Credential::Token(token)),
+        None => Err(invalid(
+            "the password is no token: a token begins with quipu_ and the name of the user",
+        )),
+    }
+}
+
 /// Fails if `expires_ms` has passed by `grace_ms` or more. `what` names the credential.
 fn check_expiry(what: &str, expires_ms: i64, grace_ms: i64) -> Result<(), AccessError> {
     if expires_ms.saturating_add(grace_ms) <= now_ms() {

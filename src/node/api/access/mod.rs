@@ -29,7 +29,7 @@ use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::tls::NodeTls;
 
 use self::audit::Actor;
-pub(crate) use self::login::{Credential, Principal};
+pub(crate) use self::login::{Credential, Principal, password};
 pub(crate) use self::oidc::Issuer;
 pub use self::oidc::OidcConfig;
 pub(crate) use self::permission::dead_letter_queue_in;
@@ -130,7 +130,7 @@ impl Access {
     }
 }
 
-/// A client that makes a call, or sends a request in Kafka's protocol.
+/// A client that makes a call, sends a request in Kafka's protocol, or has an AMQP connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     access: Access,
@@ -144,8 +144,8 @@ pub(crate) struct Caller {
     user: Option<Principal>,
     throttle: Throttle,
     /// The `Read` and `Group` permissions that the requests of this call have needed so far. The
-    /// call ends when the user loses one of them: see [`Self::refused`]. `None` for a request of
-    /// Kafka's protocol.
+    /// call ends when the user loses one of them: see [`Self::refused`]. `None` for clients of
+    /// Kafka and AMQP.
     needs: Option<Arc<Mutex<Vec<Need<'static>>>>>,
 }
 
@@ -165,11 +165,12 @@ impl Caller {
         Ok(Arc::new(Self { needs: Some(Arc::default()), ..caller }))
     }
 
-    /// Checks the credential of a request in Kafka's protocol.
+    /// Checks the credential of a client that has logged in with SASL: for a request of a Kafka
+    /// client, or for the connection of an AMQP client.
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub(crate) async fn admit_kafka(
+    pub(crate) async fn admit_sasl(
         access: Access,
         request: &'static str,
         address: IpAddr,
@@ -293,6 +294,23 @@ impl Caller {
             });
         }
         Ok(())
+    }
+
+    /// Like [`Self::check`], for one of the many methods of an AMQP connection. The audit log shows
+    /// a refusal with the name `method`.
+    ///
+    /// # Errors
+    /// Those of [`Access::authorize`].
+    pub(crate) async fn check_method(
+        &self,
+        method: &'static str,
+        request: &dyn Guarded,
+    ) -> Result<(), Error> {
+        let Some(user) = &self.user else { return Ok(()) };
+        match self.access.authorize(user, request).await {
+            Ok(()) => Ok(()),
+            Err(error) => Self { method, ..self.clone() }.refuse(error),
+        }
     }
 
     /// Fails unless the client has logged in as an administrator, even while TLS is optional.

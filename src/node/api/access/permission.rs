@@ -51,7 +51,10 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
         Object::NewTopic if user.may(Permission::Create, &need.name) => None,
         Object::TopicsOfGroup => match state.groups().named(&need.name) {
             Some(group) => {
-                group.topics.iter().find(|topic| !user.may(need.permission, topic)).cloned()
+                // The topics for the priorities of a queue count as the queue.
+                let name_of = |topic| if group.is_own_topic(topic) { &*group.name } else { topic };
+                let mut names = group.topics.iter().map(String::as_str).map(name_of);
+                names.find(|name| !user.may(need.permission, name)).map(str::to_owned)
             }
             // The group does not exist, so it gives access to no topic.
             None if is_newest => None,

@@ -149,11 +149,9 @@ async fn propose(
         client_id: join.client_id.clone(),
         rack: join.rack.clone(),
         node: context.node().id().0,
-        session: 0,
         join_id: Uuid::new_v4().into(),
-        kafka: None,
-        classic: None,
         address,
+        ..Member::default()
     };
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut pauses = Backoff::default();

@@ -6,8 +6,9 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
-    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, Mode, Start, StartOffset,
-    Subscription, TOPICS_MAX, TopicStartOffsets, subscription,
+    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, DeleteGroup, Group,
+    MaxLength, Mode, Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets,
+    UNLIMITED_FAILURES, subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
@@ -16,16 +17,19 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{lag, offsets, partitions, webhook};
+use crate::api::Freshness;
 use crate::api::access::View;
 use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::error::Error;
+use crate::api::exchange::names::stored_name;
+use crate::api::exchange::publish::KEY_BYTES_MAX;
 use crate::api::lookup::PartitionRef;
 use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::api::{convert, measurements};
 use crate::peer::RequestContext;
 
-const SESSION_TIMEOUT_MS: u32 = 30_000;
+pub(crate) const SESSION_TIMEOUT_MS: u32 = 30_000;
 const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
 const SESSION_TIMEOUT_MS_MAX: u32 = 3_600_000;
 /// Time limit for the lags of members.
@@ -48,12 +52,14 @@ pub(crate) async fn create(
         group.webhook = Some(webhook::checked(context, webhook, None).await?);
     }
     group.check_subscriptions()?;
+    group.check_max_length()?;
     let find = || {
         let state = context.local_state()?;
         if state.groups().named(&group.name).is_some() {
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
         check_topics(&state, &group)?;
+        check_route(&state, group.dead_letter_route.as_ref())?;
         state.check_group_quotas(&group.name)?;
         Ok(state)
     };
@@ -142,6 +148,16 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
             "a queue, because a consumer group has no time to live, breaker or webhook",
         ));
     }
+    let max_length = max_length_of(request.max_length)?.filter(|max| max.records > 0);
+    let dead_letter_route = route_of(request.dead_letter_route.clone())?;
+    let dead_letter_route = dead_letter_route.filter(|route| *route != DeadLetterRoute::default());
+    if !mode.is_queue()
+        && (request.returned_first || max_length.is_some() || dead_letter_route.is_some())
+    {
+        let expected = "a queue, because a consumer group has no returned records, maximum length \
+                        or dead letters";
+        return Err(Error::field("mode", expected));
+    }
     let failures_max = request.max_attempts;
     check_attempts(mode, failures_max)?;
     if !(1..=TOPICS_MAX).contains(&request.topics.len()) {
@@ -181,8 +197,59 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
         ttl_ms: request.ttl_ms,
         breaker_failures,
         failures_max,
+        returns_first: request.returned_first,
+        max_length,
+        dead_letter_route,
         ..Group::default()
     })
+}
+
+fn max_length_of(given: Option<api::MaxLength>) -> Result<Option<MaxLength>, Error> {
+    let Some(api::MaxLength { records, reject_new }) = given else { return Ok(None) };
+    if records == 0 && reject_new {
+        return Err(Error::field("max_length.records", "at least 1, because `reject_new` is set"));
+    }
+    Ok(Some(MaxLength { records, rejects_new: reject_new }))
+}
+
+fn route_of(given: Option<api::DeadLetterRoute>) -> Result<Option<DeadLetterRoute>, Error> {
+    let Some(api::DeadLetterRoute { exchange, routing_key }) = given else { return Ok(None) };
+    match &routing_key {
+        Some(key) if key.len() > KEY_BYTES_MAX => {
+            let expected = format!("at most {KEY_BYTES_MAX} bytes");
+            return Err(Error::field("dead_letter_route.routing_key", expected));
+        }
+        _ if !exchange.is_empty() => convert::check_name(&exchange)?,
+        Some(queue) => convert::check_name(queue)?,
+        None => {}
+    }
+    Ok(Some(DeadLetterRoute { exchange, routing_key, virtual_host: String::new() }))
+}
+
+/// DURABILITY: with a mistake in the name of an exchange, a queue would drop its dead letters.
+fn check_route(state: &State, route: Option<&DeadLetterRoute>) -> Result<(), Error> {
+    match route.and_then(|route| dead_end_of(state, route)) {
+        Some(reason) => Err(Error::Precondition(format!(
+            "the queue would drop its dead letters, because {reason}; see `quipu exchange --help`"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the reason why no dead letter on a route can reach a queue, if that is so.
+pub(crate) fn dead_end_of(state: &State, route: &DeadLetterRoute) -> Option<String> {
+    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+    if exchange.is_empty() {
+        let queue = routing_key.filter(|queue| state.groups().named(queue).is_none())?;
+        return Some(format!("queue {queue} does not exist"));
+    }
+    let Some(found) = state.exchanges().get(&exchange) else {
+        return Some(format!("exchange {exchange} does not exist"));
+    };
+    if found.alternate.is_empty() && state.exchanges().bindings_of(&exchange).next().is_none() {
+        return Some(format!("exchange {exchange} has no binding"));
+    }
+    None
 }
 
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
@@ -267,7 +334,8 @@ pub(crate) async fn describe(
 ) -> Result<api::DescribeGroupResponse, Error> {
     let (state, group) = find(context, &request.group).await?;
     let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
-    if !described.members.is_empty() {
+    // The consumers of a queue have no partitions, and so no lag of their own.
+    if !described.members.is_empty() && !group.mode().is_queue() {
         add_progress(context, &state, &group, &mut described.members, call).await?;
     }
     Ok(api::DescribeGroupResponse { group: Some(described), next_page_token })
@@ -328,7 +396,7 @@ pub(crate) async fn list(
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),
         topics: group.topics.iter().filter(|topic| view.has_topic(topic)).cloned().collect(),
-        member_count: group.members.len() as u32,
+        member_count: group.consumers().count() as u32,
         lag: measured.lag(group.id).map(|lag| lag.records),
         lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),
     });
@@ -365,6 +433,10 @@ pub(crate) async fn alter(
         // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
         breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
     }
+    let dead_letter_route = route_of(request.dead_letter_route)?;
+    if dead_letter_route.is_some() {
+        check_route(&*context.state(Freshness::Linearizable).await?, dead_letter_route.as_ref())?;
+    }
     let alter = AlterGroup {
         id: group.id,
         failures_max: request.max_attempts,
@@ -372,6 +444,9 @@ pub(crate) async fn alter(
         ttl_ms: request.ttl_ms,
         breaker_failures,
         webhook,
+        returns_first: request.returned_first,
+        max_length: max_length_of(request.max_length)?,
+        dead_letter_route,
         ..AlterGroup::default()
     };
     context.propose(CommandKind::AlterGroup(alter)).await?;
@@ -407,8 +482,10 @@ pub(crate) async fn delete(
         // would miss them. With a deadline that has passed, `propose_until` makes only one attempt.
         deadline = Instant::now();
     }
-    // The metadata checks for members itself. `None` deletes the group in any generation.
-    let delete = DeleteGroup { id: group.id, force: request.force, generation: None };
+    // The metadata checks for members itself. Nothing would ever delete the topic of a temporary
+    // queue that stayed.
+    let delete =
+        DeleteGroup { force: request.force, ..DeleteGroup::forced(group.id, group.is_temporary()) };
     let is_deleted = |state: &State| state.groups().get(group.id).is_none();
     context.propose_until(deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
     Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
@@ -417,7 +494,7 @@ pub(crate) async fn delete(
 /// Converts a group for clients, with a page of its partitions. Returns the token of the next page.
 fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, String), Error> {
     let start = parse_partition_token(page_token)?;
-    let members = group.members.iter().map(|member| api::GroupMember {
+    let members = group.consumers().map(|member| api::GroupMember {
         member_id: member.id.uuid().to_string(),
         instance_id: member.instance.clone(),
         client_id: member.client_id.clone(),
@@ -449,6 +526,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         partitions: Vec::new(),
         max_attempts: group.mode().is_queue().then_some(match group.failures_max {
             0 => FAILURES_MAX,
+            UNLIMITED_FAILURES => 0,
             max => max,
         }),
         paused: group.mode().is_queue().then_some(group.is_paused),
@@ -456,11 +534,41 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         ttl_ms: group.mode().is_queue().then_some(group.ttl_ms),
         breaker_failures: group.mode().is_queue().then_some(group.breaker_failures),
         webhook: group.webhook.as_ref().map(webhook::summary),
+        returned_first: group.mode().is_queue().then_some(group.returns_first),
+        max_length: group
+            .max_length
+            .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
+        dead_letter_route: group.dead_letter_route.as_ref().map(shown_route),
+        declaration: group.declaration.clone().map(shown_declaration),
     };
     let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
     described.partitions = partitions;
     let next = next.map(|next| partition_token(&next.topic, next.partition));
     Ok((described, next.unwrap_or_default()))
+}
+
+/// Describes a route with the names that its exchange or its queue has in the cluster.
+pub(crate) fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
+    let stored = |name: &str| stored_name(&route.virtual_host, name).into_owned();
+    if route.exchange.is_empty() {
+        let routing_key = route.routing_key.as_deref().map(stored);
+        return api::DeadLetterRoute { exchange: String::new(), routing_key };
+    }
+    api::DeadLetterRoute {
+        exchange: stored(&route.exchange),
+        routing_key: route.routing_key.clone(),
+    }
+}
+
+fn shown_declaration(declaration: Declaration) -> api::Declaration {
+    let Declaration { virtual_host, name, arguments, .. } = declaration;
+    api::Declaration {
+        virtual_host: if virtual_host.is_empty() { "/".to_owned() } else { virtual_host },
+        name,
+        exclusive: declaration.is_exclusive,
+        auto_delete: declaration.is_auto_deleted,
+        arguments: arguments.into_iter().collect(),
+    }
 }
 
 fn shown_subscription(subscription: &Subscription) -> api::Subscription {

@@ -396,11 +396,16 @@ pub(crate) async fn reset(
 ) -> Result<api::ResetOffsetsResponse, Error> {
     let to = partitions::parse_start_offset(request.target.clone(), "to")?;
     let latest = Some(api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into()));
-    if request.keep_dead_letters && request.target.is_some_and(|target| target.spec != latest) {
+    if request.keep_dead_letters
+        && request.target.as_ref().is_some_and(|target| target.spec != latest)
+    {
         return Err(Error::field(
             "keep_dead_letters",
             "false, unless the target is the latest offset",
         ));
+    }
+    if request.keep_leased && !request.keep_dead_letters {
+        return Err(Error::field("keep_leased", "false, unless `keep_dead_letters` is true"));
     }
     let (state, group) = find(context, &request.group).await?;
     check_cluster(context, &group)?;
@@ -417,9 +422,7 @@ pub(crate) async fn reset(
         });
     }
     if !request.validate_only {
-        let keeps_dead_letters = request.keep_dead_letters;
-        changes =
-            move_positions(context, &group, &partitions, changes, keeps_dead_letters, call).await?;
+        changes = move_positions(context, &group, &partitions, changes, &request, call).await?;
     }
     let mut resets = Vec::with_capacity(partitions.len());
     for (GroupPartition { topic, target }, change) in partitions.into_iter().zip(changes) {
@@ -455,7 +458,7 @@ async fn move_positions(
     group: &Group,
     partitions: &[GroupPartition],
     changes: Vec<Result<Change, Error>>,
-    keeps_dead_letters: bool,
+    request: &api::ResetOffsetsRequest,
     call: RequestContext,
 ) -> Result<Vec<Result<Change, Error>>, Error> {
     // DURABILITY: unless the reset fences its generation, a Kafka member would undo the reset with
@@ -468,8 +471,15 @@ async fn move_positions(
         // If this node hangs now, the client may reset the group through another node. `after` lets
         // the partition reject this command if it arrives after that other reset.
         let after = Some(before.reset_id);
-        let reset =
-            ResetOffsets { group: group.id, offset: *offset, above, id, after, keeps_dead_letters };
+        let reset = ResetOffsets {
+            group: group.id,
+            offset: *offset,
+            above,
+            id,
+            after,
+            keeps_dead_letters: request.keep_dead_letters,
+            keeps_leases: request.keep_leased,
+        };
         (target.log, Command::ResetOffsets(reset))
     };
     let resets = partitions

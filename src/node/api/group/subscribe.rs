@@ -310,6 +310,7 @@ async fn resets(
             id,
             after: Some(before?.reset_id),
             keeps_dead_letters: false,
+            keeps_leases: false,
         };
         commands.push((partition.target.log, Command::ResetOffsets(reset)));
     }

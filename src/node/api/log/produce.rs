@@ -29,6 +29,7 @@ use crate::api::limits::compute::Computation;
 use crate::api::limits::quota::check_space;
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::api::lookup::PartitionRef;
+use crate::api::queue::length;
 use crate::api::{Error, convert};
 use crate::peer::RequestContext;
 
@@ -150,7 +151,15 @@ pub(in crate::api) fn check_for(
         return Either::Right(Box::pin(std::future::ready(Err(full))));
     }
     let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
-    context.compute(bytes, move |scratch| validate(request, target, scratch))
+    let checking = context.compute(bytes, move |scratch| validate(request, target, scratch));
+    if length::is_limited_here(context, &target) {
+        let context = context.clone();
+        return Either::Right(Box::pin(async move {
+            length::check_room(&context, &target).await?;
+            checking.await
+        }));
+    }
+    checking
 }
 
 /// Checks the checksum, the encoding and the sizes of a batch against the limits of its topic, and

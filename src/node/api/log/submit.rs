@@ -19,6 +19,7 @@ use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::api::limits::quota::check_space;
 use crate::api::lookup::PartitionRef;
+use crate::api::queue::length;
 use crate::peer::{RequestContext, ResponseReceiver};
 
 /// A batch of a Kafka client in this server's format, for its partition.
@@ -46,6 +47,9 @@ pub(crate) async fn convert(
         return Err(context.confirmed_read_only_error(topic).await);
     }
     check_space(context, target.topic_id.into())?;
+    if length::is_limited_here(context, &target) {
+        length::check_room(context, &target).await?;
+    }
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {
         limits = converted_limits(&target.config, kafka::is_compressed(&records));

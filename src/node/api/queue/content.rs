@@ -4,6 +4,7 @@
 //! needs. So that one dead letter does not keep the whole log, the queue keeps the content of such
 //! records in its state.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -52,6 +53,36 @@ pub(super) async fn fetch_from(
         }
         fetched => fetched,
     }
+}
+
+/// The records that one read has found.
+#[derive(Debug, Default)]
+pub(super) struct Read {
+    /// The records by offset. The other offsets before `end` have no record.
+    pub(super) contents: BTreeMap<u64, Content>,
+    pub(super) end: u64,
+}
+
+/// Reads the first records among some offsets from the log.
+pub(super) async fn read_from(
+    context: &Context,
+    GroupPartition { topic, target }: &GroupPartition,
+    offsets: Range<u64>,
+    call: RequestContext,
+) -> Result<Read, Error> {
+    let response = fetch_from(context, topic, target, offsets.clone(), call).await?;
+    if response.next_offset <= offsets.start {
+        // DURABILITY: the replica does not have the offset yet, which can have a record.
+        return Err(Error::NoLeader);
+    }
+    let mut contents = BTreeMap::new();
+    for stored in response.batches {
+        let append_time_ms = stored.append_time_ms;
+        for (offset, record) in select(context, stored, offsets.clone()).await? {
+            contents.insert(offset, Content { append_time_ms, record });
+        }
+    }
+    Ok(Read { contents, end: response.next_offset.min(offsets.end) })
 }
 
 /// Reads a single record from the log. Returns `None` if there is none at this offset.

@@ -1,165 +1,210 @@
 //! Decides which records of a queue are too old to deliver.
 //!
-//! A queue drops an expired record when the record is next in line. Without workers,
-//! `control::expiry` does that.
+//! A queue drops an expired record when the record is next in line: when a worker leases it, or
+//! when `control::upkeep` finds it. In a queue with a route for dead letters, the record becomes a
+//! dead letter instead.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use prost::Message as _;
 use quipu_engine::cluster::Node;
-use quipu_engine::group::Group;
+use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{
-    AddRecords, Command, Handle, QueueRef, SETTLED_MAX, ScanStart, Settlement, Upcoming,
+    AddRecords, Command, Handle, QueueCounts, QueueRef, SETTLED_MAX, ScanStart, Settlement,
 };
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
 
 use super::upcoming::{self, Listing, Times};
 use super::{open, settle};
+use crate::api::clock::ReliableTime;
 use crate::api::commands::{execute, execute_one};
-use crate::api::group::lag::oldest_ms;
 use crate::api::group::partitions::GroupPartition;
 use crate::api::lookup::PartitionRef;
 use crate::api::{Context, Error, clock, counters};
 use crate::peer::{CallSource, RequestContext};
 
+/// The time that a waiting consumer has to get a new record before the queue drops the record, for
+/// its age or for the maximum length. RabbitMQ hands a message to such a consumer without storing
+/// it, so applications expect that a time to live of 0 works.
+pub(crate) const GRACE: Duration = Duration::from_millis(250);
+
 /// The expiry of a queue's records at one moment.
 pub(super) struct Expiry {
     node: Arc<Node>,
     ttl_ms: u64,
+    /// The time since which the queue has a consumer. The records from then on get [`GRACE`].
+    consumed_since_ms: Option<i64>,
+    /// True if the time to live of a delayed record begins at its delivery time, as in RabbitMQ.
+    begins_after_delay: bool,
     /// Set at the first use, because most records cannot expire and need no clock. Holds `None` if
     /// the nodes do not agree on the time.
-    limits: OnceLock<Option<Limits>>,
+    time: OnceLock<Option<ReliableTime>>,
 }
 
-/// The latest times at which a record counts as expired, in milliseconds since 1970.
-#[derive(Clone, Copy)]
-struct Limits {
-    append_time_ms: i64,
-    expires_at_ms: i64,
+/// The result of a search for expired records.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Dropped {
+    /// True if the queue has changed, so that further records may have expired.
+    pub(crate) has_changed: bool,
+    /// The earliest time at which one of the other records expires, in milliseconds since 1970.
+    pub(crate) next_ms: Option<i64>,
 }
 
 impl Expiry {
     pub(super) fn of(context: &Context, queue: &Group) -> Self {
-        Self { node: context.node().clone(), ttl_ms: queue.ttl_ms, limits: OnceLock::new() }
+        Self {
+            node: context.node().clone(),
+            ttl_ms: queue.ttl_ms,
+            consumed_since_ms: queue.consumers().map(|consumer| consumer.joined_ms).min(),
+            begins_after_delay: queue.declaration.is_some(),
+            time: OnceLock::new(),
+        }
     }
 
-    /// Returns true if a record has expired. `expires_at_ms` is the time in its header.
-    pub(super) fn has_expired(&self, append_time_ms: i64, expires_at_ms: Option<i64>) -> bool {
+    /// Returns the expiry for records that a consumer has had its chance to get.
+    pub(super) fn without_grace(self) -> Self {
+        Self { consumed_since_ms: None, ..self }
+    }
+
+    fn grace_ms(&self, append_time_ms: i64) -> u64 {
+        match self.consumed_since_ms {
+            Some(since_ms) if since_ms <= append_time_ms => GRACE.as_millis() as u64,
+            _ => 0,
+        }
+    }
+
+    pub(super) fn has_expired(&self, append_time_ms: i64, times: Times) -> bool {
         let has_ttl = self.ttl_ms > 0;
-        if !has_ttl && expires_at_ms.is_none() {
+        if !has_ttl && times.expires_at_ms.is_none() {
             return false;
         }
-        let Some(limits) = *self.limits.get_or_init(|| self.read_clock()) else {
-            // The time is uncertain, so the record stays.
+        // DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees
+        // on the time, no record expires.
+        let Some(time) = self.time.get_or_init(|| clock::read(&self.node).ok()) else {
             return false;
         };
-        if has_ttl && append_time_ms <= limits.append_time_ms {
+        let grace_ms = self.grace_ms(append_time_ms);
+        let age_max_ms = self.ttl_ms.saturating_add(grace_ms);
+        if has_ttl && self.start_ms(append_time_ms, times) <= time.before(age_max_ms) {
             return true;
         }
-        expires_at_ms.is_some_and(|at_ms| at_ms <= limits.expires_at_ms)
+        let now_ms = time.now_ms.saturating_sub_unsigned(grace_ms);
+        times.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
     }
 
-    /// DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees on
-    /// the time, no record expires.
-    fn read_clock(&self) -> Option<Limits> {
-        let time = clock::read(&self.node).ok()?;
-        Some(Limits { append_time_ms: time.before(self.ttl_ms), expires_at_ms: time.now_ms })
+    /// Returns the earliest time at which [`Self::has_expired`] can return true.
+    pub(super) fn expected_ms(&self, append_time_ms: i64, times: Times) -> Option<i64> {
+        let by_age = self.start_ms(append_time_ms, times).saturating_add_unsigned(self.ttl_ms);
+        let by_age = if self.ttl_ms > 0 { Some(by_age) } else { None };
+        Some(
+            earlier(by_age, times.expires_at_ms)?
+                .saturating_add_unsigned(self.grace_ms(append_time_ms)),
+        )
+    }
+
+    fn start_ms(&self, append_time_ms: i64, times: Times) -> i64 {
+        match times.deliver_at_ms {
+            Some(deliver_at_ms) if self.begins_after_delay => deliver_at_ms.max(append_time_ms),
+            _ => append_time_ms,
+        }
     }
 }
 
+/// Returns the earlier one of two times, of which each can be missing.
+pub(crate) fn earlier<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
+    first.into_iter().chain(second).min()
+}
+
 /// Drops some of the oldest records of a queue in a partition that this node leads, if they have
-/// expired. Returns false if there was none.
+/// expired. `counts` are those of the queue in this partition.
 pub(crate) async fn drop_oldest(
     context: &Context,
     queue: &Group,
     partition: &GroupPartition,
     handle: &Handle,
-) -> Result<bool, Error> {
+    counts: QueueCounts,
+) -> Result<Dropped, Error> {
+    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+    let mut dropped = Dropped::default();
+    if counts.blocked + counts.retrying > 0 {
+        dropped = drop_open(context, queue, partition, counts.first_pending, call).await?;
+    }
+    // In a filtered queue, `control::scan` reads the new records and drops the expired ones.
+    if dropped.has_changed || queue.is_selective(&partition.topic) {
+        return Ok(dropped);
+    }
     let PartitionRef { topic_id, partition: number, log, .. } = partition.target;
     let start = queue.start_offset(topic_id.into(), number).unwrap_or(0);
-    let queue_ref = QueueRef { group: queue.id, start };
-    let first = handle.queue_counts(queue_ref).await?.first_pending.max(handle.log_start());
-    let high_watermark = handle.status().high_watermark;
-    if first >= high_watermark {
-        return Ok(false);
+    let ScanStart { cursor, reset_id, .. } =
+        handle.scan_start(QueueRef { group: queue.id, start }).await?;
+    let unread = cursor..handle.status().high_watermark;
+    if unread.is_empty() {
+        return Ok(dropped);
     }
-    let Some(stored_ms) = oldest_ms(context, handle, first).await? else {
-        // The age of the oldest record is unknown.
-        return Ok(false);
-    };
-    if !Expiry::of(context, queue).has_expired(stored_ms, None) {
-        return Ok(false);
+    let (mut upcoming, next_ms) =
+        upcoming::read_timed(context, queue, partition, Listing::UntilDue, unread, call).await?;
+    dropped.next_ms = earlier(dropped.next_ms, next_ms);
+    // The listed records are delayed. A declared queue takes them, so that they neither count for
+    // its length nor hide expired records. In a keyed queue, only a lease can decide whether the
+    // queue may take such a record yet.
+    if queue.declaration.is_none() || queue.mode() == Mode::KeyedQueue {
+        upcoming.end = upcoming.records.first().map_or(upcoming.end, |delayed| delayed.offset);
+        upcoming.records.clear();
     }
-    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-    if drop_open(context, queue, partition, first, call).await? > 0 {
-        return Ok(true);
+    let needs_space = !upcoming.records.is_empty() || upcoming.keeps_expired;
+    if upcoming.end <= cursor || (needs_space && counts.full_partitions > 0) {
+        return Ok(dropped);
     }
-    let ScanStart { cursor, reset_id, .. } = handle.scan_start(queue_ref).await?;
-    if queue.is_selective(&partition.topic) {
-        // In a filtered queue, `control::scan` reads the new records and drops the expired ones.
-        return Ok(false);
-    }
-    if cursor >= high_watermark {
-        return Ok(false);
-    }
-    let unread = cursor..high_watermark;
-    let upcoming =
-        upcoming::read(context, queue, partition, Listing::UntilDue, unread, call).await?;
-    // The command ends before the first delayed record, because only a lease can decide whether a
-    // keyed queue may take that record yet.
-    let end = upcoming.records.first().map_or(upcoming.end, |delayed| delayed.offset);
-    if end <= cursor {
-        return Ok(false);
-    }
-    let upcoming = Upcoming { end, records: Vec::new(), ..upcoming };
-    let add = AddRecords {
-        group: queue.id,
-        start,
-        upcoming,
-        reset_id,
-        generation: queue.first_generation(),
-    };
+    let generation = queue.first_generation();
+    let add = AddRecords { group: queue.id, start, upcoming, reset_id, generation };
     let added =
         execute_one(context, log, Command::AddRecords(add), call).await?.leased.unwrap_or_default();
     context.counters().count_missed(queue.id, added.skipped);
     counters::add(&context.counters().queue_expired, added.expired);
-    Ok(true)
+    Ok(Dropped { has_changed: true, ..dropped })
 }
 
-/// Returns the offsets of the expired records among some open records, which are sorted.
+/// Returns the offsets of the expired records among some open records, which are sorted, and the
+/// earliest time at which one of the others expires.
 pub(super) async fn find_expired(
     context: &Context,
     queue: &Group,
     partition: &GroupPartition,
     records: &[OpenRecord],
     call: RequestContext,
-) -> Result<BTreeSet<u64>, Error> {
+) -> Result<(BTreeSet<u64>, Option<i64>), Error> {
     let expiry = Expiry::of(context, queue);
     let mut expired = BTreeSet::new();
+    let mut next_ms = None;
     let mut read_end = 0;
     let end = records.last().map_or(0, |last| last.offset + 1);
     for record in records {
         if let Some(kept) = &record.record {
             let kept = LogRecord::decode(kept.clone())
                 .map_err(|_| Error::Unexpected("a record is invalid"))?;
-            if expiry.has_expired(record.append_time_ms, Times::of_record(&kept).expires_at_ms) {
+            let times = Times::of_record(&kept);
+            if expiry.has_expired(record.append_time_ms, times) {
                 expired.insert(record.offset);
+            } else {
+                next_ms = earlier(next_ms, expiry.expected_ms(record.append_time_ms, times));
             }
         } else if record.offset >= read_end && !record.is_deleted {
-            let listing = Listing::Matches(None);
-            let read = upcoming::read(context, queue, partition, listing, record.offset..end, call)
-                .await?;
+            let listing = Listing::matches_of(queue, &partition.topic)?;
+            let offsets = record.offset..end;
+            let (read, read_next_ms) =
+                upcoming::read_timed(context, queue, partition, listing, offsets, call).await?;
             read_end = read.end;
             expired.extend(read.expired);
+            next_ms = earlier(next_ms, read_next_ms);
         }
     }
-    Ok(expired)
+    Ok((expired, next_ms))
 }
 
-/// Drops the expired records among the next open records of a queue, from an offset on. Returns
-/// their number.
+/// Drops the expired records among the next open records of a queue, from an offset on.
 ///
 /// A keyed or filtered queue leases one record at a time. If each expired record of a backlog
 /// needed a lease, the records behind the backlog would expire meanwhile.
@@ -169,22 +214,32 @@ pub(super) async fn drop_open(
     partition: &GroupPartition,
     from_offset: u64,
     call: RequestContext,
-) -> Result<u64, Error> {
+) -> Result<Dropped, Error> {
     let log = partition.target.log;
-    let request = ListOpenRequest {
-        from_offset,
-        count_max: open::COUNT_MAX,
-        kind: OpenRecordKind::Unfinished.into(),
-        ..Default::default()
+    let list = async |kind: OpenRecordKind| {
+        let count_max = open::COUNT_MAX;
+        let request =
+            ListOpenRequest { from_offset, count_max, kind: kind.into(), ..Default::default() };
+        let mut records = open::list(context, queue.id, log, request, call).await?;
+        records.retain(|record| !record.is_leased && !record.is_dead);
+        Ok::<_, Error>(records)
     };
-    let mut waiting = open::list(context, queue.id, log, request, call).await?;
-    waiting.retain(|record| !record.is_leased && !record.is_deleted);
-    let Some((first, last)) = waiting.first().zip(waiting.last()) else { return Ok(0) };
-    let listing = Listing::matches_of(queue, &partition.topic)?;
-    let read =
-        upcoming::read(context, queue, partition, listing, first.offset..last.offset + 1, call)
-            .await?;
-    waiting.retain(|record| read.expired.binary_search(&record.offset).is_ok());
+    let mut waiting = list(OpenRecordKind::Unfinished).await?;
+    if waiting.iter().any(|record| record.is_deleted) {
+        // The first records are no longer in the log. Only this list has their content.
+        let kept = list(OpenRecordKind::Kept).await?;
+        let kept_end = kept.last().map_or(0, |last| last.offset + 1);
+        waiting.retain(|record| !record.is_deleted && record.offset >= kept_end);
+        waiting.splice(..0, kept);
+    }
+    // One read covers the records that are next in line.
+    let read_end = waiting.iter().find(|record| record.record.is_none());
+    let read_end = read_end.map_or(u64::MAX, |first| first.offset + u64::from(open::COUNT_MAX));
+    if !queue.is_selective(&partition.topic) {
+        waiting.retain(|record| record.offset < read_end);
+    }
+    let (expired, next_ms) = find_expired(context, queue, partition, &waiting, call).await?;
+    waiting.retain(|record| expired.contains(&record.offset));
     // If a worker has got a record meanwhile, the number of its delivery differs, and the command
     // leaves it alone.
     let mut commands = Vec::new();
@@ -192,11 +247,11 @@ pub(super) async fn drop_open(
         let ids = chunk.iter().map(open::delivery_id);
         commands.push((log, settle::command(queue, ids, Settlement::DISCARD_EXPIRED, "")));
     }
-    let mut dropped = 0;
+    let mut has_changed = false;
     for applied in execute(context, commands, call).await {
         let expired = applied?.settled.unwrap_or_default().expired;
         counters::add(&context.counters().queue_expired, expired);
-        dropped += expired;
+        has_changed |= expired > 0;
     }
-    Ok(dropped)
+    Ok(Dropped { has_changed, next_ms })
 }

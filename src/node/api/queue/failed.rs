@@ -137,7 +137,7 @@ impl Selection {
                     // A record that retention has deleted cannot be delivered, so it is finished.
                     deleted.extend(found.extract_if(.., |record| record.is_deleted));
                     // DURABILITY: the queue would drop an expired record instead of delivering it.
-                    let expired =
+                    let (expired, _) =
                         find_expired(context, &self.queue, partition, &found, call).await?;
                     changed.expired += found
                         .extract_if(.., |record| expired.contains(&record.offset))
@@ -154,37 +154,38 @@ impl Selection {
                     continue;
                 }
                 let finished = Settlement::FINISH;
-                self.settle_in(context, partition, &deleted, finished, call).await?;
+                settle_in(context, &self.queue, partition, &deleted, finished, call).await?;
                 // Records that have changed since the read were not settled, and do not count.
-                let lost = self.settle_in(context, partition, &found, settlement, call).await?;
+                let lost =
+                    settle_in(context, &self.queue, partition, &found, settlement, call).await?;
                 changed.records -= lost;
             }
         }
         Ok(changed)
     }
+}
 
-    /// Settles records of a partition. Returns the number of records that have changed since they
-    /// were read.
-    async fn settle_in(
-        &self,
-        context: &Context,
-        partition: &GroupPartition,
-        records: &[OpenRecord],
-        settlement: Settlement,
-        call: RequestContext,
-    ) -> Result<u64, Error> {
-        let mut commands = Vec::new();
-        for chunk in records.chunks(SETTLED_MAX) {
-            let ids = chunk.iter().map(open::delivery_id);
-            let command = settle::command(&self.queue, ids, settlement, "");
-            commands.push((partition.target.log, command));
-        }
-        let mut lost = 0;
-        for settled in execute(context, commands, call).await {
-            lost += u64::from(settled?.settled.unwrap_or_default().lost.count_ones());
-        }
-        Ok(lost)
+/// Settles records of a partition. Returns the number of records that have changed since they
+/// were read.
+async fn settle_in(
+    context: &Context,
+    queue: &Group,
+    partition: &GroupPartition,
+    records: &[OpenRecord],
+    settlement: Settlement,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let mut commands = Vec::new();
+    for chunk in records.chunks(SETTLED_MAX) {
+        let ids = chunk.iter().map(open::delivery_id);
+        let command = settle::command(queue, ids, settlement, "");
+        commands.push((partition.target.log, command));
     }
+    let mut lost = 0;
+    for settled in execute(context, commands, call).await {
+        lost += u64::from(settled?.settled.unwrap_or_default().lost.count_ones());
+    }
+    Ok(lost)
 }
 
 /// Serves a ListFailedRecords request: returns a page of the selected records, by partition and
@@ -320,10 +321,63 @@ pub(super) async fn lease(
                 partition: target.partition,
                 offset: letter.offset,
                 append_time_ms,
+                redelivered: true,
             });
         }
     }
     Ok(deliveries)
+}
+
+/// Returns the oldest dead letters of a partition that no worker has, each with its content. The
+/// content is missing if the offset has no record any more. Leaves out damaged records.
+pub(crate) async fn oldest(
+    context: &Context,
+    queue: &Group,
+    partition: &GroupPartition,
+    call: RequestContext,
+) -> Result<Vec<(OpenRecord, Option<Content>)>, Error> {
+    let mut request = ListOpenRequest { count_max: COUNT_MAX, ..ListOpenRequest::default() };
+    request.set_kind(OpenRecordKind::Leasable);
+    let letters = open::list(context, queue.id, partition.target.log, request, call).await?;
+    let end = letters.last().map_or(0, |last| last.offset + 1);
+    let mut read = content::Read::default();
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    for mut letter in letters {
+        if bytes > PAGE_BYTES {
+            break;
+        }
+        let content = if let Some(record) = letter.record.take() {
+            Some(Content { append_time_ms: letter.append_time_ms, record })
+        } else if letter.is_deleted {
+            None
+        } else {
+            if letter.offset >= read.end {
+                read = match content::read_from(context, partition, letter.offset..end, call).await
+                {
+                    // The record stays a dead letter, where an operator finds it.
+                    Err(error) if error.is_damage() => continue,
+                    read => read?,
+                };
+            }
+            read.contents.remove(&letter.offset)
+        };
+        bytes += content.as_ref().map_or(0, |content| content.record.len());
+        found.push((letter, content));
+    }
+    Ok(found)
+}
+
+/// Finishes dead letters of a partition, unless they have changed since they were read.
+pub(crate) async fn finish(
+    context: &Context,
+    queue: &Group,
+    partition: &GroupPartition,
+    letters: &[OpenRecord],
+    call: RequestContext,
+) -> Result<(), Error> {
+    settle_in(context, queue, partition, letters, Settlement::FINISH, call).await?;
+    Ok(())
 }
 
 pub(crate) async fn redrive(

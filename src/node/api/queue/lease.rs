@@ -104,7 +104,11 @@ async fn lease(
             lease.admit_new_keys(context, demand, end, call).await;
         }
         let contents = lease.read(context, call).await;
-        let expiry = Expiry::of(context, group);
+        lease.has_failed_read = contents.error.is_some();
+        let mut expiry = Expiry::of(context, group);
+        if lease.leased.is_redelivered {
+            expiry = expiry.without_grace();
+        }
         let withhold = |delivery: &api::Delivery| lease.withhold(delivery, &expiry, order);
         let (verdicts, deliveries) =
             verdict::decide(lease.offsets(), contents, call.accepted_bytes, withhold);
@@ -148,6 +152,9 @@ struct Lease {
     group: Arc<Group>,
     partition: GroupPartition,
     leased: Leased,
+    /// True if a read has failed. Other workers can have got many later records meanwhile, so the
+    /// records that come again then count as redelivered.
+    has_failed_read: bool,
 }
 
 impl Lease {
@@ -170,6 +177,7 @@ impl Lease {
             is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
             breaker_failures: group.breaker_failures,
             has_current_breaker: true,
+            returns_first: group.returns_first,
             failures_max: group.failures_max,
             call: call_id,
             repetition,
@@ -184,7 +192,12 @@ impl Lease {
         }
         context.counters().count_missed(group.id, leased.skipped);
         add(&context.counters().queue_expired, leased.expired);
-        Ok(Self { group: group.clone(), partition: partition.clone(), leased })
+        Ok(Self {
+            group: group.clone(),
+            partition: partition.clone(),
+            leased,
+            has_failed_read: false,
+        })
     }
 
     /// Gives a keyed queue its next records up to the offset `end`, if the queue only repeats
@@ -230,13 +243,13 @@ impl Lease {
         expiry: &Expiry,
         order: Option<&KeyOrder>,
     ) -> Option<Verdict> {
-        let Times { deliver_at_ms, expires_at_ms } = Times::of(delivery);
-        if expiry.has_expired(delivery.append_time_ms, expires_at_ms) {
+        let times = Times::of(delivery);
+        if expiry.has_expired(delivery.append_time_ms, times) {
             return Some(Verdict::Expire);
         }
         let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
         // With `is_on_time`, the partition has found that the delivery time has come.
-        let delayed_until = if self.leased.is_on_time { None } else { deliver_at_ms };
+        let delayed_until = if self.leased.is_on_time { None } else { times.delayed_until_ms() };
         // The later time counts. If there is neither, the record is due.
         let deliver_at_ms = delayed_until.max(held_until)?;
         Some(Verdict::Delay { deliver_at_ms })
@@ -341,6 +354,7 @@ impl Lease {
             partition: target.partition,
             offset,
             append_time_ms,
+            redelivered: self.leased.is_redelivered,
         }
     }
 
@@ -369,7 +383,11 @@ impl Lease {
 
     /// Returns the settlement for a verdict, or `None` if the record stays leased to the worker.
     fn settlement(&self, verdict: Verdict) -> Option<Settlement> {
-        let undelivered = Return { repetition: Some(self.leased.repetition), ..Return::default() };
+        let undelivered = Return {
+            repetition: Some(self.leased.repetition),
+            is_unseen: !self.has_failed_read,
+            ..Return::default()
+        };
         let at_once = Return { delay_ms: Some(0), ..undelivered };
         Some(match verdict {
             Verdict::Deliver => return None,

@@ -10,12 +10,13 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::is_elsewhere;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::wait;
+use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
+use super::key_order::{self, KeyOrder, KeyOrders, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
 use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
@@ -24,7 +25,7 @@ use crate::api::counters::add;
 use crate::api::group::admin::{check_cluster, find};
 use crate::api::group::partitions::{self, GroupPartition};
 use crate::api::{Context, Error};
-use crate::peer::RequestContext;
+use crate::peer::{Backoff, CallSource, RequestContext};
 
 /// Longest lease and delay: twelve hours.
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
@@ -98,6 +99,93 @@ pub(crate) async fn receive(
     }
 }
 
+/// A partition in which a queue has a record to deliver, unless another worker is faster.
+///
+/// A Receive call names its number of records before it waits. The consumers of an AMQP connection
+/// share a limit that changes all the time, so their node first [finds](Self::find) a record, and
+/// then decides how many records to [lease](Self::lease).
+pub(crate) struct Found {
+    queue: Arc<Group>,
+    partition: GroupPartition,
+    order: Option<Arc<KeyOrder>>,
+    /// False if the queue has other partitions, which must get their turn after a lease.
+    pub(crate) is_only_partition: bool,
+}
+
+impl Found {
+    /// Waits up to `wait` for a record. Returns `None` earlier if the queue changes, or if a leader
+    /// is unknown.
+    ///
+    /// Cancel safe: changes nothing.
+    pub(crate) async fn find(
+        context: &Context,
+        orders: &KeyOrders,
+        queue: &Arc<Group>,
+        wait: Duration,
+    ) -> Result<Option<Self>, Error> {
+        check_cluster(context, queue)?;
+        let until = Instant::now() + wait;
+        if queue.is_paused {
+            sleep(wait.min(PAUSED_POLL)).await;
+            return Ok(None);
+        }
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL).waiting(wait);
+        let demand = demand(&api::ReceiveRequest::default())?;
+        let attempt =
+            Attempt { context, session: &Session::default(), group: queue, demand, until, call };
+        let (partitions, orders) = attempt.partitions(orders).await?;
+        let Some(n) = attempt.find_record(&partitions, &orders).await else { return Ok(None) };
+        let partition = partitions[n].clone();
+        let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
+        let is_only_partition = partitions.len() == 1 && order.is_none();
+        Ok(Some(Self { queue: queue.clone(), partition, order, is_only_partition }))
+    }
+
+    pub(crate) fn queue(&self) -> &Arc<Group> {
+        &self.queue
+    }
+
+    /// Leases up to `count_max` records. Returns none if the queue has changed since the search.
+    ///
+    /// After an error whose effect is unknown, it repeats the lease for a while. Otherwise, the
+    /// records would come only after the end of their lease, behind later records.
+    pub(crate) async fn lease(
+        &self,
+        context: &Context,
+        count_max: u32,
+        lease: Duration,
+    ) -> Result<Vec<api::Delivery>, Error> {
+        let state = context.node().state();
+        if !state.groups().get(self.queue.id).is_some_and(|now| Arc::ptr_eq(now, &self.queue)) {
+            return Ok(Vec::new());
+        }
+        let lease_ms = lease.as_millis() as u64;
+        let request =
+            api::ReceiveRequest { max_records: count_max, lease_ms, ..Default::default() };
+        let mut demand = demand(&request)?;
+        let deadline = Instant::now() + lease;
+        let mut pauses = Backoff::default();
+        loop {
+            let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+            let Self { queue, partition, order, .. } = self;
+            let leasing =
+                deliver(context, queue.clone(), partition.clone(), order.clone(), demand, call);
+            let error = match leasing.await {
+                Ok(deliveries) => {
+                    add(&context.counters().queue_deliveries, deliveries.len() as u64);
+                    return Ok(deliveries);
+                }
+                Err(error) => error,
+            };
+            let exists = context.node().state().groups().get(queue.id).is_some();
+            if !exists || error.effect() == Effect::Final || !pauses.wait(deadline).await {
+                return Err(error);
+            }
+            demand.repetition += 1;
+        }
+    }
+}
+
 /// An attempt of a call to get records, with one version of its queue.
 struct Attempt<'a> {
     context: &'a Context,
@@ -113,12 +201,8 @@ impl Attempt<'_> {
     /// Waits for a partition with records, and leases them. Returns no records if another worker
     /// was faster, or if the queue has changed during the wait.
     async fn run(&self, orders: &KeyOrders) -> Result<Vec<api::Delivery>, Error> {
-        let Self { context, group, call, .. } = *self;
-        let state = context.local_state()?;
-        let mut partitions = own_partitions(&state, group);
-        self.session.keep_own(&mut partitions);
-        partitions.sort_by_key(|partition| self.priority(partition));
-        let orders = key_order::of_topics(context, orders, &state, group, call).await;
+        let Self { context, group, .. } = *self;
+        let (partitions, orders) = self.partitions(orders).await?;
         if orders.is_empty()
             && let Some(n) = self.partition_in_turn(&partitions)
         {
@@ -136,6 +220,19 @@ impl Attempt<'_> {
         let log = partitions[n].target.log;
         self.session.begin_turn(group.id, log, partitions.len() as u32, Instant::now());
         self.lease(&partitions, n, &orders).await
+    }
+
+    /// Returns the partitions to search, the most urgent ones first, and the orders of their keys.
+    async fn partitions(
+        &self,
+        orders: &KeyOrders,
+    ) -> Result<(Vec<GroupPartition>, KeyOrdersByTopic), Error> {
+        let Self { context, group, call, .. } = *self;
+        let state = context.local_state()?;
+        let mut partitions = own_partitions(&state, group);
+        self.session.keep_own(&mut partitions);
+        partitions.sort_by_key(|partition| self.priority(partition));
+        Ok((partitions, key_order::of_topics(context, orders, &state, group, call).await))
     }
 
     /// Returns false if the queue has changed, for example because it was paused or got another

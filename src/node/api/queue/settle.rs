@@ -280,6 +280,8 @@ fn settlement_of(
         // The partition does not read the metadata, so each command carries the number of failures
         // that make a record a dead letter.
         failures_max: queue.failures_max,
+        returns_first: queue.returns_first,
+        keeps_expired: queue.dead_letter_route.is_some(),
         ..SettleRecords::default()
     }
 }

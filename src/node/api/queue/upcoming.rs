@@ -13,7 +13,7 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
 
 use super::content::fetch_from;
-use super::expiry::Expiry;
+use super::expiry::{Expiry, earlier};
 use crate::api::consume::records::records_at;
 use crate::api::context::Context;
 use crate::api::convert::parse_filter;
@@ -31,7 +31,7 @@ const TIMED_BYTES: usize = 16 << 10;
 /// The times in the headers of a record, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Times {
-    /// The time before which a queue does not deliver the record, if that time is in the future.
+    /// The time before which a queue does not deliver the record.
     pub(super) deliver_at_ms: Option<i64>,
     pub(super) expires_at_ms: Option<i64>,
 }
@@ -45,13 +45,18 @@ impl Times {
         Self::parse(&record.headers.iter().map(|header| (header.name.as_str(), header.value())))
     }
 
+    /// Returns the delivery time if it is in the future.
+    pub(super) fn delayed_until_ms(self) -> Option<i64> {
+        self.deliver_at_ms.filter(|at_ms| *at_ms > now_ms())
+    }
+
     fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {
         let time = |wanted| {
             let (_, value) = headers.clone().find(|(name, _)| *name == wanted)?;
             str::from_utf8(value).ok()?.parse().ok()
         };
         Self {
-            deliver_at_ms: time(DELIVER_AT).filter(|at_ms| *at_ms > now_ms()),
+            deliver_at_ms: time(DELIVER_AT),
             // DURABILITY: a small number is a mistake, such as seconds or a duration, or it means
             // "never".
             expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms >= EARLIEST_TIME_MS),
@@ -81,13 +86,28 @@ impl Listing {
 pub(crate) async fn read(
     context: &Context,
     queue: &Group,
+    partition: &GroupPartition,
+    listing: Listing,
+    offsets: Range<u64>,
+    call: RequestContext,
+) -> Result<Upcoming, Error> {
+    Ok(read_timed(context, queue, partition, listing, offsets, call).await?.0)
+}
+
+/// Like [`read`], but also returns the earliest time at which one of the records that it has seen
+/// will expire, in milliseconds since 1970.
+pub(super) async fn read_timed(
+    context: &Context,
+    queue: &Group,
     GroupPartition { topic, target }: &GroupPartition,
     listing: Listing,
     Range { start, end }: Range<u64>,
     call: RequestContext,
-) -> Result<Upcoming, Error> {
+) -> Result<(Upcoming, Option<i64>), Error> {
+    let keeps_expired = queue.dead_letter_route.is_some();
     let mut reader = Reader {
-        upcoming: Upcoming { start, end: start, ..Upcoming::default() },
+        upcoming: Upcoming { start, end: start, keeps_expired, ..Upcoming::default() },
+        next_expiry_ms: None,
         stops_at_due: matches!(listing, Listing::UntilDue),
         is_keyed: queue.mode() == Mode::KeyedQueue,
         expiry: Expiry::of(context, queue),
@@ -104,7 +124,7 @@ pub(crate) async fn read(
             // Retention has deleted the records before.
             Some(log_start) => {
                 add(&context.counters().records_missed, log_start - start);
-                return Ok(Upcoming { end: log_start, ..reader.upcoming });
+                return Ok((Upcoming { end: log_start, ..reader.upcoming }, None));
             }
             None => return reader.end_at(error),
         },
@@ -114,13 +134,13 @@ pub(crate) async fn read(
         for stored in &response.batches {
             match reader.add(stored, end, filter, scratch) {
                 Ok(ControlFlow::Continue(())) => {}
-                Ok(ControlFlow::Break(())) => return Ok(reader.upcoming),
+                Ok(ControlFlow::Break(())) => return Ok((reader.upcoming, reader.next_expiry_ms)),
                 Err(error) => return reader.end_at(error),
             }
         }
         // There can be offsets without records.
         let end = reader.upcoming.end.max(response.next_offset.min(end));
-        Ok(Upcoming { end, ..reader.upcoming })
+        Ok((Upcoming { end, ..reader.upcoming }, reader.next_expiry_ms))
     });
     listed.await
 }
@@ -145,6 +165,7 @@ pub(crate) async fn count_delayed(
 /// Builds an [`Upcoming`] from batches.
 struct Reader {
     upcoming: Upcoming,
+    next_expiry_ms: Option<i64>,
     stops_at_due: bool,
     is_keyed: bool,
     expiry: Expiry,
@@ -191,8 +212,14 @@ impl Reader {
             if filter.is_some_and(|filter| !self.counters.count_filtered(filter.matches(&record))) {
                 continue;
             }
-            let Times { deliver_at_ms, expires_at_ms } = Times::parse(&record.headers());
-            if self.expiry.has_expired(stored.append_time_ms, expires_at_ms) {
+            let times = Times::parse(&record.headers());
+            let deliver_at_ms = times.delayed_until_ms();
+            let has_expired = self.expiry.has_expired(stored.append_time_ms, times);
+            if !has_expired {
+                let expected_ms = self.expiry.expected_ms(stored.append_time_ms, times);
+                self.next_expiry_ms = earlier(self.next_expiry_ms, expected_ms);
+            }
+            if has_expired {
                 upcoming.expired.push(offset);
             } else if self.stops_at_due && deliver_at_ms.is_none() {
                 // The queue passes the offsets without records before this record in one step.
@@ -212,15 +239,15 @@ impl Reader {
 
     /// Ends the list at a record that cannot be read. A damaged record counts as a match, so that
     /// it becomes a dead letter.
-    fn end_at(self, error: Error) -> Result<Upcoming, Error> {
+    fn end_at(self, error: Error) -> Result<(Upcoming, Option<i64>), Error> {
         let offset = self.upcoming.start;
         if self.upcoming.end > offset {
-            return Ok(self.upcoming);
+            return Ok((self.upcoming, self.next_expiry_ms));
         }
         if self.stops_at_due || !error.is_damage() {
             return Err(error);
         }
         let records = vec![UpcomingRecord { offset, ..UpcomingRecord::default() }];
-        Ok(Upcoming { end: offset + 1, records, ..self.upcoming })
+        Ok((Upcoming { end: offset + 1, records, ..self.upcoming }, None))
     }
 }

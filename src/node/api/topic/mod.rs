@@ -46,7 +46,7 @@ pub(crate) const REPLICAS_DEFAULT: u32 = 3;
 /// Time for which a call that created partitions waits for their leaders.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(5);
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) async fn create(
     context: &Context,
@@ -191,7 +191,7 @@ fn is_valid_placement(state: &State, placement: &Placement, replicas: usize) -> 
 ///
 /// DURABILITY: the first nodes are ready a moment before the last one. A topic that is created in
 /// this moment would get only one replica by default.
-async fn wait_for_seeds(context: &Context, deadline: Instant) {
+pub(super) async fn wait_for_seeds(context: &Context, deadline: Instant) {
     let node = context.node();
     let Some(metadata) = node.inspect_metadata().await else { return };
     let voters = metadata.membership.voters.len();
@@ -215,7 +215,7 @@ async fn propose(context: &Context, create: CreateTopic, deadline: Instant) -> R
 }
 
 /// Waits until the partitions from `first` on have leaders, for a limited time.
-async fn wait_for_leaders(context: &Context, id: Id, first: u32, deadline: Instant) {
+pub(super) async fn wait_for_leaders(context: &Context, id: Id, first: u32, deadline: Instant) {
     let node = context.node();
     let end = deadline.min(Instant::now() + LEADERS_TIMEOUT);
     let count = node.state().topic(id).map_or(0, |topic| topic.partitions.len() as u32);

@@ -398,7 +398,9 @@ impl Job {
         for loss in &report.losses {
             tracing::warn!(loss, "the restore is partial");
         }
-        let outcome = Some(RestoreOutcome { groups: outcome.final_groups(), generation, report });
+        let groups = outcome.final_groups();
+        let topology = outcome.topology().unless_empty();
+        let outcome = Some(RestoreOutcome { groups, generation, report, topology });
         let finish = FinishRestore {
             restore_id: id,
             users,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
-use quipu_engine::cluster::command::{Topic, TopicConfig};
+use quipu_engine::cluster::command::{Topic, TopicConfig, Topology};
 use quipu_engine::group::subscription::reads;
 use quipu_engine::group::{Group, Mode, TopicStartOffsets};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
@@ -65,6 +65,10 @@ impl Outcome<'_> {
                 // readers.
                 return false;
             }
+            if group.is_temporary() {
+                // The queue belongs to a connection that has ended.
+                return false;
+            }
             self.restore.is_whole || self.topics().any(|(topic, _)| reads(group, topic))
         })
     }
@@ -104,6 +108,16 @@ impl Outcome<'_> {
             groups.push(group);
         }
         groups
+    }
+
+    /// Returns the exchanges and bindings of the moment that come back: all of them in a whole
+    /// restore, and otherwise those that lead to restored queues.
+    pub(super) fn topology(&self) -> Topology {
+        let all = self.moment.metadata.exchanges().topology();
+        if self.restore.is_whole {
+            return all;
+        }
+        all.leading_to(&self.groups().map(|group| &*group.name).collect())
     }
 
     /// Returns the losses that need no look at the objects.
@@ -208,7 +222,10 @@ impl Outcome<'_> {
             }
         }
         if self.restore.is_whole {
-            for topic in self.moment.metadata.topics().filter(|topic| !is_internal(&topic.name)) {
+            for topic in self.moment.metadata.topics() {
+                if is_internal(&topic.name) || topic.config.is_temporary {
+                    continue;
+                }
                 if !self.restore.topics.iter().any(|target| target.source == topic.id) {
                     notes.add("these topics are left out", &topic.name);
                 }

@@ -24,7 +24,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// A permission of a user.
+// A permission of a user. An exchange counts as a topic of the same name.
 type Permission int32
 
 const (
@@ -119,6 +119,10 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 //   - `topics_of`, which stands for all topics of the named group.
 //   - `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy`
 //     names.
+//   - `if_named`, which needs no permission if the field is empty.
+//   - `route`, which stands for the exchange or the queue that a DeadLetterRoute names.
+//   - `routed_topics`, which is like `topics_of` if its second field has a DeadLetterRoute.
+//   - `rejecting_topic`, which needs no permission unless its second field has `reject_new`.
 //   - `described` and `all_described`, for which any permission for the object is enough, or
 //     PERMISSION_MONITOR.
 type Access struct {

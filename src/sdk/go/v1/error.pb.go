@@ -166,6 +166,8 @@ const (
 	ErrorReason_ERROR_REASON_BUCKET_UNAVAILABLE ErrorReason = 69
 	// The group has removed the member, because the member or its node did not answer in time.
 	ErrorReason_ERROR_REASON_SESSION_EXPIRED ErrorReason = 70
+	// The exchange does not exist.
+	ErrorReason_ERROR_REASON_UNKNOWN_EXCHANGE ErrorReason = 71
 )
 
 // Enum value maps for ErrorReason.
@@ -236,6 +238,7 @@ var (
 		68: "ERROR_REASON_MESSAGE_TOO_LARGE",
 		69: "ERROR_REASON_BUCKET_UNAVAILABLE",
 		70: "ERROR_REASON_SESSION_EXPIRED",
+		71: "ERROR_REASON_UNKNOWN_EXCHANGE",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -303,6 +306,7 @@ var (
 		"ERROR_REASON_MESSAGE_TOO_LARGE":       68,
 		"ERROR_REASON_BUCKET_UNAVAILABLE":      69,
 		"ERROR_REASON_SESSION_EXPIRED":         70,
+		"ERROR_REASON_UNKNOWN_EXCHANGE":        71,
 	}
 )
 
@@ -534,7 +538,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xf1A\n" +
+	"\x0f_retry_after_ms*\xf2B\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -671,7 +675,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1fERROR_REASON_BUCKET_UNAVAILABLE\x10E\x1ah\xa2\xb7\x18d\n" +
 	"\vUNAVAILABLE\x10d\x1aSretry; if it lasts, `quipu backup status` shows why the nodes cannot use the bucket\x12\x94\x01\n" +
 	"\x1cERROR_REASON_SESSION_EXPIRED\x10F\x1ar\xa2\xb7\x18n\n" +
-	"\vUNAVAILABLE\x102\x1a]join again; if it happens often, look for pauses of the process, or raise the session timeout:X\n" +
+	"\vUNAVAILABLE\x102\x1a]join again; if it happens often, look for pauses of the process, or raise the session timeout\x12\x7f\n" +
+	"\x1dERROR_REASON_UNKNOWN_EXCHANGE\x10G\x1a\\\xa2\xb7\x18X\n" +
+	"\tNOT_FOUND\x1aAlist exchanges with `quipu exchange list`, or create the exchange\"\bexchange:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

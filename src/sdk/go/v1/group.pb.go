@@ -31,7 +31,7 @@ const (
 	GroupMode_GROUP_MODE_UNSPECIFIED GroupMode = 0
 	// Each partition is read in order by one member at a time.
 	GroupMode_GROUP_MODE_ORDERED GroupMode = 1
-	// Each record goes to one worker. Workers use QueueService, and the group has no members.
+	// Each record goes to one worker. Workers use QueueService. Only AMQP clients are members.
 	GroupMode_GROUP_MODE_QUEUE GroupMode = 2
 	// Like GROUP_MODE_QUEUE, but the records with the same key are delivered one after the other, in
 	// their order. A record that fails holds up only its key.
@@ -352,9 +352,18 @@ type CreateGroupRequest struct {
 	// partition. 0 means never. By default 10 with `webhook`, and otherwise 0.
 	BreakerFailures *uint32 `protobuf:"varint,11,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// Lets the cluster send each record of a queue to a webhook.
-	Webhook       *Webhook `protobuf:"bytes,12,opt,name=webhook,proto3" json:"webhook,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Webhook *Webhook `protobuf:"bytes,12,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	// A queue delivers the records that come again before all new records, in the order of their
+	// offsets. By default the two kinds take turns, so that a record which always fails cannot hold
+	// up the others.
+	ReturnedFirst bool `protobuf:"varint,13,opt,name=returned_first,json=returnedFirst,proto3" json:"returned_first,omitempty"`
+	// Limits the number of records that wait in a queue. By default there is no limit.
+	MaxLength *MaxLength `protobuf:"bytes,14,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
+	// Lets the cluster publish the dead letters of a queue to an exchange. By default they stay in
+	// the queue.
+	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,15,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CreateGroupRequest) Reset() {
@@ -471,6 +480,225 @@ func (x *CreateGroupRequest) GetWebhook() *Webhook {
 	return nil
 }
 
+func (x *CreateGroupRequest) GetReturnedFirst() bool {
+	if x != nil {
+		return x.ReturnedFirst
+	}
+	return false
+}
+
+func (x *CreateGroupRequest) GetMaxLength() *MaxLength {
+	if x != nil {
+		return x.MaxLength
+	}
+	return nil
+}
+
+func (x *CreateGroupRequest) GetDeadLetterRoute() *DeadLetterRoute {
+	if x != nil {
+		return x.DeadLetterRoute
+	}
+	return nil
+}
+
+// A limit for the number of records that wait for a worker, in each partition of a queue. Leased
+// records and dead letters do not count. The queue can have no filter.
+type MaxLength struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of records. In AlterGroup, 0 removes the limit.
+	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
+	// While the queue is full, its topic rejects new records with LIMIT_REACHED. The topic must have
+	// the name of the queue. Batches that are in flight together can exceed the limit. By default,
+	// the queue drops its oldest records instead.
+	RejectNew     bool `protobuf:"varint,2,opt,name=reject_new,json=rejectNew,proto3" json:"reject_new,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MaxLength) Reset() {
+	*x = MaxLength{}
+	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MaxLength) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MaxLength) ProtoMessage() {}
+
+func (x *MaxLength) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MaxLength.ProtoReflect.Descriptor instead.
+func (*MaxLength) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *MaxLength) GetRecords() uint64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *MaxLength) GetRejectNew() bool {
+	if x != nil {
+		return x.RejectNew
+	}
+	return false
+}
+
+// The place to which the cluster publishes the dead letters of a queue. In such a queue, records
+// also become dead letters when they expire, or when the queue drops them for its maximum length.
+// A dead letter that reaches no queue is dropped, so a new exchange needs its bindings first. In
+// AlterGroup, the empty message removes the route.
+type DeadLetterRoute struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the exchange. If it is empty, `routing_key` is the name of a queue.
+	Exchange string `protobuf:"bytes,1,opt,name=exchange,proto3" json:"exchange,omitempty"`
+	// The routing key. By default the key of each record.
+	RoutingKey    *string `protobuf:"bytes,2,opt,name=routing_key,json=routingKey,proto3,oneof" json:"routing_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeadLetterRoute) Reset() {
+	*x = DeadLetterRoute{}
+	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeadLetterRoute) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeadLetterRoute) ProtoMessage() {}
+
+func (x *DeadLetterRoute) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeadLetterRoute.ProtoReflect.Descriptor instead.
+func (*DeadLetterRoute) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DeadLetterRoute) GetExchange() string {
+	if x != nil {
+		return x.Exchange
+	}
+	return ""
+}
+
+func (x *DeadLetterRoute) GetRoutingKey() string {
+	if x != nil && x.RoutingKey != nil {
+		return *x.RoutingKey
+	}
+	return ""
+}
+
+// The way in which an AMQP client has declared a queue.
+type Declaration struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The virtual host.
+	VirtualHost string `protobuf:"bytes,1,opt,name=virtual_host,json=virtualHost,proto3" json:"virtual_host,omitempty"`
+	// The name of the queue in the virtual host.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// True if the queue ends with the connection that has declared it.
+	Exclusive bool `protobuf:"varint,3,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
+	// True if the queue ends when its last consumer leaves.
+	AutoDelete bool `protobuf:"varint,4,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
+	// The arguments that have an effect, such as `x-message-ttl`.
+	Arguments     map[string]string `protobuf:"bytes,5,rep,name=arguments,proto3" json:"arguments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Declaration) Reset() {
+	*x = Declaration{}
+	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Declaration) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Declaration) ProtoMessage() {}
+
+func (x *Declaration) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Declaration.ProtoReflect.Descriptor instead.
+func (*Declaration) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Declaration) GetVirtualHost() string {
+	if x != nil {
+		return x.VirtualHost
+	}
+	return ""
+}
+
+func (x *Declaration) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Declaration) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
+	}
+	return false
+}
+
+func (x *Declaration) GetAutoDelete() bool {
+	if x != nil {
+		return x.AutoDelete
+	}
+	return false
+}
+
+func (x *Declaration) GetArguments() map[string]string {
+	if x != nil {
+		return x.Arguments
+	}
+	return nil
+}
+
 // A webhook: an HTTP endpoint that gets a POST request for each record of a queue. In AlterGroup,
 // fields that are not set keep their values.
 type Webhook struct {
@@ -491,7 +719,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	mi := &file_quipu_v1_group_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -503,7 +731,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	mi := &file_quipu_v1_group_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -516,7 +744,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{2}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -565,7 +793,7 @@ type WebhookSummary struct {
 
 func (x *WebhookSummary) Reset() {
 	*x = WebhookSummary{}
-	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	mi := &file_quipu_v1_group_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -577,7 +805,7 @@ func (x *WebhookSummary) String() string {
 func (*WebhookSummary) ProtoMessage() {}
 
 func (x *WebhookSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	mi := &file_quipu_v1_group_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -590,7 +818,7 @@ func (x *WebhookSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WebhookSummary.ProtoReflect.Descriptor instead.
 func (*WebhookSummary) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{3}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *WebhookSummary) GetHost() string {
@@ -638,7 +866,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	mi := &file_quipu_v1_group_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +878,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	mi := &file_quipu_v1_group_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +891,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{4}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Subscription) GetTopic() string {
@@ -705,7 +933,7 @@ type CreateGroupResponse struct {
 
 func (x *CreateGroupResponse) Reset() {
 	*x = CreateGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[5]
+	mi := &file_quipu_v1_group_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -717,7 +945,7 @@ func (x *CreateGroupResponse) String() string {
 func (*CreateGroupResponse) ProtoMessage() {}
 
 func (x *CreateGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[5]
+	mi := &file_quipu_v1_group_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -730,7 +958,7 @@ func (x *CreateGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGroupResponse.ProtoReflect.Descriptor instead.
 func (*CreateGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{5}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateGroupResponse) GetGroup() *Group {
@@ -759,11 +987,12 @@ type Group struct {
 	IdleExpiryMs uint64 `protobuf:"varint,7,opt,name=idle_expiry_ms,json=idleExpiryMs,proto3" json:"idle_expiry_ms,omitempty"`
 	// The generation. It increases with each change of members or assignments.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The members.
+	// The members. In a queue, these are the consumers that use AMQP.
 	Members []*GroupMember `protobuf:"bytes,9,rep,name=members,proto3" json:"members,omitempty"`
 	// The partitions, in the order of topics and indices.
 	Partitions []*GroupPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The number of failed deliveries after which a record is a dead letter. Only for queues.
+	// The number of failed deliveries after which a record is a dead letter. 0 means that there is no
+	// limit, as in most queues of AMQP clients. Only for queues.
 	MaxAttempts *uint32 `protobuf:"varint,11,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// True if the queue delivers no records. Only for queues.
 	Paused *bool `protobuf:"varint,12,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
@@ -775,14 +1004,22 @@ type Group struct {
 	// queues.
 	BreakerFailures *uint32 `protobuf:"varint,15,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// The webhook, if the queue has one.
-	Webhook       *WebhookSummary `protobuf:"bytes,16,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	Webhook *WebhookSummary `protobuf:"bytes,16,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	// True if records that come again go before new records. Only for queues.
+	ReturnedFirst *bool `protobuf:"varint,17,opt,name=returned_first,json=returnedFirst,proto3,oneof" json:"returned_first,omitempty"`
+	// The maximum length, if the queue has one.
+	MaxLength *MaxLength `protobuf:"bytes,18,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
+	// The route of the dead letters, if the queue has one.
+	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,19,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
+	// The declaration, if an AMQP client has created the queue.
+	Declaration   *Declaration `protobuf:"bytes,20,opt,name=declaration,proto3" json:"declaration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_quipu_v1_group_proto_msgTypes[6]
+	mi := &file_quipu_v1_group_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -794,7 +1031,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[6]
+	mi := &file_quipu_v1_group_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -807,7 +1044,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{6}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Group) GetName() string {
@@ -922,6 +1159,34 @@ func (x *Group) GetWebhook() *WebhookSummary {
 	return nil
 }
 
+func (x *Group) GetReturnedFirst() bool {
+	if x != nil && x.ReturnedFirst != nil {
+		return *x.ReturnedFirst
+	}
+	return false
+}
+
+func (x *Group) GetMaxLength() *MaxLength {
+	if x != nil {
+		return x.MaxLength
+	}
+	return nil
+}
+
+func (x *Group) GetDeadLetterRoute() *DeadLetterRoute {
+	if x != nil {
+		return x.DeadLetterRoute
+	}
+	return nil
+}
+
+func (x *Group) GetDeclaration() *Declaration {
+	if x != nil {
+		return x.Declaration
+	}
+	return nil
+}
+
 // A member of a group.
 type GroupMember struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -951,7 +1216,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_quipu_v1_group_proto_msgTypes[7]
+	mi := &file_quipu_v1_group_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1228,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[7]
+	mi := &file_quipu_v1_group_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1241,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupMember) GetMemberId() string {
@@ -1061,7 +1326,7 @@ type GroupPartition struct {
 
 func (x *GroupPartition) Reset() {
 	*x = GroupPartition{}
-	mi := &file_quipu_v1_group_proto_msgTypes[8]
+	mi := &file_quipu_v1_group_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1073,7 +1338,7 @@ func (x *GroupPartition) String() string {
 func (*GroupPartition) ProtoMessage() {}
 
 func (x *GroupPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[8]
+	mi := &file_quipu_v1_group_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1086,7 +1351,7 @@ func (x *GroupPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPartition.ProtoReflect.Descriptor instead.
 func (*GroupPartition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupPartition) GetTopic() string {
@@ -1137,7 +1402,7 @@ type DescribeGroupRequest struct {
 
 func (x *DescribeGroupRequest) Reset() {
 	*x = DescribeGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[9]
+	mi := &file_quipu_v1_group_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1149,7 +1414,7 @@ func (x *DescribeGroupRequest) String() string {
 func (*DescribeGroupRequest) ProtoMessage() {}
 
 func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[9]
+	mi := &file_quipu_v1_group_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1162,7 +1427,7 @@ func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DescribeGroupRequest) GetGroup() string {
@@ -1192,7 +1457,7 @@ type DescribeGroupResponse struct {
 
 func (x *DescribeGroupResponse) Reset() {
 	*x = DescribeGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[10]
+	mi := &file_quipu_v1_group_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1469,7 @@ func (x *DescribeGroupResponse) String() string {
 func (*DescribeGroupResponse) ProtoMessage() {}
 
 func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[10]
+	mi := &file_quipu_v1_group_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1482,7 @@ func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DescribeGroupResponse) GetGroup() *Group {
@@ -1249,7 +1514,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[11]
+	mi := &file_quipu_v1_group_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1526,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[11]
+	mi := &file_quipu_v1_group_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1539,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListGroupsRequest) GetPrefix() string {
@@ -1322,7 +1587,7 @@ type GroupSummary struct {
 
 func (x *GroupSummary) Reset() {
 	*x = GroupSummary{}
-	mi := &file_quipu_v1_group_proto_msgTypes[12]
+	mi := &file_quipu_v1_group_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1599,7 @@ func (x *GroupSummary) String() string {
 func (*GroupSummary) ProtoMessage() {}
 
 func (x *GroupSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[12]
+	mi := &file_quipu_v1_group_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1612,7 @@ func (x *GroupSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSummary.ProtoReflect.Descriptor instead.
 func (*GroupSummary) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GroupSummary) GetName() string {
@@ -1412,7 +1677,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[13]
+	mi := &file_quipu_v1_group_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1424,7 +1689,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[13]
+	mi := &file_quipu_v1_group_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1702,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupSummary {
@@ -1468,14 +1733,20 @@ type AlterGroupRequest struct {
 	// See CreateGroupRequest. 0 also closes an open circuit breaker.
 	BreakerFailures *uint32 `protobuf:"varint,5,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// Adds, changes or removes the webhook.
-	Webhook       *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Webhook *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	// See CreateGroupRequest.
+	ReturnedFirst *bool `protobuf:"varint,7,opt,name=returned_first,json=returnedFirst,proto3,oneof" json:"returned_first,omitempty"`
+	// Adds, changes or removes the maximum length. It also applies to the records that wait now.
+	MaxLength *MaxLength `protobuf:"bytes,8,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
+	// Adds, changes or removes the route. It also applies to the present dead letters.
+	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,9,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AlterGroupRequest) Reset() {
 	*x = AlterGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[14]
+	mi := &file_quipu_v1_group_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1487,7 +1758,7 @@ func (x *AlterGroupRequest) String() string {
 func (*AlterGroupRequest) ProtoMessage() {}
 
 func (x *AlterGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[14]
+	mi := &file_quipu_v1_group_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1500,7 +1771,7 @@ func (x *AlterGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterGroupRequest.ProtoReflect.Descriptor instead.
 func (*AlterGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AlterGroupRequest) GetGroup() string {
@@ -1545,6 +1816,27 @@ func (x *AlterGroupRequest) GetWebhook() *Webhook {
 	return nil
 }
 
+func (x *AlterGroupRequest) GetReturnedFirst() bool {
+	if x != nil && x.ReturnedFirst != nil {
+		return *x.ReturnedFirst
+	}
+	return false
+}
+
+func (x *AlterGroupRequest) GetMaxLength() *MaxLength {
+	if x != nil {
+		return x.MaxLength
+	}
+	return nil
+}
+
+func (x *AlterGroupRequest) GetDeadLetterRoute() *DeadLetterRoute {
+	if x != nil {
+		return x.DeadLetterRoute
+	}
+	return nil
+}
+
 // Response of AlterGroup.
 type AlterGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1556,7 +1848,7 @@ type AlterGroupResponse struct {
 
 func (x *AlterGroupResponse) Reset() {
 	*x = AlterGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[15]
+	mi := &file_quipu_v1_group_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1860,7 @@ func (x *AlterGroupResponse) String() string {
 func (*AlterGroupResponse) ProtoMessage() {}
 
 func (x *AlterGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[15]
+	mi := &file_quipu_v1_group_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1873,7 @@ func (x *AlterGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterGroupResponse.ProtoReflect.Descriptor instead.
 func (*AlterGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AlterGroupResponse) GetGroup() *Group {
@@ -1611,7 +1903,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[16]
+	mi := &file_quipu_v1_group_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1915,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[16]
+	mi := &file_quipu_v1_group_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1928,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SubscribeRequest) GetGroup() string {
@@ -1685,7 +1977,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[17]
+	mi := &file_quipu_v1_group_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1697,7 +1989,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[17]
+	mi := &file_quipu_v1_group_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1710,7 +2002,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SubscribeResponse) GetGroup() *Group {
@@ -1737,7 +2029,7 @@ type UnsubscribeRequest struct {
 
 func (x *UnsubscribeRequest) Reset() {
 	*x = UnsubscribeRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[18]
+	mi := &file_quipu_v1_group_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +2041,7 @@ func (x *UnsubscribeRequest) String() string {
 func (*UnsubscribeRequest) ProtoMessage() {}
 
 func (x *UnsubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[18]
+	mi := &file_quipu_v1_group_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +2054,7 @@ func (x *UnsubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnsubscribeRequest.ProtoReflect.Descriptor instead.
 func (*UnsubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UnsubscribeRequest) GetGroup() string {
@@ -1797,7 +2089,7 @@ type UnsubscribeResponse struct {
 
 func (x *UnsubscribeResponse) Reset() {
 	*x = UnsubscribeResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[19]
+	mi := &file_quipu_v1_group_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1809,7 +2101,7 @@ func (x *UnsubscribeResponse) String() string {
 func (*UnsubscribeResponse) ProtoMessage() {}
 
 func (x *UnsubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[19]
+	mi := &file_quipu_v1_group_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1822,7 +2114,7 @@ func (x *UnsubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnsubscribeResponse.ProtoReflect.Descriptor instead.
 func (*UnsubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UnsubscribeResponse) GetGroup() *Group {
@@ -1849,7 +2141,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[20]
+	mi := &file_quipu_v1_group_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +2153,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[20]
+	mi := &file_quipu_v1_group_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2166,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -1920,7 +2212,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[21]
+	mi := &file_quipu_v1_group_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1932,7 +2224,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[21]
+	mi := &file_quipu_v1_group_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1945,7 +2237,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TraceRecordResponse) GetEvents() []*TraceEvent {
@@ -1989,7 +2281,7 @@ type TraceEvent struct {
 
 func (x *TraceEvent) Reset() {
 	*x = TraceEvent{}
-	mi := &file_quipu_v1_group_proto_msgTypes[22]
+	mi := &file_quipu_v1_group_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2001,7 +2293,7 @@ func (x *TraceEvent) String() string {
 func (*TraceEvent) ProtoMessage() {}
 
 func (x *TraceEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[22]
+	mi := &file_quipu_v1_group_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2014,7 +2306,7 @@ func (x *TraceEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceEvent.ProtoReflect.Descriptor instead.
 func (*TraceEvent) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TraceEvent) GetTimeMs() int64 {
@@ -2067,7 +2359,7 @@ type RecordStatus struct {
 
 func (x *RecordStatus) Reset() {
 	*x = RecordStatus{}
-	mi := &file_quipu_v1_group_proto_msgTypes[23]
+	mi := &file_quipu_v1_group_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2371,7 @@ func (x *RecordStatus) String() string {
 func (*RecordStatus) ProtoMessage() {}
 
 func (x *RecordStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[23]
+	mi := &file_quipu_v1_group_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2384,7 @@ func (x *RecordStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordStatus.ProtoReflect.Descriptor instead.
 func (*RecordStatus) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RecordStatus) GetGroup() string {
@@ -2130,7 +2422,7 @@ type DeleteGroupRequest struct {
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[24]
+	mi := &file_quipu_v1_group_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2142,7 +2434,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[24]
+	mi := &file_quipu_v1_group_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2155,7 +2447,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteGroupRequest) GetGroup() string {
@@ -2183,7 +2475,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[25]
+	mi := &file_quipu_v1_group_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2487,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[25]
+	mi := &file_quipu_v1_group_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2500,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteGroupResponse) GetGroupId() string {
@@ -2241,7 +2533,7 @@ type OffsetCommit struct {
 
 func (x *OffsetCommit) Reset() {
 	*x = OffsetCommit{}
-	mi := &file_quipu_v1_group_proto_msgTypes[26]
+	mi := &file_quipu_v1_group_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2545,7 @@ func (x *OffsetCommit) String() string {
 func (*OffsetCommit) ProtoMessage() {}
 
 func (x *OffsetCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[26]
+	mi := &file_quipu_v1_group_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2558,7 @@ func (x *OffsetCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetCommit.ProtoReflect.Descriptor instead.
 func (*OffsetCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OffsetCommit) GetTopic() string {
@@ -2334,7 +2626,7 @@ type CommitOffsetsRequest struct {
 
 func (x *CommitOffsetsRequest) Reset() {
 	*x = CommitOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[27]
+	mi := &file_quipu_v1_group_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2346,7 +2638,7 @@ func (x *CommitOffsetsRequest) String() string {
 func (*CommitOffsetsRequest) ProtoMessage() {}
 
 func (x *CommitOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[27]
+	mi := &file_quipu_v1_group_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2359,7 +2651,7 @@ func (x *CommitOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*CommitOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitOffsetsRequest) GetGroup() string {
@@ -2403,7 +2695,7 @@ type OffsetCommitOutcome struct {
 
 func (x *OffsetCommitOutcome) Reset() {
 	*x = OffsetCommitOutcome{}
-	mi := &file_quipu_v1_group_proto_msgTypes[28]
+	mi := &file_quipu_v1_group_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2415,7 +2707,7 @@ func (x *OffsetCommitOutcome) String() string {
 func (*OffsetCommitOutcome) ProtoMessage() {}
 
 func (x *OffsetCommitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[28]
+	mi := &file_quipu_v1_group_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2428,7 +2720,7 @@ func (x *OffsetCommitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetCommitOutcome.ProtoReflect.Descriptor instead.
 func (*OffsetCommitOutcome) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *OffsetCommitOutcome) GetTopic() string {
@@ -2499,7 +2791,7 @@ type CommitOffsetsResponse struct {
 
 func (x *CommitOffsetsResponse) Reset() {
 	*x = CommitOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[29]
+	mi := &file_quipu_v1_group_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2511,7 +2803,7 @@ func (x *CommitOffsetsResponse) String() string {
 func (*CommitOffsetsResponse) ProtoMessage() {}
 
 func (x *CommitOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[29]
+	mi := &file_quipu_v1_group_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2524,7 +2816,7 @@ func (x *CommitOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*CommitOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CommitOffsetsResponse) GetOutcomes() []*OffsetCommitOutcome {
@@ -2555,7 +2847,7 @@ type FetchOffsetsRequest struct {
 
 func (x *FetchOffsetsRequest) Reset() {
 	*x = FetchOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[30]
+	mi := &file_quipu_v1_group_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2859,7 @@ func (x *FetchOffsetsRequest) String() string {
 func (*FetchOffsetsRequest) ProtoMessage() {}
 
 func (x *FetchOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[30]
+	mi := &file_quipu_v1_group_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2872,7 @@ func (x *FetchOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*FetchOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FetchOffsetsRequest) GetGroup() string {
@@ -2671,7 +2963,7 @@ type GroupOffset struct {
 
 func (x *GroupOffset) Reset() {
 	*x = GroupOffset{}
-	mi := &file_quipu_v1_group_proto_msgTypes[31]
+	mi := &file_quipu_v1_group_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2683,7 +2975,7 @@ func (x *GroupOffset) String() string {
 func (*GroupOffset) ProtoMessage() {}
 
 func (x *GroupOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[31]
+	mi := &file_quipu_v1_group_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2696,7 +2988,7 @@ func (x *GroupOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupOffset.ProtoReflect.Descriptor instead.
 func (*GroupOffset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GroupOffset) GetTopic() string {
@@ -2852,7 +3144,7 @@ type FetchOffsetsResponse struct {
 
 func (x *FetchOffsetsResponse) Reset() {
 	*x = FetchOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[32]
+	mi := &file_quipu_v1_group_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2864,7 +3156,7 @@ func (x *FetchOffsetsResponse) String() string {
 func (*FetchOffsetsResponse) ProtoMessage() {}
 
 func (x *FetchOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[32]
+	mi := &file_quipu_v1_group_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2877,7 +3169,7 @@ func (x *FetchOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*FetchOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FetchOffsetsResponse) GetOffsets() []*GroupOffset {
@@ -2910,13 +3202,16 @@ type ResetOffsetsRequest struct {
 	// Lets a queue keep its dead letters while it skips all other records. The target must be the
 	// latest offset.
 	KeepDeadLetters bool `protobuf:"varint,6,opt,name=keep_dead_letters,json=keepDeadLetters,proto3" json:"keep_dead_letters,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Also keeps the records that workers have. If a worker returns such a record, it comes again.
+	// Needs `keep_dead_letters`.
+	KeepLeased    bool `protobuf:"varint,7,opt,name=keep_leased,json=keepLeased,proto3" json:"keep_leased,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ResetOffsetsRequest) Reset() {
 	*x = ResetOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[33]
+	mi := &file_quipu_v1_group_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2928,7 +3223,7 @@ func (x *ResetOffsetsRequest) String() string {
 func (*ResetOffsetsRequest) ProtoMessage() {}
 
 func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[33]
+	mi := &file_quipu_v1_group_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2941,7 +3236,7 @@ func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ResetOffsetsRequest) GetGroup() string {
@@ -2986,6 +3281,13 @@ func (x *ResetOffsetsRequest) GetKeepDeadLetters() bool {
 	return false
 }
 
+func (x *ResetOffsetsRequest) GetKeepLeased() bool {
+	if x != nil {
+		return x.KeepLeased
+	}
+	return false
+}
+
 // The change of one offset.
 type OffsetReset struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3008,7 +3310,7 @@ type OffsetReset struct {
 
 func (x *OffsetReset) Reset() {
 	*x = OffsetReset{}
-	mi := &file_quipu_v1_group_proto_msgTypes[34]
+	mi := &file_quipu_v1_group_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3020,7 +3322,7 @@ func (x *OffsetReset) String() string {
 func (*OffsetReset) ProtoMessage() {}
 
 func (x *OffsetReset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[34]
+	mi := &file_quipu_v1_group_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3033,7 +3335,7 @@ func (x *OffsetReset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetReset.ProtoReflect.Descriptor instead.
 func (*OffsetReset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *OffsetReset) GetTopic() string {
@@ -3091,7 +3393,7 @@ type ResetOffsetsResponse struct {
 
 func (x *ResetOffsetsResponse) Reset() {
 	*x = ResetOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[35]
+	mi := &file_quipu_v1_group_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3103,7 +3405,7 @@ func (x *ResetOffsetsResponse) String() string {
 func (*ResetOffsetsResponse) ProtoMessage() {}
 
 func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[35]
+	mi := &file_quipu_v1_group_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3116,7 +3418,7 @@ func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ResetOffsetsResponse) GetResets() []*OffsetReset {
@@ -3142,7 +3444,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\rR\n" +
-	"partitions\"\xd2\x03\n" +
+	"partitions\"\xf4\x04\n" +
 	"\x12CreateGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x13.quipu.v1.GroupModeR\x04mode\x12\x16\n" +
@@ -3156,8 +3458,31 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\n" +
 	" \x01(\x04R\x05ttlMs\x12.\n" +
 	"\x10breaker_failures\x18\v \x01(\rH\x00R\x0fbreakerFailures\x88\x01\x01\x12+\n" +
-	"\awebhook\x18\f \x01(\v2\x11.quipu.v1.WebhookR\awebhookB\x13\n" +
-	"\x11_breaker_failures\"\x8f\x01\n" +
+	"\awebhook\x18\f \x01(\v2\x11.quipu.v1.WebhookR\awebhook\x12%\n" +
+	"\x0ereturned_first\x18\r \x01(\bR\rreturnedFirst\x122\n" +
+	"\n" +
+	"max_length\x18\x0e \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
+	"\x11dead_letter_route\x18\x0f \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRouteB\x13\n" +
+	"\x11_breaker_failures\"D\n" +
+	"\tMaxLength\x12\x18\n" +
+	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x1d\n" +
+	"\n" +
+	"reject_new\x18\x02 \x01(\bR\trejectNew\"c\n" +
+	"\x0fDeadLetterRoute\x12\x1a\n" +
+	"\bexchange\x18\x01 \x01(\tR\bexchange\x12$\n" +
+	"\vrouting_key\x18\x02 \x01(\tH\x00R\n" +
+	"routingKey\x88\x01\x01B\x0e\n" +
+	"\f_routing_key\"\x85\x02\n" +
+	"\vDeclaration\x12!\n" +
+	"\fvirtual_host\x18\x01 \x01(\tR\vvirtualHost\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
+	"\texclusive\x18\x03 \x01(\bR\texclusive\x12\x1f\n" +
+	"\vauto_delete\x18\x04 \x01(\bR\n" +
+	"autoDelete\x12B\n" +
+	"\targuments\x18\x05 \x03(\v2$.quipu.v1.Declaration.ArgumentsEntryR\targuments\x1a<\n" +
+	"\x0eArgumentsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8f\x01\n" +
 	"\aWebhook\x12\x1b\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01H\x00R\x03url\x88\x01\x01\x12\x1e\n" +
 	"\asecrets\x18\x02 \x03(\tB\x04\xa0\xb7\x18\x01R\asecrets\x12 \n" +
@@ -3180,7 +3505,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
 	"\x13CreateGroupResponse\x12%\n" +
-	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xb6\x05\n" +
+	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xa9\a\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3202,11 +3527,17 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\rsubscriptions\x18\r \x03(\v2\x16.quipu.v1.SubscriptionR\rsubscriptions\x12\x1a\n" +
 	"\x06ttl_ms\x18\x0e \x01(\x04H\x02R\x05ttlMs\x88\x01\x01\x12.\n" +
 	"\x10breaker_failures\x18\x0f \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x122\n" +
-	"\awebhook\x18\x10 \x01(\v2\x18.quipu.v1.WebhookSummaryR\awebhookB\x0f\n" +
+	"\awebhook\x18\x10 \x01(\v2\x18.quipu.v1.WebhookSummaryR\awebhook\x12*\n" +
+	"\x0ereturned_first\x18\x11 \x01(\bH\x04R\rreturnedFirst\x88\x01\x01\x122\n" +
+	"\n" +
+	"max_length\x18\x12 \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
+	"\x11dead_letter_route\x18\x13 \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRoute\x127\n" +
+	"\vdeclaration\x18\x14 \x01(\v2\x15.quipu.v1.DeclarationR\vdeclarationB\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
-	"\x11_breaker_failures\"\x94\x02\n" +
+	"\x11_breaker_failuresB\x11\n" +
+	"\x0f_returned_first\"\x94\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1f\n" +
 	"\vinstance_id\x18\x02 \x01(\tR\n" +
@@ -3250,18 +3581,23 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\a_lag_ms\"l\n" +
 	"\x12ListGroupsResponse\x12.\n" +
 	"\x06groups\x18\x01 \x03(\v2\x16.quipu.v1.GroupSummaryR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa3\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x03\n" +
 	"\x11AlterGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12&\n" +
 	"\fmax_attempts\x18\x02 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x12\x1b\n" +
 	"\x06paused\x18\x03 \x01(\bH\x01R\x06paused\x88\x01\x01\x12\x1a\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04H\x02R\x05ttlMs\x88\x01\x01\x12.\n" +
 	"\x10breaker_failures\x18\x05 \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x12+\n" +
-	"\awebhook\x18\x06 \x01(\v2\x11.quipu.v1.WebhookR\awebhookB\x0f\n" +
+	"\awebhook\x18\x06 \x01(\v2\x11.quipu.v1.WebhookR\awebhook\x12*\n" +
+	"\x0ereturned_first\x18\a \x01(\bH\x04R\rreturnedFirst\x88\x01\x01\x122\n" +
+	"\n" +
+	"max_length\x18\b \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
+	"\x11dead_letter_route\x18\t \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRouteB\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
-	"\x11_breaker_failures\";\n" +
+	"\x11_breaker_failuresB\x11\n" +
+	"\x0f_returned_first\";\n" +
 	"\x12AlterGroupResponse\x12%\n" +
 	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xfd\x01\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
@@ -3372,7 +3708,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\r_breaker_open\"o\n" +
 	"\x14FetchOffsetsResponse\x12/\n" +
 	"\aoffsets\x18\x01 \x03(\v2\x15.quipu.v1.GroupOffsetR\aoffsets\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfc\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9d\x02\n" +
 	"\x13ResetOffsetsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x121\n" +
 	"\x06topics\x18\x02 \x03(\v2\x19.quipu.v1.TopicPartitionsR\x06topics\x12,\n" +
@@ -3380,7 +3716,9 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\x12*\n" +
-	"\x11keep_dead_letters\x18\x06 \x01(\bR\x0fkeepDeadLetters\"\xe0\x01\n" +
+	"\x11keep_dead_letters\x18\x06 \x01(\bR\x0fkeepDeadLetters\x12\x1f\n" +
+	"\vkeep_leased\x18\a \x01(\bR\n" +
+	"keepLeased\"\xe0\x01\n" +
 	"\vOffsetReset\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1d\n" +
@@ -3427,15 +3765,17 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xb0\t\n" +
-	"\fGroupService\x12\x87\x01\n" +
-	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\";\x9a\xb7\x187\n" +
-	"\rnames(topics)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xd2\n" +
+	"\n" +
+	"\fGroupService\x12\xc3\x01\n" +
+	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"w\x9a\xb7\x18s\n" +
+	"\rnames(topics)\x12\x18route(dead_letter_route)\x1a rejecting_topic(name,max_length)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
 	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12R\n" +
 	"\n" +
-	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12`\n" +
+	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12\xc5\x01\n" +
 	"\n" +
-	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"\x17\x9a\xb7\x18\x10\"\x05group:\awebhook\x90\x02\x02\x12t\n" +
+	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"|\x9a\xb7\x18u\n" +
+	"&routed_topics(group,dead_letter_route)\x12\x18route(dead_letter_route)\x1a!rejecting_topic(group,max_length)\"\x05group:\awebhook\x90\x02\x02\x12t\n" +
 	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\".\x9a\xb7\x18'\n" +
 	"\x05topic\"\x1egroup copied_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
@@ -3462,114 +3802,126 @@ func file_quipu_v1_group_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_group_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_quipu_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_quipu_v1_group_proto_goTypes = []any{
 	(GroupMode)(0),                // 0: quipu.v1.GroupMode
 	(TraceKind)(0),                // 1: quipu.v1.TraceKind
 	(RecordState)(0),              // 2: quipu.v1.RecordState
 	(*TopicPartitions)(nil),       // 3: quipu.v1.TopicPartitions
 	(*CreateGroupRequest)(nil),    // 4: quipu.v1.CreateGroupRequest
-	(*Webhook)(nil),               // 5: quipu.v1.Webhook
-	(*WebhookSummary)(nil),        // 6: quipu.v1.WebhookSummary
-	(*Subscription)(nil),          // 7: quipu.v1.Subscription
-	(*CreateGroupResponse)(nil),   // 8: quipu.v1.CreateGroupResponse
-	(*Group)(nil),                 // 9: quipu.v1.Group
-	(*GroupMember)(nil),           // 10: quipu.v1.GroupMember
-	(*GroupPartition)(nil),        // 11: quipu.v1.GroupPartition
-	(*DescribeGroupRequest)(nil),  // 12: quipu.v1.DescribeGroupRequest
-	(*DescribeGroupResponse)(nil), // 13: quipu.v1.DescribeGroupResponse
-	(*ListGroupsRequest)(nil),     // 14: quipu.v1.ListGroupsRequest
-	(*GroupSummary)(nil),          // 15: quipu.v1.GroupSummary
-	(*ListGroupsResponse)(nil),    // 16: quipu.v1.ListGroupsResponse
-	(*AlterGroupRequest)(nil),     // 17: quipu.v1.AlterGroupRequest
-	(*AlterGroupResponse)(nil),    // 18: quipu.v1.AlterGroupResponse
-	(*SubscribeRequest)(nil),      // 19: quipu.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 20: quipu.v1.SubscribeResponse
-	(*UnsubscribeRequest)(nil),    // 21: quipu.v1.UnsubscribeRequest
-	(*UnsubscribeResponse)(nil),   // 22: quipu.v1.UnsubscribeResponse
-	(*TraceRecordRequest)(nil),    // 23: quipu.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),   // 24: quipu.v1.TraceRecordResponse
-	(*TraceEvent)(nil),            // 25: quipu.v1.TraceEvent
-	(*RecordStatus)(nil),          // 26: quipu.v1.RecordStatus
-	(*DeleteGroupRequest)(nil),    // 27: quipu.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil),   // 28: quipu.v1.DeleteGroupResponse
-	(*OffsetCommit)(nil),          // 29: quipu.v1.OffsetCommit
-	(*CommitOffsetsRequest)(nil),  // 30: quipu.v1.CommitOffsetsRequest
-	(*OffsetCommitOutcome)(nil),   // 31: quipu.v1.OffsetCommitOutcome
-	(*CommitOffsetsResponse)(nil), // 32: quipu.v1.CommitOffsetsResponse
-	(*FetchOffsetsRequest)(nil),   // 33: quipu.v1.FetchOffsetsRequest
-	(*GroupOffset)(nil),           // 34: quipu.v1.GroupOffset
-	(*FetchOffsetsResponse)(nil),  // 35: quipu.v1.FetchOffsetsResponse
-	(*ResetOffsetsRequest)(nil),   // 36: quipu.v1.ResetOffsetsRequest
-	(*OffsetReset)(nil),           // 37: quipu.v1.OffsetReset
-	(*ResetOffsetsResponse)(nil),  // 38: quipu.v1.ResetOffsetsResponse
-	nil,                           // 39: quipu.v1.Subscription.ConfigEntry
-	nil,                           // 40: quipu.v1.SubscribeRequest.ConfigEntry
-	(*OffsetSpec)(nil),            // 41: quipu.v1.OffsetSpec
-	(*ErrorDetail)(nil),           // 42: quipu.v1.ErrorDetail
+	(*MaxLength)(nil),             // 5: quipu.v1.MaxLength
+	(*DeadLetterRoute)(nil),       // 6: quipu.v1.DeadLetterRoute
+	(*Declaration)(nil),           // 7: quipu.v1.Declaration
+	(*Webhook)(nil),               // 8: quipu.v1.Webhook
+	(*WebhookSummary)(nil),        // 9: quipu.v1.WebhookSummary
+	(*Subscription)(nil),          // 10: quipu.v1.Subscription
+	(*CreateGroupResponse)(nil),   // 11: quipu.v1.CreateGroupResponse
+	(*Group)(nil),                 // 12: quipu.v1.Group
+	(*GroupMember)(nil),           // 13: quipu.v1.GroupMember
+	(*GroupPartition)(nil),        // 14: quipu.v1.GroupPartition
+	(*DescribeGroupRequest)(nil),  // 15: quipu.v1.DescribeGroupRequest
+	(*DescribeGroupResponse)(nil), // 16: quipu.v1.DescribeGroupResponse
+	(*ListGroupsRequest)(nil),     // 17: quipu.v1.ListGroupsRequest
+	(*GroupSummary)(nil),          // 18: quipu.v1.GroupSummary
+	(*ListGroupsResponse)(nil),    // 19: quipu.v1.ListGroupsResponse
+	(*AlterGroupRequest)(nil),     // 20: quipu.v1.AlterGroupRequest
+	(*AlterGroupResponse)(nil),    // 21: quipu.v1.AlterGroupResponse
+	(*SubscribeRequest)(nil),      // 22: quipu.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),     // 23: quipu.v1.SubscribeResponse
+	(*UnsubscribeRequest)(nil),    // 24: quipu.v1.UnsubscribeRequest
+	(*UnsubscribeResponse)(nil),   // 25: quipu.v1.UnsubscribeResponse
+	(*TraceRecordRequest)(nil),    // 26: quipu.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),   // 27: quipu.v1.TraceRecordResponse
+	(*TraceEvent)(nil),            // 28: quipu.v1.TraceEvent
+	(*RecordStatus)(nil),          // 29: quipu.v1.RecordStatus
+	(*DeleteGroupRequest)(nil),    // 30: quipu.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil),   // 31: quipu.v1.DeleteGroupResponse
+	(*OffsetCommit)(nil),          // 32: quipu.v1.OffsetCommit
+	(*CommitOffsetsRequest)(nil),  // 33: quipu.v1.CommitOffsetsRequest
+	(*OffsetCommitOutcome)(nil),   // 34: quipu.v1.OffsetCommitOutcome
+	(*CommitOffsetsResponse)(nil), // 35: quipu.v1.CommitOffsetsResponse
+	(*FetchOffsetsRequest)(nil),   // 36: quipu.v1.FetchOffsetsRequest
+	(*GroupOffset)(nil),           // 37: quipu.v1.GroupOffset
+	(*FetchOffsetsResponse)(nil),  // 38: quipu.v1.FetchOffsetsResponse
+	(*ResetOffsetsRequest)(nil),   // 39: quipu.v1.ResetOffsetsRequest
+	(*OffsetReset)(nil),           // 40: quipu.v1.OffsetReset
+	(*ResetOffsetsResponse)(nil),  // 41: quipu.v1.ResetOffsetsResponse
+	nil,                           // 42: quipu.v1.Declaration.ArgumentsEntry
+	nil,                           // 43: quipu.v1.Subscription.ConfigEntry
+	nil,                           // 44: quipu.v1.SubscribeRequest.ConfigEntry
+	(*OffsetSpec)(nil),            // 45: quipu.v1.OffsetSpec
+	(*ErrorDetail)(nil),           // 46: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_group_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.CreateGroupRequest.mode:type_name -> quipu.v1.GroupMode
-	41, // 1: quipu.v1.CreateGroupRequest.start:type_name -> quipu.v1.OffsetSpec
-	5,  // 2: quipu.v1.CreateGroupRequest.webhook:type_name -> quipu.v1.Webhook
-	39, // 3: quipu.v1.Subscription.config:type_name -> quipu.v1.Subscription.ConfigEntry
-	9,  // 4: quipu.v1.CreateGroupResponse.group:type_name -> quipu.v1.Group
-	0,  // 5: quipu.v1.Group.mode:type_name -> quipu.v1.GroupMode
-	41, // 6: quipu.v1.Group.start:type_name -> quipu.v1.OffsetSpec
-	10, // 7: quipu.v1.Group.members:type_name -> quipu.v1.GroupMember
-	11, // 8: quipu.v1.Group.partitions:type_name -> quipu.v1.GroupPartition
-	7,  // 9: quipu.v1.Group.subscriptions:type_name -> quipu.v1.Subscription
-	6,  // 10: quipu.v1.Group.webhook:type_name -> quipu.v1.WebhookSummary
-	9,  // 11: quipu.v1.DescribeGroupResponse.group:type_name -> quipu.v1.Group
-	0,  // 12: quipu.v1.GroupSummary.mode:type_name -> quipu.v1.GroupMode
-	15, // 13: quipu.v1.ListGroupsResponse.groups:type_name -> quipu.v1.GroupSummary
-	5,  // 14: quipu.v1.AlterGroupRequest.webhook:type_name -> quipu.v1.Webhook
-	9,  // 15: quipu.v1.AlterGroupResponse.group:type_name -> quipu.v1.Group
-	41, // 16: quipu.v1.SubscribeRequest.start:type_name -> quipu.v1.OffsetSpec
-	40, // 17: quipu.v1.SubscribeRequest.config:type_name -> quipu.v1.SubscribeRequest.ConfigEntry
-	9,  // 18: quipu.v1.SubscribeResponse.group:type_name -> quipu.v1.Group
-	9,  // 19: quipu.v1.UnsubscribeResponse.group:type_name -> quipu.v1.Group
-	25, // 20: quipu.v1.TraceRecordResponse.events:type_name -> quipu.v1.TraceEvent
-	26, // 21: quipu.v1.TraceRecordResponse.groups:type_name -> quipu.v1.RecordStatus
-	1,  // 22: quipu.v1.TraceEvent.kind:type_name -> quipu.v1.TraceKind
-	2,  // 23: quipu.v1.RecordStatus.state:type_name -> quipu.v1.RecordState
-	29, // 24: quipu.v1.CommitOffsetsRequest.offsets:type_name -> quipu.v1.OffsetCommit
-	42, // 25: quipu.v1.OffsetCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	31, // 26: quipu.v1.CommitOffsetsResponse.outcomes:type_name -> quipu.v1.OffsetCommitOutcome
-	3,  // 27: quipu.v1.FetchOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
-	42, // 28: quipu.v1.GroupOffset.error:type_name -> quipu.v1.ErrorDetail
-	34, // 29: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
-	3,  // 30: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
-	41, // 31: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
-	42, // 32: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
-	37, // 33: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
-	4,  // 34: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
-	12, // 35: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
-	14, // 36: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
-	17, // 37: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
-	19, // 38: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
-	21, // 39: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
-	23, // 40: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
-	27, // 41: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
-	30, // 42: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
-	33, // 43: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
-	36, // 44: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
-	8,  // 45: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
-	13, // 46: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
-	16, // 47: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
-	18, // 48: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
-	20, // 49: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
-	22, // 50: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
-	24, // 51: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
-	28, // 52: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
-	32, // 53: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
-	35, // 54: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
-	38, // 55: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
-	45, // [45:56] is the sub-list for method output_type
-	34, // [34:45] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	45, // 1: quipu.v1.CreateGroupRequest.start:type_name -> quipu.v1.OffsetSpec
+	8,  // 2: quipu.v1.CreateGroupRequest.webhook:type_name -> quipu.v1.Webhook
+	5,  // 3: quipu.v1.CreateGroupRequest.max_length:type_name -> quipu.v1.MaxLength
+	6,  // 4: quipu.v1.CreateGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	42, // 5: quipu.v1.Declaration.arguments:type_name -> quipu.v1.Declaration.ArgumentsEntry
+	43, // 6: quipu.v1.Subscription.config:type_name -> quipu.v1.Subscription.ConfigEntry
+	12, // 7: quipu.v1.CreateGroupResponse.group:type_name -> quipu.v1.Group
+	0,  // 8: quipu.v1.Group.mode:type_name -> quipu.v1.GroupMode
+	45, // 9: quipu.v1.Group.start:type_name -> quipu.v1.OffsetSpec
+	13, // 10: quipu.v1.Group.members:type_name -> quipu.v1.GroupMember
+	14, // 11: quipu.v1.Group.partitions:type_name -> quipu.v1.GroupPartition
+	10, // 12: quipu.v1.Group.subscriptions:type_name -> quipu.v1.Subscription
+	9,  // 13: quipu.v1.Group.webhook:type_name -> quipu.v1.WebhookSummary
+	5,  // 14: quipu.v1.Group.max_length:type_name -> quipu.v1.MaxLength
+	6,  // 15: quipu.v1.Group.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	7,  // 16: quipu.v1.Group.declaration:type_name -> quipu.v1.Declaration
+	12, // 17: quipu.v1.DescribeGroupResponse.group:type_name -> quipu.v1.Group
+	0,  // 18: quipu.v1.GroupSummary.mode:type_name -> quipu.v1.GroupMode
+	18, // 19: quipu.v1.ListGroupsResponse.groups:type_name -> quipu.v1.GroupSummary
+	8,  // 20: quipu.v1.AlterGroupRequest.webhook:type_name -> quipu.v1.Webhook
+	5,  // 21: quipu.v1.AlterGroupRequest.max_length:type_name -> quipu.v1.MaxLength
+	6,  // 22: quipu.v1.AlterGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	12, // 23: quipu.v1.AlterGroupResponse.group:type_name -> quipu.v1.Group
+	45, // 24: quipu.v1.SubscribeRequest.start:type_name -> quipu.v1.OffsetSpec
+	44, // 25: quipu.v1.SubscribeRequest.config:type_name -> quipu.v1.SubscribeRequest.ConfigEntry
+	12, // 26: quipu.v1.SubscribeResponse.group:type_name -> quipu.v1.Group
+	12, // 27: quipu.v1.UnsubscribeResponse.group:type_name -> quipu.v1.Group
+	28, // 28: quipu.v1.TraceRecordResponse.events:type_name -> quipu.v1.TraceEvent
+	29, // 29: quipu.v1.TraceRecordResponse.groups:type_name -> quipu.v1.RecordStatus
+	1,  // 30: quipu.v1.TraceEvent.kind:type_name -> quipu.v1.TraceKind
+	2,  // 31: quipu.v1.RecordStatus.state:type_name -> quipu.v1.RecordState
+	32, // 32: quipu.v1.CommitOffsetsRequest.offsets:type_name -> quipu.v1.OffsetCommit
+	46, // 33: quipu.v1.OffsetCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	34, // 34: quipu.v1.CommitOffsetsResponse.outcomes:type_name -> quipu.v1.OffsetCommitOutcome
+	3,  // 35: quipu.v1.FetchOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
+	46, // 36: quipu.v1.GroupOffset.error:type_name -> quipu.v1.ErrorDetail
+	37, // 37: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
+	3,  // 38: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
+	45, // 39: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
+	46, // 40: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
+	40, // 41: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
+	4,  // 42: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
+	15, // 43: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
+	17, // 44: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
+	20, // 45: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
+	22, // 46: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
+	24, // 47: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
+	26, // 48: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
+	30, // 49: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
+	33, // 50: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
+	36, // 51: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
+	39, // 52: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
+	11, // 53: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
+	16, // 54: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
+	19, // 55: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
+	21, // 56: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
+	23, // 57: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
+	25, // 58: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
+	27, // 59: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
+	31, // 60: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
+	35, // 61: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
+	38, // 62: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
+	41, // 63: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
+	53, // [53:64] is the sub-list for method output_type
+	42, // [42:53] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_group_proto_init() }
@@ -3581,23 +3933,24 @@ func file_quipu_v1_group_proto_init() {
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_log_proto_init()
 	file_quipu_v1_group_proto_msgTypes[1].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[2].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[6].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[12].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[14].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[28].OneofWrappers = []any{
+	file_quipu_v1_group_proto_msgTypes[3].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[5].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[9].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[17].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[31].OneofWrappers = []any{
 		(*OffsetCommitOutcome_NextOffset)(nil),
 		(*OffsetCommitOutcome_Error)(nil),
 	}
-	file_quipu_v1_group_proto_msgTypes[31].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[34].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[37].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_group_proto_rawDesc), len(file_quipu_v1_group_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   38,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

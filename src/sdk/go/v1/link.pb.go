@@ -1949,7 +1949,9 @@ type DescribeOriginResponse struct {
 	Partners []*RemoteCluster `protobuf:"bytes,6,rep,name=partners,proto3" json:"partners,omitempty"`
 	// True if the response has all topics. False if the newest ones can be missing, because the node
 	// does not reach a majority of its cluster.
-	Complete      bool `protobuf:"varint,7,opt,name=complete,proto3" json:"complete,omitempty"`
+	Complete bool `protobuf:"varint,7,opt,name=complete,proto3" json:"complete,omitempty"`
+	// The exchanges and bindings, opaque to other programs. Only on the first page.
+	Topology      []byte `protobuf:"bytes,8,opt,name=topology,proto3" json:"topology,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2031,6 +2033,13 @@ func (x *DescribeOriginResponse) GetComplete() bool {
 		return x.Complete
 	}
 	return false
+}
+
+func (x *DescribeOriginResponse) GetTopology() []byte {
+	if x != nil {
+		return x.Topology
+	}
+	return nil
 }
 
 // Another cluster.
@@ -3165,7 +3174,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
 	"definition\x18\x03 \x01(\fR\n" +
-	"definition\"\xa6\x02\n" +
+	"definition\"\xc2\x02\n" +
 	"\x16DescribeOriginResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12-\n" +
@@ -3174,7 +3183,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x12\x18\n" +
 	"\aservers\x18\x05 \x03(\tR\aservers\x123\n" +
 	"\bpartners\x18\x06 \x03(\v2\x17.quipu.v1.RemoteClusterR\bpartners\x12\x1a\n" +
-	"\bcomplete\x18\a \x01(\bR\bcomplete\"L\n" +
+	"\bcomplete\x18\a \x01(\bR\bcomplete\x12\x1a\n" +
+	"\btopology\x18\b \x01(\fR\btopology\"L\n" +
 	"\rRemoteCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +

@@ -164,7 +164,9 @@ type Delivery struct {
 	// The offset of the record in the partition.
 	Offset uint64 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The time when the leader appended the record, in milliseconds since the Unix epoch.
-	AppendTimeMs  int64 `protobuf:"varint,7,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	AppendTimeMs int64 `protobuf:"varint,7,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	// True if a worker may have seen the record before. A postponed delivery counts.
+	Redelivered   bool `protobuf:"varint,8,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -246,6 +248,13 @@ func (x *Delivery) GetAppendTimeMs() int64 {
 		return x.AppendTimeMs
 	}
 	return 0
+}
+
+func (x *Delivery) GetRedelivered() bool {
+	if x != nil {
+		return x.Redelivered
+	}
+	return false
 }
 
 // Response of Receive.
@@ -1555,7 +1564,7 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"repetition\x12!\n" +
 	"\fdead_letters\x18\t \x01(\bR\vdeadLettersB\n" +
 	"\n" +
-	"\b_wait_ms\"\xdd\x01\n" +
+	"\b_wait_ms\"\xff\x01\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12+\n" +
 	"\x06record\x18\x02 \x01(\v2\x13.quipu.v1.LogRecordR\x06record\x12\x18\n" +
@@ -1563,7 +1572,8 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x05 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x04R\x06offset\x12$\n" +
-	"\x0eappend_time_ms\x18\a \x01(\x03R\fappendTimeMs\"\x96\x01\n" +
+	"\x0eappend_time_ms\x18\a \x01(\x03R\fappendTimeMs\x12 \n" +
+	"\vredelivered\x18\b \x01(\bR\vredelivered\"\x96\x01\n" +
 	"\x0fReceiveResponse\x122\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x12.quipu.v1.DeliveryR\n" +

@@ -11,7 +11,7 @@ fn add(offsets: Range<u64>, reset_id: u64) -> Command {
     let records = offsets
         .filter(|offset| offset % 2 == 0)
         .map(|offset| UpcomingRecord { offset, ..UpcomingRecord::default() });
-    let upcoming = Upcoming { start, end, records: records.collect(), expired: Vec::new() };
+    let upcoming = Upcoming { start, end, records: records.collect(), ..Upcoming::default() };
     Command::AddRecords(AddRecords {
         group: group("q"),
         upcoming,

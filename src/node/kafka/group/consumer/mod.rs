@@ -386,11 +386,10 @@ impl Consumers {
             client_id,
             rack: text(&request.rack_id, former.map(|former| &former.rack)),
             node: self.context.node().id().0,
-            session: 0,
             join_id: Uuid::new_v4().into(),
             kafka: Some(kafka),
-            classic: None,
             address,
+            ..Member::default()
         }
     }
 

@@ -74,6 +74,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_MESSAGE_TOO_LARGE: _ClassVar[ErrorReason]
     ERROR_REASON_BUCKET_UNAVAILABLE: _ClassVar[ErrorReason]
     ERROR_REASON_SESSION_EXPIRED: _ClassVar[ErrorReason]
+    ERROR_REASON_UNKNOWN_EXCHANGE: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_INVALID_FIELD: ErrorReason
 ERROR_REASON_INVALID_NAME: ErrorReason
@@ -139,6 +140,7 @@ ERROR_REASON_RECEIPT_LOST: ErrorReason
 ERROR_REASON_MESSAGE_TOO_LARGE: ErrorReason
 ERROR_REASON_BUCKET_UNAVAILABLE: ErrorReason
 ERROR_REASON_SESSION_EXPIRED: ErrorReason
+ERROR_REASON_UNKNOWN_EXCHANGE: ErrorReason
 HANDLING_FIELD_NUMBER: _ClassVar[int]
 handling: _descriptor.FieldDescriptor
 

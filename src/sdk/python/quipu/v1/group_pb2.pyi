@@ -83,7 +83,7 @@ class TopicPartitions(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CreateGroupRequest(_message.Message):
-    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "webhook")
+    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +96,9 @@ class CreateGroupRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
     WEBHOOK_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_FIRST_FIELD_NUMBER: _ClassVar[int]
+    MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
     name: str
     mode: GroupMode
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -108,7 +111,47 @@ class CreateGroupRequest(_message.Message):
     ttl_ms: int
     breaker_failures: int
     webhook: Webhook
-    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ...) -> None: ...
+    returned_first: bool
+    max_length: MaxLength
+    dead_letter_route: DeadLetterRoute
+    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
+
+class MaxLength(_message.Message):
+    __slots__ = ("records", "reject_new")
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    REJECT_NEW_FIELD_NUMBER: _ClassVar[int]
+    records: int
+    reject_new: bool
+    def __init__(self, records: _Optional[int] = ..., reject_new: bool = ...) -> None: ...
+
+class DeadLetterRoute(_message.Message):
+    __slots__ = ("exchange", "routing_key")
+    EXCHANGE_FIELD_NUMBER: _ClassVar[int]
+    ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
+    exchange: str
+    routing_key: str
+    def __init__(self, exchange: _Optional[str] = ..., routing_key: _Optional[str] = ...) -> None: ...
+
+class Declaration(_message.Message):
+    __slots__ = ("virtual_host", "name", "exclusive", "auto_delete", "arguments")
+    class ArgumentsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    VIRTUAL_HOST_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
+    AUTO_DELETE_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    virtual_host: str
+    name: str
+    exclusive: bool
+    auto_delete: bool
+    arguments: _containers.ScalarMap[str, str]
+    def __init__(self, virtual_host: _Optional[str] = ..., name: _Optional[str] = ..., exclusive: bool = ..., auto_delete: bool = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Webhook(_message.Message):
     __slots__ = ("url", "secrets", "concurrency", "timeout_ms")
@@ -160,7 +203,7 @@ class CreateGroupResponse(_message.Message):
     def __init__(self, group: _Optional[_Union[Group, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
-    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook")
+    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "declaration")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +220,10 @@ class Group(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
     WEBHOOK_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_FIRST_FIELD_NUMBER: _ClassVar[int]
+    MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
+    DECLARATION_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     mode: GroupMode
@@ -193,7 +240,11 @@ class Group(_message.Message):
     ttl_ms: int
     breaker_failures: int
     webhook: WebhookSummary
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ...) -> None: ...
+    returned_first: bool
+    max_length: MaxLength
+    dead_letter_route: DeadLetterRoute
+    declaration: Declaration
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "rack", "node_id", "partition_count", "address", "lag", "stalled_since_ms")
@@ -284,20 +335,26 @@ class ListGroupsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupSummary, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AlterGroupRequest(_message.Message):
-    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "webhook")
+    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
     WEBHOOK_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_FIRST_FIELD_NUMBER: _ClassVar[int]
+    MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
     group: str
     max_attempts: int
     paused: bool
     ttl_ms: int
     breaker_failures: int
     webhook: Webhook
-    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ...) -> None: ...
+    returned_first: bool
+    max_length: MaxLength
+    dead_letter_route: DeadLetterRoute
+    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
 
 class AlterGroupResponse(_message.Message):
     __slots__ = ("group",)
@@ -521,20 +578,22 @@ class FetchOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ResetOffsetsRequest(_message.Message):
-    __slots__ = ("group", "topics", "target", "validate_only", "page_token", "keep_dead_letters")
+    __slots__ = ("group", "topics", "target", "validate_only", "page_token", "keep_dead_letters", "keep_leased")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     KEEP_DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_LEASED_FIELD_NUMBER: _ClassVar[int]
     group: str
     topics: _containers.RepeatedCompositeFieldContainer[TopicPartitions]
     target: _log_pb2.OffsetSpec
     validate_only: bool
     page_token: str
     keep_dead_letters: bool
-    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., target: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., validate_only: bool = ..., page_token: _Optional[str] = ..., keep_dead_letters: bool = ...) -> None: ...
+    keep_leased: bool
+    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., target: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., validate_only: bool = ..., page_token: _Optional[str] = ..., keep_dead_letters: bool = ..., keep_leased: bool = ...) -> None: ...
 
 class OffsetReset(_message.Message):
     __slots__ = ("topic", "partition", "old_offset", "new_offset", "error", "unfinished")

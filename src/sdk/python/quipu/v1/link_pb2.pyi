@@ -351,7 +351,7 @@ class GroupName(_message.Message):
     def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., definition: _Optional[bytes] = ...) -> None: ...
 
 class DescribeOriginResponse(_message.Message):
-    __slots__ = ("cluster_id", "topics", "groups", "next_page_token", "servers", "partners", "complete")
+    __slots__ = ("cluster_id", "topics", "groups", "next_page_token", "servers", "partners", "complete", "topology")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
@@ -359,6 +359,7 @@ class DescribeOriginResponse(_message.Message):
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    TOPOLOGY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     topics: _containers.RepeatedCompositeFieldContainer[OriginTopic]
     groups: _containers.RepeatedCompositeFieldContainer[GroupName]
@@ -366,7 +367,8 @@ class DescribeOriginResponse(_message.Message):
     servers: _containers.RepeatedScalarFieldContainer[str]
     partners: _containers.RepeatedCompositeFieldContainer[RemoteCluster]
     complete: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[OriginTopic, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[GroupName, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., partners: _Optional[_Iterable[_Union[RemoteCluster, _Mapping]]] = ..., complete: bool = ...) -> None: ...
+    topology: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[OriginTopic, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[GroupName, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., partners: _Optional[_Iterable[_Union[RemoteCluster, _Mapping]]] = ..., complete: bool = ..., topology: _Optional[bytes] = ...) -> None: ...
 
 class RemoteCluster(_message.Message):
     __slots__ = ("cluster_id", "addresses")

@@ -27,7 +27,7 @@ from quipu.v1 import error_pb2 as quipu_dot_v1_dot_error__pb2
 from quipu.v1 import record_pb2 as quipu_dot_v1_dot_record__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quipu/v1/queue.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xca\x01\n\x0eReceiveRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x13\n\x0bmax_records\x18\x02 \x01(\r\x12\x10\n\x08lease_ms\x18\x03 \x01(\x04\x12\x14\n\x07wait_ms\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x0f\n\x07\x63\x61ll_id\x18\x05 \x01(\x04\x12\x13\n\x0bis_repeated\x18\x06 \x01(\x08\x12\x10\n\x08group_id\x18\x07 \x01(\t\x12\x12\n\nrepetition\x18\x08 \x01(\r\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\t \x01(\x08\x42\n\n\x08_wait_ms\"\x9b\x01\n\x08\x44\x65livery\x12\x0f\n\x07receipt\x18\x01 \x01(\t\x12#\n\x06record\x18\x02 \x01(\x0b\x32\x13.quipu.v1.LogRecord\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\r\n\x05topic\x18\x04 \x01(\t\x12\x11\n\tpartition\x18\x05 \x01(\r\x12\x0e\n\x06offset\x18\x06 \x01(\x04\x12\x16\n\x0e\x61ppend_time_ms\x18\x07 \x01(\x03\"v\n\x0fReceiveResponse\x12&\n\ndeliveries\x18\x01 \x03(\x0b\x32\x12.quipu.v1.Delivery\x12\x10\n\x08group_id\x18\x02 \x01(\t\x12)\n\nqueue_full\x18\x15 \x01(\x0b\x32\x15.quipu.v1.ErrorDetail\"\x1e\n\nAckRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\"\x1b\n\x0b\x41\x63kResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"\x85\x01\n\x0bNackRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x1b\n\x0eretry_after_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08postpone\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x65\x61\x64_letter\x18\x05 \x01(\x08\x42\x11\n\x0f_retry_after_ms\"\x1c\n\x0cNackResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"H\n\rExtendRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x10\n\x08lease_ms\x18\x02 \x01(\x04\x12\x13\n\x0bmay_shorten\x18\x03 \x01(\x08\"\x1e\n\x0e\x45xtendResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"\xcd\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12+\n\x07receive\x18\x02 \x01(\x0b\x32\x18.quipu.v1.ReceiveRequestH\x00\x12#\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x14.quipu.v1.AckRequestH\x00\x12%\n\x04nack\x18\x04 \x01(\x0b\x32\x15.quipu.v1.NackRequestH\x00\x12)\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x17.quipu.v1.ExtendRequestH\x00\x42\x06\n\x04\x63\x61ll\"\xfd\x01\n\x0cWorkResponse\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12,\n\x07receive\x18\x02 \x01(\x0b\x32\x19.quipu.v1.ReceiveResponseH\x00\x12$\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x15.quipu.v1.AckResponseH\x00\x12&\n\x04nack\x18\x04 \x01(\x0b\x32\x16.quipu.v1.NackResponseH\x00\x12*\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x18.quipu.v1.ExtendResponseH\x00\x12&\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x15.quipu.v1.ErrorDetailH\x00\x42\t\n\x07outcome\"\xe0\x01\n\x12\x46\x61iledRecordFilter\x12\r\n\x05group\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x10\n\x08retrying\x18\x03 \x01(\x08\x12\r\n\x05topic\x18\x04 \x01(\t\x12\x16\n\tpartition\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x06offset\x18\x06 \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0f\x66\x61iled_until_ms\x18\x07 \x01(\x03H\x02\x88\x01\x01\x12\x13\n\x0b\x65xact_error\x18\x08 \x01(\x08\x42\x0c\n\n_partitionB\t\n\x07_offsetB\x12\n\x10_failed_until_ms\"\xc3\x01\n\x0c\x46\x61iledRecord\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x11\n\tfailed_ms\x18\x06 \x01(\x03\x12\x0f\n\x07is_dead\x18\x07 \x01(\x08\x12#\n\x06record\x18\x08 \x01(\x0b\x32\x13.quipu.v1.LogRecord\x12\x17\n\x0f\x66irst_failed_ms\x18\t \x01(\x03\"\x85\x01\n\x18ListFailedRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x14\n\x0cwith_records\x18\x04 \x01(\x08\"]\n\x19ListFailedRecordsResponse\x12\'\n\x07records\x18\x01 \x03(\x0b\x32\x16.quipu.v1.FailedRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"q\n\x15RedriveRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x13\n\x0bmax_records\x18\x02 \x01(\x04\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\"K\n\x16RedriveRecordsResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x04\x12\x0f\n\x07\x65xpired\x18\x03 \x01(\x04\"n\n\x12\x44ropRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x13\n\x0bmax_records\x18\x02 \x01(\x04\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\">\n\x13\x44ropRecordsResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x16\n\x0elast_failed_ms\x18\x02 \x01(\x03\x32\xfb\x06\n\x0cQueueService\x12`\n\x07Receive\x12\x18.quipu.v1.ReceiveRequest\x1a\x19.quipu.v1.ReceiveResponse\" \x90\x02\x02\x9a\xb7\x18\x19\n\x10topics_of(group)\"\x05group\x12O\n\x03\x41\x63k\x12\x14.quipu.v1.AckRequest\x1a\x15.quipu.v1.AckResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12R\n\x04Nack\x12\x15.quipu.v1.NackRequest\x1a\x16.quipu.v1.NackResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12X\n\x06\x45xtend\x12\x17.quipu.v1.ExtendRequest\x1a\x18.quipu.v1.ExtendResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12\xb1\x01\n\x04Work\x12\x15.quipu.v1.WorkRequest\x1a\x16.quipu.v1.WorkResponse\"v\x9a\xb7\x18r\n\x18topics_of(receive.group)\"Vreceive.group receipts(ack.receipts) receipts(nack.receipts) receipts(extend.receipts)(\x01\x30\x01\x12\x8c\x01\n\x11ListFailedRecords\x12\".quipu.v1.ListFailedRecordsRequest\x1a#.quipu.v1.ListFailedRecordsResponse\".\x90\x02\x01\x9a\xb7\x18\'\n\x17topics_of(filter.group)\"\x0c\x66ilter.group\x12g\n\x0eRedriveRecords\x12\x1f.quipu.v1.RedriveRecordsRequest\x1a .quipu.v1.RedriveRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\x0c\x66ilter.group\x12^\n\x0b\x44ropRecords\x12\x1c.quipu.v1.DropRecordsRequest\x1a\x1d.quipu.v1.DropRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\x0c\x66ilter.groupB!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quipu/v1/queue.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xca\x01\n\x0eReceiveRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x13\n\x0bmax_records\x18\x02 \x01(\r\x12\x10\n\x08lease_ms\x18\x03 \x01(\x04\x12\x14\n\x07wait_ms\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x0f\n\x07\x63\x61ll_id\x18\x05 \x01(\x04\x12\x13\n\x0bis_repeated\x18\x06 \x01(\x08\x12\x10\n\x08group_id\x18\x07 \x01(\t\x12\x12\n\nrepetition\x18\x08 \x01(\r\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\t \x01(\x08\x42\n\n\x08_wait_ms\"\xb0\x01\n\x08\x44\x65livery\x12\x0f\n\x07receipt\x18\x01 \x01(\t\x12#\n\x06record\x18\x02 \x01(\x0b\x32\x13.quipu.v1.LogRecord\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\r\n\x05topic\x18\x04 \x01(\t\x12\x11\n\tpartition\x18\x05 \x01(\r\x12\x0e\n\x06offset\x18\x06 \x01(\x04\x12\x16\n\x0e\x61ppend_time_ms\x18\x07 \x01(\x03\x12\x13\n\x0bredelivered\x18\x08 \x01(\x08\"v\n\x0fReceiveResponse\x12&\n\ndeliveries\x18\x01 \x03(\x0b\x32\x12.quipu.v1.Delivery\x12\x10\n\x08group_id\x18\x02 \x01(\t\x12)\n\nqueue_full\x18\x15 \x01(\x0b\x32\x15.quipu.v1.ErrorDetail\"\x1e\n\nAckRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\"\x1b\n\x0b\x41\x63kResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"\x85\x01\n\x0bNackRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x1b\n\x0eretry_after_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08postpone\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x65\x61\x64_letter\x18\x05 \x01(\x08\x42\x11\n\x0f_retry_after_ms\"\x1c\n\x0cNackResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"H\n\rExtendRequest\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x10\n\x08lease_ms\x18\x02 \x01(\x04\x12\x13\n\x0bmay_shorten\x18\x03 \x01(\x08\"\x1e\n\x0e\x45xtendResponse\x12\x0c\n\x04lost\x18\x01 \x03(\t\"\xcd\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12+\n\x07receive\x18\x02 \x01(\x0b\x32\x18.quipu.v1.ReceiveRequestH\x00\x12#\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x14.quipu.v1.AckRequestH\x00\x12%\n\x04nack\x18\x04 \x01(\x0b\x32\x15.quipu.v1.NackRequestH\x00\x12)\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x17.quipu.v1.ExtendRequestH\x00\x42\x06\n\x04\x63\x61ll\"\xfd\x01\n\x0cWorkResponse\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12,\n\x07receive\x18\x02 \x01(\x0b\x32\x19.quipu.v1.ReceiveResponseH\x00\x12$\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x15.quipu.v1.AckResponseH\x00\x12&\n\x04nack\x18\x04 \x01(\x0b\x32\x16.quipu.v1.NackResponseH\x00\x12*\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x18.quipu.v1.ExtendResponseH\x00\x12&\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x15.quipu.v1.ErrorDetailH\x00\x42\t\n\x07outcome\"\xe0\x01\n\x12\x46\x61iledRecordFilter\x12\r\n\x05group\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x10\n\x08retrying\x18\x03 \x01(\x08\x12\r\n\x05topic\x18\x04 \x01(\t\x12\x16\n\tpartition\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x06offset\x18\x06 \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0f\x66\x61iled_until_ms\x18\x07 \x01(\x03H\x02\x88\x01\x01\x12\x13\n\x0b\x65xact_error\x18\x08 \x01(\x08\x42\x0c\n\n_partitionB\t\n\x07_offsetB\x12\n\x10_failed_until_ms\"\xc3\x01\n\x0c\x46\x61iledRecord\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x11\n\tfailed_ms\x18\x06 \x01(\x03\x12\x0f\n\x07is_dead\x18\x07 \x01(\x08\x12#\n\x06record\x18\x08 \x01(\x0b\x32\x13.quipu.v1.LogRecord\x12\x17\n\x0f\x66irst_failed_ms\x18\t \x01(\x03\"\x85\x01\n\x18ListFailedRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x14\n\x0cwith_records\x18\x04 \x01(\x08\"]\n\x19ListFailedRecordsResponse\x12\'\n\x07records\x18\x01 \x03(\x0b\x32\x16.quipu.v1.FailedRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"q\n\x15RedriveRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x13\n\x0bmax_records\x18\x02 \x01(\x04\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\"K\n\x16RedriveRecordsResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x04\x12\x0f\n\x07\x65xpired\x18\x03 \x01(\x04\"n\n\x12\x44ropRecordsRequest\x12,\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1c.quipu.v1.FailedRecordFilter\x12\x13\n\x0bmax_records\x18\x02 \x01(\x04\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\">\n\x13\x44ropRecordsResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x16\n\x0elast_failed_ms\x18\x02 \x01(\x03\x32\xfb\x06\n\x0cQueueService\x12`\n\x07Receive\x12\x18.quipu.v1.ReceiveRequest\x1a\x19.quipu.v1.ReceiveResponse\" \x90\x02\x02\x9a\xb7\x18\x19\n\x10topics_of(group)\"\x05group\x12O\n\x03\x41\x63k\x12\x14.quipu.v1.AckRequest\x1a\x15.quipu.v1.AckResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12R\n\x04Nack\x12\x15.quipu.v1.NackRequest\x1a\x16.quipu.v1.NackResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12X\n\x06\x45xtend\x12\x17.quipu.v1.ExtendRequest\x1a\x18.quipu.v1.ExtendResponse\"\x1b\x90\x02\x02\x9a\xb7\x18\x14\"\x12receipts(receipts)\x12\xb1\x01\n\x04Work\x12\x15.quipu.v1.WorkRequest\x1a\x16.quipu.v1.WorkResponse\"v\x9a\xb7\x18r\n\x18topics_of(receive.group)\"Vreceive.group receipts(ack.receipts) receipts(nack.receipts) receipts(extend.receipts)(\x01\x30\x01\x12\x8c\x01\n\x11ListFailedRecords\x12\".quipu.v1.ListFailedRecordsRequest\x1a#.quipu.v1.ListFailedRecordsResponse\".\x90\x02\x01\x9a\xb7\x18\'\n\x17topics_of(filter.group)\"\x0c\x66ilter.group\x12g\n\x0eRedriveRecords\x12\x1f.quipu.v1.RedriveRecordsRequest\x1a .quipu.v1.RedriveRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\x0c\x66ilter.group\x12^\n\x0b\x44ropRecords\x12\x1c.quipu.v1.DropRecordsRequest\x1a\x1d.quipu.v1.DropRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\x0c\x66ilter.groupB!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,41 +54,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECEIVEREQUEST']._serialized_start=103
   _globals['_RECEIVEREQUEST']._serialized_end=305
   _globals['_DELIVERY']._serialized_start=308
-  _globals['_DELIVERY']._serialized_end=463
-  _globals['_RECEIVERESPONSE']._serialized_start=465
-  _globals['_RECEIVERESPONSE']._serialized_end=583
-  _globals['_ACKREQUEST']._serialized_start=585
-  _globals['_ACKREQUEST']._serialized_end=615
-  _globals['_ACKRESPONSE']._serialized_start=617
-  _globals['_ACKRESPONSE']._serialized_end=644
-  _globals['_NACKREQUEST']._serialized_start=647
-  _globals['_NACKREQUEST']._serialized_end=780
-  _globals['_NACKRESPONSE']._serialized_start=782
-  _globals['_NACKRESPONSE']._serialized_end=810
-  _globals['_EXTENDREQUEST']._serialized_start=812
-  _globals['_EXTENDREQUEST']._serialized_end=884
-  _globals['_EXTENDRESPONSE']._serialized_start=886
-  _globals['_EXTENDRESPONSE']._serialized_end=916
-  _globals['_WORKREQUEST']._serialized_start=919
-  _globals['_WORKREQUEST']._serialized_end=1124
-  _globals['_WORKRESPONSE']._serialized_start=1127
-  _globals['_WORKRESPONSE']._serialized_end=1380
-  _globals['_FAILEDRECORDFILTER']._serialized_start=1383
-  _globals['_FAILEDRECORDFILTER']._serialized_end=1607
-  _globals['_FAILEDRECORD']._serialized_start=1610
-  _globals['_FAILEDRECORD']._serialized_end=1805
-  _globals['_LISTFAILEDRECORDSREQUEST']._serialized_start=1808
-  _globals['_LISTFAILEDRECORDSREQUEST']._serialized_end=1941
-  _globals['_LISTFAILEDRECORDSRESPONSE']._serialized_start=1943
-  _globals['_LISTFAILEDRECORDSRESPONSE']._serialized_end=2036
-  _globals['_REDRIVERECORDSREQUEST']._serialized_start=2038
-  _globals['_REDRIVERECORDSREQUEST']._serialized_end=2151
-  _globals['_REDRIVERECORDSRESPONSE']._serialized_start=2153
-  _globals['_REDRIVERECORDSRESPONSE']._serialized_end=2228
-  _globals['_DROPRECORDSREQUEST']._serialized_start=2230
-  _globals['_DROPRECORDSREQUEST']._serialized_end=2340
-  _globals['_DROPRECORDSRESPONSE']._serialized_start=2342
-  _globals['_DROPRECORDSRESPONSE']._serialized_end=2404
-  _globals['_QUEUESERVICE']._serialized_start=2407
-  _globals['_QUEUESERVICE']._serialized_end=3298
+  _globals['_DELIVERY']._serialized_end=484
+  _globals['_RECEIVERESPONSE']._serialized_start=486
+  _globals['_RECEIVERESPONSE']._serialized_end=604
+  _globals['_ACKREQUEST']._serialized_start=606
+  _globals['_ACKREQUEST']._serialized_end=636
+  _globals['_ACKRESPONSE']._serialized_start=638
+  _globals['_ACKRESPONSE']._serialized_end=665
+  _globals['_NACKREQUEST']._serialized_start=668
+  _globals['_NACKREQUEST']._serialized_end=801
+  _globals['_NACKRESPONSE']._serialized_start=803
+  _globals['_NACKRESPONSE']._serialized_end=831
+  _globals['_EXTENDREQUEST']._serialized_start=833
+  _globals['_EXTENDREQUEST']._serialized_end=905
+  _globals['_EXTENDRESPONSE']._serialized_start=907
+  _globals['_EXTENDRESPONSE']._serialized_end=937
+  _globals['_WORKREQUEST']._serialized_start=940
+  _globals['_WORKREQUEST']._serialized_end=1145
+  _globals['_WORKRESPONSE']._serialized_start=1148
+  _globals['_WORKRESPONSE']._serialized_end=1401
+  _globals['_FAILEDRECORDFILTER']._serialized_start=1404
+  _globals['_FAILEDRECORDFILTER']._serialized_end=1628
+  _globals['_FAILEDRECORD']._serialized_start=1631
+  _globals['_FAILEDRECORD']._serialized_end=1826
+  _globals['_LISTFAILEDRECORDSREQUEST']._serialized_start=1829
+  _globals['_LISTFAILEDRECORDSREQUEST']._serialized_end=1962
+  _globals['_LISTFAILEDRECORDSRESPONSE']._serialized_start=1964
+  _globals['_LISTFAILEDRECORDSRESPONSE']._serialized_end=2057
+  _globals['_REDRIVERECORDSREQUEST']._serialized_start=2059
+  _globals['_REDRIVERECORDSREQUEST']._serialized_end=2172
+  _globals['_REDRIVERECORDSRESPONSE']._serialized_start=2174
+  _globals['_REDRIVERECORDSRESPONSE']._serialized_end=2249
+  _globals['_DROPRECORDSREQUEST']._serialized_start=2251
+  _globals['_DROPRECORDSREQUEST']._serialized_end=2361
+  _globals['_DROPRECORDSRESPONSE']._serialized_start=2363
+  _globals['_DROPRECORDSRESPONSE']._serialized_end=2425
+  _globals['_QUEUESERVICE']._serialized_start=2428
+  _globals['_QUEUESERVICE']._serialized_end=3319
 # @@protoc_insertion_point(module_scope)

@@ -31,7 +31,7 @@ class ReceiveRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: bool = ..., group_id: _Optional[str] = ..., repetition: _Optional[int] = ..., dead_letters: bool = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("receipt", "record", "attempt", "topic", "partition", "offset", "append_time_ms")
+    __slots__ = ("receipt", "record", "attempt", "topic", "partition", "offset", "append_time_ms", "redelivered")
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class Delivery(_message.Message):
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     APPEND_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    REDELIVERED_FIELD_NUMBER: _ClassVar[int]
     receipt: str
     record: _record_pb2.LogRecord
     attempt: int
@@ -46,7 +47,8 @@ class Delivery(_message.Message):
     partition: int
     offset: int
     append_time_ms: int
-    def __init__(self, receipt: _Optional[str] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., attempt: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., append_time_ms: _Optional[int] = ...) -> None: ...
+    redelivered: bool
+    def __init__(self, receipt: _Optional[str] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., attempt: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., redelivered: bool = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
     __slots__ = ("deliveries", "group_id", "queue_full")
