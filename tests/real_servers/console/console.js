@@ -11,7 +11,7 @@ const bucket = fs.mkdtempSync('bucket-')
 const PHONE = { width: 390, height: 800 }
 const DESKTOP = { width: 1280, height: 800 }
 const SCREENS = ['cluster', 'topics', 'topic/orders', 'topic/orders/partitions', 'groups',
-  'group/billing', 'queues', 'queue/emails', 'links', 'users', 'trace/other/0/0']
+  'group/billing', 'queues', 'queue/emails', 'exchanges', 'links', 'users', 'trace/other/0/0']
 // Not UTC, so that a time in the wrong zone fails the test.
 const ZONE = { id: 'Asia/Kolkata', aheadMs: 5.5 * 36e5 }
 // The browser reports each response with such a status as an error. Some steps provoke them.
@@ -43,6 +43,7 @@ async function main() {
       await showProtobuf(page, topic)
       await changeSettings(page, topic)
       await createQueues(page, topic)
+      await bindQueue(page, topic)
       await deleteThings(page, topic)
       await listClients(page)
     }
@@ -546,6 +547,37 @@ async function createQueues(page, topic) {
   assert.equal(await row(jobs).count(), 0)
   await page.goto(`${NODE}/#group/${jobs}`)
   await page.locator('nav [aria-current]', { hasText: 'Queues' }).waitFor()
+}
+
+async function bindQueue(page, topic) {
+  const { button, field, fits, heading, open, row, submit } = partsOf(page)
+  const name = `${topic}-events`, queue = `${topic}-jobs`
+
+  console.log('create an exchange, and bind a queue to it')
+  await open('exchanges')
+  await button('New exchange').click()
+  await field(/^Name/).fill(name)
+  await field(/^Type/).selectOption('EXCHANGE_TYPE_TOPIC')
+  await submit('Create')
+  await heading('topic exchange')
+  await button('Bind…').click()
+  await field(/^Name/).fill(queue)
+  await field(/^Key/).fill('order.*')
+  await submit('Bind')
+  await row('order.*').waitFor()
+  await fits()
+
+  console.log('remove the binding on the screen of its queue, and delete the exchange')
+  await open(`queue/${queue}`)
+  await button('Unbind…').click()
+  await submit('Unbind')
+  await row('order.*').waitFor({ state: 'detached' })
+  await open(`exchange/${name}`)
+  await button('Delete…').click()
+  await field('to confirm').fill(name)
+  await submit('Delete')
+  await heading('Exchanges')
+  await row(name).waitFor({ state: 'detached' })
 }
 
 async function deleteThings(page, topic) {

@@ -5,6 +5,7 @@ import { call } from './calls.js'
 import { clients } from './clients.js'
 import { cluster, isHealthy } from './cluster.js'
 import { h, morph, withCommands } from './elements.js'
+import { exchange, exchanges } from './exchanges.js'
 import { group, groups, queues } from './groups.js'
 import { links } from './links.js'
 import { measure } from './metrics.js'
@@ -16,14 +17,17 @@ import { trace } from './trace.js'
 import { users } from './users.js'
 
 const REFRESH_MS = 2000
-const SCREENS =
-  { cluster, topics, topic, trace, groups, group, queues, queue: group, clients, links, users }
+const SCREENS = {
+  cluster, topics, topic, trace, groups, group, queues, queue: group, exchanges, exchange, clients,
+  links, users,
+}
 // The screens of each link in the navigation.
 const SECTIONS = {
   cluster: ['cluster'],
   topics: ['topics', 'topic', 'trace'],
   groups: ['groups', 'group'],
   queues: ['queues', 'queue'],
+  exchanges: ['exchanges', 'exchange'],
   clients: ['clients'],
   links: ['links'],
   users: ['users'],
@@ -105,7 +109,8 @@ function badge(section) {
 
 function find({ target }) {
   page.search = target.value
-  if (!['topics', 'groups', 'queues'].includes(address().screen)) location.hash = 'topics'
+  const lists = ['topics', 'groups', 'queues', 'exchanges']
+  if (!lists.includes(address().screen)) location.hash = 'topics'
   draw()
 }
 

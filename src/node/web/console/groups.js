@@ -3,6 +3,7 @@
 import { address, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
 import { ask, button, figures, h, link, report, table, terminal, time } from './elements.js'
+import { bindingsOf } from './exchanges.js'
 import { lastHour } from './history.js'
 import { sumOf, trend } from './metrics.js'
 import { page } from './page.js'
@@ -167,6 +168,7 @@ export async function group(name) {
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
   const hasFilters = !['GROUP_MODE_LINK', 'GROUP_MODE_CLASSIC'].includes(group.mode)
   const filters = hasFilters ? subscriptions(group, isQueue(group)) : []
+  if (isQueue(group)) filters.push(await bindingsOf(name))
   const content = await (isQueue(group) ? queue : consumerGroup)(group, offsets, filters)
   return [title, transactions, content]
 }

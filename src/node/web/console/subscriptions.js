@@ -25,8 +25,13 @@ export function subscriptions(group, isQueue) {
   ]
 }
 
-const settingsOf = ({ max_attempts, ttl_ms, breaker_failures, webhook }) => [
-  some(max_attempts, 'attempt'),
+const settingsOf = ({
+  max_attempts, ttl_ms, breaker_failures, webhook, max_length, dead_letter_route: route, members,
+}) => [
+  max_attempts > 0 ? some(max_attempts, 'attempt') : 'any number of attempts',
+  max_length && `at most ${some(Number(max_length.records), 'waiting record')}`,
+  route && `dead letters go to ${route.exchange || route.routing_key || 'the queue of their key'}`,
+  members.length > 0 && some(members.length, 'AMQP consumer'),
   ttl_ms > 0 && `records expire after ${duration(Number(ttl_ms))}`,
   breaker_failures > 0 && `circuit breaker after ${some(breaker_failures, 'failed record')}`,
   webhook && `webhook at ${webhook.host || 'a URL that this cluster lacks'}`,
@@ -73,14 +78,14 @@ const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask
   action: 'Save',
   fields: [
     { name: 'attempts', label: 'Attempts before a record is a dead letter',
-      type: 'number', min: 1, value: `${max_attempts}` },
+      type: 'number', min: 1, value: `${max_attempts || ''}` },
     { name: 'ttl', label: 'Seconds until a record expires (0 for never)',
       type: 'number', step: 'any', value: `${ttl_ms / 1000}` },
     { name: 'breaker', label: 'Failed records that open the circuit breaker (0 for never)',
       type: 'number', value: `${breaker_failures}` },
   ],
   run: ({ attempts, ttl, breaker }) => change('AlterGroup',
-    { group: name, max_attempts: Number(attempts), ttl_ms: Math.round(ttl * 1000),
+    { group: name, max_attempts: Number(attempts) || undefined, ttl_ms: Math.round(ttl * 1000),
       breaker_failures: Number(breaker) }),
 })
 
