@@ -21,6 +21,7 @@ extern crate macro_rules_attribute;
 #[macro_use]
 mod seeds;
 
+mod amqp;
 mod bucket;
 mod cluster;
 mod disk;

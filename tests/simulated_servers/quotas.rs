@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
+use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{
     Client, ClientConfig, Codec, ConsumerConfig, NewTopic, OffsetSpec, ProducerConfig,
     ProducerRecord, Token,
@@ -14,6 +15,7 @@ use quipu::proto::v1::{
     Grant, GroupMode, OffsetCommit, Permission, Quota, ReceiveRequest,
 };
 use quipu::tls::connect_lazy;
+use quipu_testing::amqp;
 use quipu_testing::kafka::{self, batch, produce};
 use quipu_testing::load::{TOPIC, read_all};
 use quipu_testing::tls::{admin_token, authorities, optional};
@@ -245,4 +247,51 @@ async fn many_producers_far_above_the_quota_lose_nothing() {
     futures_util::future::join_all((0..50).map(async |_| send(&shop.client(), 10).await)).await;
     expect_rate("writes", 500, started);
     assert_eq!(read_all(&shop.admin).await[&0].len(), 500);
+}
+
+#[apply(simulated)]
+async fn amqp_clients_keep_the_quotas() {
+    const MESSAGES: usize = 200;
+    let shop = Shop::with(Quota::default()).await;
+    create_queue(&shop.admin).await;
+    let limits = Quota {
+        write_bytes_per_second: Some(RATE),
+        read_bytes_per_second: Some(RATE),
+        connections: Some(1),
+        partitions: Some(1),
+        ..Quota::default()
+    };
+    shop.admin.call(change(limits)).await.unwrap();
+    let log_in =
+        async || amqp::Client::log_in(shop.cluster.addresses()[0], &optional(), &shop.token).await;
+    let mut client = log_in().await.unwrap();
+    assert_eq!(log_in().await.map(drop).unwrap_err().code, 530, "a second connection");
+
+    let started = Instant::now();
+    for _ in 0..MESSAGES {
+        client.publish("", TOPIC, &"x".repeat(VALUE_BYTES)).await.unwrap();
+    }
+    expect_rate("publishes", MESSAGES, started);
+    let started = Instant::now();
+    client.consume(TOPIC, 5).await.unwrap();
+    for _ in 0..MESSAGES {
+        let delivery = client.delivery().await.unwrap();
+        client.ack(&delivery).await.unwrap();
+    }
+    expect_rate("deliveries", MESSAGES, started);
+    client.declare(QueueDeclare::default()).await.unwrap();
+    let refused = client.declare(QueueDeclare::default()).await.unwrap_err();
+    assert!(refused.text.contains("quota"), "{refused:?}");
+}
+
+/// Creates a queue with the name of the topic.
+async fn create_queue(admin: &Client) {
+    let queue = CreateGroupRequest {
+        name: TOPIC.to_owned(),
+        topics: vec![TOPIC.to_owned()],
+        mode: GroupMode::Queue.into(),
+        start: Some(OffsetSpec::Earliest.into()),
+        ..Default::default()
+    };
+    admin.create_group(queue).await.unwrap();
 }

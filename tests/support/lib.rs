@@ -21,6 +21,7 @@
 #![allow(missing_docs, reason = "only tests use this crate")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+pub mod amqp;
 mod cluster;
 mod delegate;
 mod files;

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{Client, NewTopic, OffsetSpec};
 use quipu::cluster::command::{CommandKind, SetUser, User};
 use quipu::proto::v1::{
-    AckRequest, AlterGroupRequest, CreateGroupRequest, DescribeBucketRequest, GroupMode,
-    NackRequest, ReceiveRequest, RestoreRequest, SetBucketRequest, UnsubscribeRequest,
-    WriteRequest,
+    AckRequest, AlterGroupRequest, CreateGroupRequest, DeleteExchangeRequest,
+    DescribeBucketRequest, GroupMode, NackRequest, ReceiveRequest, RestoreRequest,
+    SetBucketRequest, UnsubscribeRequest, WriteRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
@@ -20,7 +21,7 @@ use super::{
     start_cluster, wait_for_backup, whole,
 };
 use crate::cluster::Cluster;
-use crate::kernel;
+use crate::{amqp, kernel};
 
 async fn create_group(
     client: &Client,
@@ -350,4 +351,22 @@ async fn a_restore_names_a_new_topic_that_was_compacted_while_the_clock_was_behi
     let losses = bucket.last_restore.unwrap().losses;
     let expected = format!("{TOPIC}/0: the clocks were wrong");
     assert!(losses.iter().any(|loss| loss.starts_with(&expected)), "{losses:?}");
+}
+
+#[apply(simulated)]
+async fn a_restore_has_the_exchanges_and_bindings_of_its_time() {
+    let site = Site::start(1).await;
+    let mut client = amqp::connect(&site.cluster, 1).await;
+    amqp::declare_events(&mut client).await;
+    client.declare(QueueDeclare { exclusive: true, ..QueueDeclare::default() }).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    sleep(Duration::from_secs(1)).await;
+    let delete = DeleteExchangeRequest { name: "events".to_owned(), force: true };
+    site.client.call(delete).await.unwrap();
+    wait_for_backup(&site.client).await;
+
+    let copy = restore_copy(time_ms).await;
+    amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
+    assert_eq!(copy.client().list_topics("amq.").await.unwrap(), []);
 }

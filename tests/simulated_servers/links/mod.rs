@@ -9,6 +9,7 @@ pub mod progress;
 use std::collections::HashSet;
 use std::time::Duration;
 
+use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, Event, GroupConsumerConfig, GroupEvent, GroupStart,
     NewTopic, OffsetSpec, Producer, ProducerConfig, ProducerRecord, Record,
@@ -19,13 +20,14 @@ use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
+use quipu_testing::amqp::Confirm;
 use quipu_testing::tls::{self, is_required, origin_access};
 use quipu_testing::{leader, transactions, wait_for};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::kernel;
 use crate::node::Node;
+use crate::{amqp, kernel};
 
 pub const LINK: &str = "hq";
 
@@ -648,4 +650,19 @@ async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
     let others = [second, third].map(|node| node.address().to_string());
     owners::promote(&Client::new(tls::client_config(others)).unwrap(), true).await;
     assert_eq!(refusal().await, Some(ErrorReason::LeaderNotAvailable));
+}
+
+#[apply(simulated)]
+async fn exchanges_and_bindings_move_with_their_queues() {
+    let clusters = Clusters::start().await;
+    let mut owner = amqp::connect(&clusters.origin, 1).await;
+    amqp::declare_events(&mut owner).await;
+    // This queue ends with its connection, so the link leaves it out.
+    owner.declare(QueueDeclare { exclusive: true, ..QueueDeclare::default() }).await.unwrap();
+    let mirror = clusters.mirror.client();
+    mirror.create_link(clusters.request(&["*"])).await.unwrap();
+    clusters.wait_for_copies(1, 1).await;
+    promote(&mirror, promotion(false)).await;
+    amqp::expect_events(&mut amqp::connect(&clusters.mirror, 2).await).await;
+    assert_ne!(owner.publish("events", "order.paid", "late").await, Ok(Confirm::Stored));
 }

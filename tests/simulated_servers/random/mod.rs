@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `faults` | the faults and their schedule |
+//! | `amqp` | publishers, consumers, bindings and temporary queues of AMQP clients |
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
 //! | `moves` | clusters that take over a topic from each other |
@@ -10,6 +11,7 @@
 //! | `shares` | share consumers of Kafka |
 //! | `webhooks` | a queue whose endpoint refuses some keys, and is down at times |
 
+mod amqp;
 mod bucket;
 mod clients;
 mod faults;
@@ -84,6 +86,11 @@ fn queues_finish_each_record_once() {
 #[test]
 fn share_consumers_settle_each_record_once() {
     SEEDS.run(shares::run);
+}
+
+#[test]
+fn amqp_clients_lose_no_confirmed_message() {
+    SEEDS.run(amqp::run);
 }
 
 #[test]

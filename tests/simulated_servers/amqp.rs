@@ -1,0 +1,357 @@
+//! AMQP clients on several nodes, and together with the other features. The applications in
+//! `tests/real_servers/amqp` show that real libraries work.
+
+use std::time::{Duration, Instant};
+
+use quipu::amqp::codec::methods::{
+    BasicConsume, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
+};
+use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
+use quipu::client::{NewTopic, OffsetSpec};
+use quipu::proto::v1::{
+    AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, LogRecord, PublishRequest,
+    SubscribeRequest,
+};
+use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message};
+use quipu_testing::queues::{self, send_one};
+use quipu_testing::wait_for;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Cluster;
+
+const JOBS: &str = "jobs";
+
+pub async fn connect(cluster: &Cluster, node: usize) -> Client {
+    Client::connect(cluster.nodes[node - 1].address()).await.unwrap()
+}
+
+/// Starts a cluster with the queue [`JOBS`], and connects to the first node.
+async fn start(nodes: u64, arguments: Table) -> (Cluster, Client) {
+    let cluster = Cluster::start(nodes).await;
+    let mut client = connect(&cluster, 1).await;
+    client.declare(durable(JOBS, arguments)).await.unwrap();
+    (cluster, client)
+}
+
+async fn publish(client: &mut Client, bodies: &[&str]) {
+    for body in bodies {
+        assert_eq!(client.publish("", JOBS, body).await, Ok(Confirm::Stored));
+    }
+}
+
+/// Declares an exchange that passes the key `order.paid` to the queue `mails`.
+pub async fn declare_events(client: &mut Client) {
+    client.call(exchange("events", "topic")).await.unwrap();
+    client.declare(durable("mails", Table::default())).await.unwrap();
+    client.call(bind("events", "order.*", "mails")).await.unwrap();
+    assert_eq!(client.publish("events", "order.paid", "before").await, Ok(Confirm::Stored));
+}
+
+/// Checks that a cluster has the state after [`declare_events`].
+pub async fn expect_events(client: &mut Client) {
+    client.call(exchange("events", "topic")).await.unwrap();
+    client.declare(durable("mails", Table::default())).await.unwrap();
+    assert_eq!(client.publish("events", "order.sent", "after").await, Ok(Confirm::Stored));
+    assert_eq!(client.publish("events", "refund", "").await, Ok(Confirm::Returned));
+    assert_eq!(client.drain("mails").await.unwrap(), ["before", "after"]);
+}
+
+async fn has_queue(cluster: &Cluster, name: &str) -> bool {
+    let client = cluster.client();
+    let groups = wait_for("the groups", async || client.list_groups(name).await).await;
+    let topics = wait_for("the topics", async || client.list_topics(name).await).await;
+    !groups.is_empty() || !topics.is_empty()
+}
+
+#[apply(simulated)]
+async fn exchanges_and_messages_survive_a_power_cut_of_all_nodes() {
+    let mut cluster = Cluster::start(3).await;
+    declare_events(&mut connect(&cluster, 1).await).await;
+    cluster.nodes.iter_mut().for_each(crate::node::Node::cut_power);
+    cluster.start_all().await;
+    expect_events(&mut connect(&cluster, 2).await).await;
+}
+
+#[apply(simulated)]
+async fn a_consumer_keeps_its_message_until_its_node_dies() {
+    let (mut cluster, mut client) = start(3, Table::default()).await;
+    publish(&mut client, &["slow"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    assert!(!client.delivery().await.unwrap().is_redelivered);
+    let mut other = connect(&cluster, 2).await;
+    other.consume(JOBS, 1).await.unwrap();
+    assert!(timeout(Duration::from_secs(60), other.delivery()).await.is_err());
+
+    cluster.node(1).kill();
+    let killed = Instant::now();
+    let again = other.delivery().await.unwrap();
+    assert_eq!((&*again.body, again.is_redelivered), ("slow", true));
+    assert!(killed.elapsed() < Duration::from_secs(20), "{:?}", killed.elapsed());
+}
+
+#[apply(simulated)]
+async fn a_node_that_stops_returns_the_messages_of_its_consumers_at_once() {
+    let (mut cluster, mut client) = start(3, Table::default().with("x-delivery-limit", 0)).await;
+    publish(&mut client, &["1"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    client.delivery().await.unwrap();
+    cluster.node(1).terminate();
+    assert_eq!(client.response().await.unwrap_err().code, 320);
+    assert_eq!(connect(&cluster, 2).await.drain(JOBS).await.unwrap(), ["1"], "it has not failed");
+}
+
+#[apply(simulated)]
+async fn returned_messages_keep_their_place() {
+    let (cluster, mut client) = start(3, Table::default()).await;
+    publish(&mut client, &["1", "2", "3", "4"]).await;
+    let mut taken = Vec::new();
+    for _ in 0..3 {
+        taken.push(client.get(JOBS).await.unwrap().unwrap());
+    }
+    client.reject(&taken[2], true).await.unwrap();
+    client.ack(&taken[1]).await.unwrap();
+    client.close().await.unwrap();
+    assert_eq!(connect(&cluster, 3).await.drain(JOBS).await.unwrap(), ["1", "3", "4"]);
+}
+
+#[apply(simulated)]
+async fn an_exclusive_queue_is_locked_on_all_nodes_and_ends_with_its_node() {
+    let mut cluster = Cluster::start(3).await;
+    let mut owner = connect(&cluster, 1).await;
+    let exclusive = QueueDeclare { exclusive: true, ..QueueDeclare::default() };
+    let name = owner.declare(exclusive).await.unwrap().queue;
+    assert_eq!(connect(&cluster, 2).await.get(&name).await.unwrap_err().code, 405);
+    assert_eq!(connect(&cluster, 3).await.publish("", &name, "reply").await, Ok(Confirm::Stored));
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
+
+    cluster.node(1).kill();
+    wait_for("the end of the queue", async || !has_queue(&cluster, &name).await).await;
+}
+
+#[apply(simulated)]
+async fn a_direct_reply_reaches_its_client_on_another_node() {
+    let (cluster, mut server) = start(3, Table::default()).await;
+    let mut client = connect(&cluster, 2).await;
+    let replies = "amq.rabbitmq.reply-to";
+    let consume = BasicConsume { queue: replies.to_owned(), no_ack: true, ..Default::default() };
+    client.call(consume).await.unwrap();
+    let properties = Properties { reply_to: Short::new(replies), ..Properties::default() };
+    client.send(&message("", JOBS, properties, "ping")).await.unwrap();
+    server.consume(JOBS, 1).await.unwrap();
+    let reply_to = server.delivery().await.unwrap().properties.reply_to.unwrap();
+    let reply_to = str::from_utf8(reply_to.bytes()).unwrap();
+    assert_eq!(server.publish("", reply_to, "pong").await, Ok(Confirm::Stored));
+    assert_eq!(client.delivery().await.unwrap().body, "pong");
+    client.close().await.unwrap();
+    assert_eq!(server.publish("", reply_to, "late").await, Ok(Confirm::Returned));
+}
+
+#[apply(simulated)]
+async fn a_rejected_message_waits_in_another_queue_and_returns_with_its_history() {
+    let to = |queue: &str| {
+        Table::default().with("x-dead-letter-exchange", "").with("x-dead-letter-routing-key", queue)
+    };
+    let (_cluster, mut client) = start(3, to("wait")).await;
+    client.declare(durable("wait", to(JOBS).with("x-message-ttl", 5_000))).await.unwrap();
+    publish(&mut client, &["hard"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    let mut delivery = client.delivery().await.unwrap();
+    for round in 1..=3 {
+        let rejected = Instant::now();
+        client.reject(&delivery, false).await.unwrap();
+        delivery = client.delivery().await.unwrap();
+        assert!((5..7).contains(&rejected.elapsed().as_secs()), "{:?}", rejected.elapsed());
+        let headers = delivery.properties.headers.clone().unwrap();
+        for death in headers.get("x-death").and_then(Value::as_array).unwrap() {
+            assert_eq!(death.as_table().unwrap().get("count"), Some(&round.into()));
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn doctor_reports_dead_letters_that_would_reach_no_queue() {
+    let (cluster, mut client) =
+        start(1, Table::default().with("x-dead-letter-exchange", "dlx")).await;
+    let problems =
+        async || format!("{:?}", cluster.client().call(FindProblemsRequest {}).await.unwrap());
+    wait_for("a finding", async || problems().await.contains("exchange dlx")).await;
+    client.call(exchange("dlx", "fanout")).await.unwrap();
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    client.call(bind("dlx", "", "parked")).await.unwrap();
+    wait_for("no finding", async || !problems().await.contains("exchange dlx")).await;
+}
+
+#[apply(simulated)]
+async fn a_full_queue_drops_its_oldest_messages_or_refuses_new_ones() {
+    let (_cluster, mut client) = start(3, Table::default().with("x-max-length", 2)).await;
+    publish(&mut client, &["1", "2", "3", "4"]).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["3", "4"]);
+
+    client.call(QueueDelete { queue: JOBS.to_owned(), ..Default::default() }).await.unwrap();
+    let refusing = Table::default().with("x-max-length", 2).with("x-overflow", "reject-publish");
+    client.declare(durable(JOBS, refusing)).await.unwrap();
+    publish(&mut client, &["1", "2"]).await;
+    assert_eq!(client.publish("", JOBS, "3").await, Ok(Confirm::Refused));
+    client.get(JOBS).await.unwrap().unwrap();
+    publish(&mut client, &["4"]).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["2", "4"]);
+}
+
+#[apply(simulated)]
+async fn a_purge_leaves_the_unacknowledged_messages() {
+    let (_cluster, mut client) = start(1, Table::default()).await;
+    publish(&mut client, &["1", "2", "3"]).await;
+    let taken = client.get(JOBS).await.unwrap().unwrap();
+    let purged = client.call(QueuePurge { queue: JOBS.to_owned(), ..Default::default() }).await;
+    assert!(matches!(purged, Ok(Method::QueuePurgeOk(ref ok)) if ok.messages == 2), "{purged:?}");
+    client.reject(&taken, true).await.unwrap();
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["1"]);
+}
+
+#[apply(simulated)]
+async fn a_transaction_finishes_a_message_together_with_its_result() {
+    let (cluster, mut other) = start(3, Table::default()).await;
+    other.declare(durable("results", Table::default())).await.unwrap();
+    publish(&mut other, &["job"]).await;
+    let mut client = Client::connect_without_confirms(cluster.nodes[1].address()).await.unwrap();
+    client.call(TxSelect {}).await.unwrap();
+    let job = client.get(JOBS).await.unwrap().unwrap();
+    for (result, end) in [("first", TxRollback {}.into()), ("second", Method::from(TxCommit {}))] {
+        client.send(&message("", "results", Properties::default(), result)).await.unwrap();
+        client.ack(&job).await.unwrap();
+        assert!(other.get("results").await.unwrap().is_none());
+        client.call(end).await.unwrap();
+    }
+    client.close().await.unwrap();
+    assert_eq!(other.drain("results").await.unwrap(), ["second"]);
+    assert!(other.get(JOBS).await.unwrap().is_none());
+}
+
+#[apply(simulated)]
+async fn grpc_clients_use_the_same_queues_and_exchanges() {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    let mut client = connect(&cluster, 1).await;
+    declare_events(&mut client).await;
+    let delivery = queues::next(&grpc, "mails").await;
+    assert_eq!(queues::value(&delivery), "before");
+    queues::ack(&grpc, &delivery).await;
+
+    send_one(&grpc, "mails", "key", "produced", Duration::ZERO).await;
+    let record = |key: &'static str| LogRecord {
+        key: Some(key.into()),
+        value: Some("published".into()),
+        ..LogRecord::default()
+    };
+    let records = vec![record("order.paid"), record("refund")];
+    let published = grpc.call(PublishRequest { exchange: "events".to_owned(), records }).await;
+    assert_eq!(published.unwrap().queue_counts, [1, 0]);
+    assert_eq!(client.drain("mails").await.unwrap(), ["produced", "published"]);
+}
+
+#[apply(simulated)]
+async fn messages_without_confirms_are_stored_before_the_connection_is_closed() {
+    let (mut cluster, _) = start(3, Table::default()).await;
+    let mut client = Client::connect_without_confirms(cluster.nodes[0].address()).await.unwrap();
+    for node in &cluster.nodes {
+        node.disk.slow_down(Duration::from_millis(100));
+    }
+    client.send(&message("", JOBS, Properties::default(), "last words")).await.unwrap();
+    client.close().await.unwrap();
+    for node in &mut cluster.nodes {
+        node.cut_power();
+        node.disk.repair();
+    }
+    cluster.start_all().await;
+    assert_eq!(connect(&cluster, 2).await.drain(JOBS).await.unwrap(), ["last words"]);
+}
+
+#[apply(simulated)]
+async fn consumers_on_different_nodes_share_a_light_load() {
+    let (cluster, mut publisher) = start(3, Table::default()).await;
+    let mut consumers = Vec::new();
+    for node in 1..=3 {
+        consumers.push(connect(&cluster, node).await);
+        consumers[node - 1].consume(JOBS, 0).await.unwrap();
+    }
+    for _ in 0..60 {
+        publish(&mut publisher, &["job"]).await;
+        sleep(Duration::from_millis(100)).await;
+    }
+    let mut counts = [0; 3];
+    for (consumer, count) in consumers.iter_mut().zip(&mut counts) {
+        while timeout(Duration::from_secs(1), consumer.delivery()).await.is_ok() {
+            *count += 1;
+        }
+    }
+    assert!(counts.iter().all(|count| *count >= 12), "{counts:?}");
+}
+
+#[apply(simulated)]
+async fn a_full_queue_causes_no_repeated_dead_letters_in_other_queues() {
+    let (_cluster, mut client) =
+        start(1, Table::default().with("x-dead-letter-exchange", "dlx")).await;
+    let mut delayed = exchange("dlx", "x-delayed-message");
+    delayed.arguments.set("x-delayed-type", "fanout");
+    client.call(delayed).await.unwrap();
+    let refusing = Table::default().with("x-max-length", 1).with("x-overflow", "reject-publish");
+    for (queue, arguments) in [("healthy", Table::default()), ("full", refusing)] {
+        client.declare(durable(queue, arguments)).await.unwrap();
+        client.call(bind("dlx", "", queue)).await.unwrap();
+    }
+    client.publish("", "full", "earlier").await.unwrap();
+    let headers = Some(Table::default().with("x-delay", 10_000));
+    client
+        .send(&message("", JOBS, Properties { headers, ..Default::default() }, "dead"))
+        .await
+        .unwrap();
+    let delivery = client.get(JOBS).await.unwrap().unwrap();
+    client.reject(&delivery, false).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert!(client.get("healthy").await.unwrap().is_none(), "the exchange delays the letter");
+    sleep(Duration::from_secs(25)).await;
+    assert_eq!(client.drain("full").await.unwrap(), ["earlier"]);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(client.drain("full").await.unwrap(), ["dead"]);
+    assert_eq!(client.drain("healthy").await.unwrap(), ["dead"]);
+}
+
+#[apply(simulated)]
+async fn the_end_of_a_queue_deletes_no_records_that_others_read() {
+    let cluster = Cluster::start(1).await;
+    let grpc = cluster.client();
+    let mut client = connect(&cluster, 1).await;
+    client
+        .declare(QueueDeclare { auto_delete: true, ..durable(JOBS, Table::default()) })
+        .await
+        .unwrap();
+    queues::create_group_of(&grpc, "audit", &[JOBS]).await;
+    publish(&mut client, &["1"]).await;
+    let delete = QueueDelete { queue: JOBS.to_owned(), ..Default::default() };
+    assert_eq!(client.call(delete).await.unwrap_err().code, 406);
+
+    grpc.create_topic(NewTopic::new("orders")).await.unwrap();
+    let start = Some(OffsetSpec::Earliest.into());
+    let (group, topic) = (JOBS.to_owned(), "orders".to_owned());
+    grpc.subscribe_group(SubscribeRequest { group, topic, start, ..Default::default() })
+        .await
+        .unwrap();
+    let mut consumer = connect(&cluster, 1).await;
+    consumer.consume(JOBS, 1).await.unwrap();
+    consumer.close().await.unwrap();
+    assert_eq!(grpc.list_groups(JOBS).await.unwrap(), []);
+    assert_eq!(grpc.fetch_offsets("audit", Vec::new()).await.unwrap()[0].lag, 1);
+    grpc.describe_topic("orders").await.unwrap();
+}
+
+#[apply(simulated)]
+async fn an_operator_cannot_route_dead_letters_to_a_missing_exchange() {
+    let (cluster, _client) = start(1, Table::default()).await;
+    let dead_letter_route =
+        Some(DeadLetterRoute { exchange: "typo".to_owned(), routing_key: None });
+    let request =
+        AlterGroupRequest { group: JOBS.to_owned(), dead_letter_route, ..Default::default() };
+    let error = cluster.client().alter_group(request).await.unwrap_err().to_string();
+    assert!(error.contains("exchange typo does not exist"), "{error}");
+}
