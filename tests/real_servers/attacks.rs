@@ -8,9 +8,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use prost::Message as _;
+use quipu::amqp::codec::methods::{BasicConsume, ChannelOpen, TxSelect};
+use quipu::amqp::codec::{self as amqp_codec, Frame, Properties, Table};
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::client::{Client, ClientConfig, NewTopic, OffsetSpec, Token};
 use quipu::kafka::codec::Value;
@@ -22,7 +24,7 @@ use quipu::proto::v1::{self as api, Permission};
 use quipu::tls::TlsConfig;
 use quipu_testing::http2::{self, ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS};
 use quipu_testing::tls::{admin_token, authorities, connect_stream, files};
-use quipu_testing::{Addresses, Node, TIMEOUT, kafka, temp_dir, wait_for};
+use quipu_testing::{Addresses, Node, TIMEOUT, amqp, kafka, temp_dir, wait_for};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -57,9 +59,10 @@ enum Framing {
     Http1,
     Http2,
     Kafka,
+    Amqp,
 }
 
-/// A request. One in Kafka's protocol has only a body.
+/// A request. One in Kafka's protocol or in AMQP has only a body.
 #[derive(Debug, Clone, Default)]
 struct Request {
     method: &'static str,
@@ -194,6 +197,8 @@ fn protocols(token: &str) -> Vec<Protocol> {
         row("SQS over HTTP/1.1", Port::Clients, Framing::Http1, queues),
         row("SNS", Port::Clients, Framing::Http1, sns_requests(token)),
         row("Kafka", Port::Clients, Framing::Kafka, kafka_requests()),
+        row("AMQP", Port::Clients, Framing::Amqp, amqp_requests(false)),
+        row("transactions of AMQP", Port::Clients, Framing::Amqp, amqp_requests(true)),
         row("metrics", Port::Metrics, Framing::Http1, pages),
     ]
 }
@@ -250,6 +255,29 @@ fn kafka_requests() -> [Request; 4] {
 
 fn kafka_request(api: Api, version: i16, request: &impl Value) -> Request {
     Request { body: kafka::encode(api, version, 1, request), ..Request::default() }
+}
+
+/// A transaction keeps its messages in the node, because the attacker never commits it.
+fn amqp_requests(is_transactional: bool) -> [Request; 4] {
+    let request = |frames: Vec<Frame>| {
+        let mut body = BytesMut::new();
+        if is_transactional {
+            Frame::Method(TxSelect {}.into()).put(&mut body, 1);
+        }
+        frames.iter().for_each(|frame| frame.put(&mut body, 1));
+        Request { body: body.into(), ..Request::default() }
+    };
+    let headers = Table(vec![(String::new(), amqp_codec::Value::VOID); 60_000]);
+    let properties = Properties { headers: Some(headers), ..Properties::default() };
+    let large = amqp::message("", QUEUE, properties, &"x".repeat(BODY_BYTES));
+    let consume = BasicConsume { queue: QUEUE.to_owned(), ..Default::default() };
+    [
+        // The node returns the message, because no queue has this name.
+        request(amqp::message("", "attacked-nobody", Properties::default(), &"x".repeat(10_000))),
+        request(Vec::new()),
+        request(large),
+        request(vec![Frame::Method(consume.into())]),
+    ]
 }
 
 /// An attack: each connection sends a request several times.
@@ -344,6 +372,20 @@ impl Attack {
                 ];
                 let login = login.map(|request| framed(request.body.len(), &request.body));
                 [login.concat(), framed(length, &request.body).repeat(in_a_row)]
+            }
+            Framing::Amqp => {
+                // Each repetition has a channel of its own, so incomplete messages can follow each
+                // other.
+                let mut frames = vec![Frame::Method(ChannelOpen::default().into())];
+                let mut body = BytesMut::from(&request.body[..]);
+                while let Some((_, frame)) = Frame::take(&mut body, amqp::FRAME_BYTES).unwrap() {
+                    frames.push(frame);
+                }
+                let mut bytes = BytesMut::new();
+                for channel in 1..=self.repetitions as u16 {
+                    frames.iter().for_each(|frame| frame.put(&mut bytes, channel));
+                }
+                [amqp::handshake("attacker", token).into(), bytes.into()]
             }
         }
     }

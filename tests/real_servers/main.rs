@@ -7,6 +7,7 @@
 
 mod access;
 mod alerts;
+mod amqp;
 mod attacks;
 mod certificates;
 mod console;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use quipu::amqp::codec::Table;
 use quipu::batch::{self, BatchBuilder, Codec};
 use quipu::client::{
     Client, Commit, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, NewTopic,
@@ -19,9 +20,8 @@ use quipu::proto::v1::{
     ProducerSequence, ReceiveRequest, Webhook, WriteRequest,
 };
 use quipu::server::metrics_catalog;
-use quipu_testing::kafka;
-use quipu_testing::tls::{Channel, channel, client_config, optional, origin_access};
-use quipu_testing::{Servers, wait_for};
+use quipu_testing::tls::{Channel, admin_token, channel, client_config, optional, origin_access};
+use quipu_testing::{Servers, amqp, kafka, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -144,6 +144,17 @@ async fn use_every_method(
     node.list_offsets(list).await.unwrap();
 }
 
+/// Lets an AMQP client publish more messages than its queue keeps.
+async fn overflow_queue(node: SocketAddr) {
+    let mut client =
+        amqp::Client::log_in(node, &optional(), &admin_token(&optional())).await.unwrap();
+    let arguments = Table::default().with("x-max-length", 1).with("x-dead-letter-exchange", "dead");
+    client.declare(amqp::durable("short", arguments)).await.unwrap();
+    for _ in 0..2 {
+        client.publish("", "short", "").await.unwrap();
+    }
+}
+
 /// Starts nodes with an HTTP port.
 async fn start() -> Servers {
     let start = Servers::start_with(3, |settings| {
@@ -204,6 +215,7 @@ async fn every_metric_changes() {
     delay_record(&client).await;
     push_to_closed_port(&cluster).await;
     write_in_transaction(&client).await;
+    overflow_queue(addresses[0].clients).await;
     let mut kafka = kafka::Client::connect(addresses[0].clients).await.unwrap();
     let versions = ApiVersionsRequest {
         client_software_name: "test".to_owned(),

@@ -4,6 +4,7 @@
 //! target needs a file here, a row in [`TARGETS`], a file in `tests/fuzz/bin` and a `[[bin]]` in
 //! `tests/fuzz/Cargo.toml`.
 
+pub(crate) mod amqp_frames;
 pub(crate) mod batch_skim;
 mod edits;
 pub(crate) mod entry_decode;
@@ -23,6 +24,7 @@ type Target = (&'static str, fn(&[u8]));
 
 #[allow(dead_code, reason = "each fuzzer uses one target")]
 pub(crate) const TARGETS: &[Target] = &[
+    ("amqp_frames", amqp_frames::run),
     ("batch_skim", batch_skim::run),
     ("entry_decode", entry_decode::run),
     ("filter_parse", filter_parse::run),

@@ -1,0 +1,164 @@
+//! The permissions that each method of AMQP needs.
+
+use Permission::{Group, Manage, Read, Write};
+use quipu::amqp::codec::methods::{
+    BasicConsume, BasicGet, ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare,
+    QueueDelete, QueuePurge,
+};
+use quipu::amqp::codec::{Frame, Method, Properties, Table};
+use quipu::client::{ClientConfig, Token};
+use quipu::proto::v1::{AlterGroupRequest, AlterUserRequest, Grant, MaxLength, Permission};
+use quipu::tls::TlsConfig;
+use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
+use quipu_testing::tls::{admin_token, files};
+use quipu_testing::{Servers, temp_dir};
+
+use crate::access::create_user;
+use crate::tls::client;
+
+const ACCESS_REFUSED: u16 = 403;
+
+/// The frames of a method, and the permissions that it needs.
+type Row = (Vec<Frame>, Vec<(Permission, &'static str)>);
+
+/// Returns a row for each method that names a queue or an exchange. The queue `q` and the exchanges
+/// `x` and `y` exist.
+fn rows() -> Vec<Row> {
+    let row = |method: Method, needs: &[_]| (vec![Frame::Method(method)], needs.to_vec());
+    let queue = || "q".to_owned();
+    let [source, destination] = ["x", "y"].map(str::to_owned);
+    let between = ExchangeBind { source, destination, ..Default::default() };
+    let [source, destination] = ["x", "y"].map(str::to_owned);
+    let no_longer = ExchangeUnbind { source, destination, ..Default::default() };
+    let with_dead_letters = Table::default().with("x-dead-letter-exchange", "x");
+    let mut with_alternate = exchange("z", "direct");
+    with_alternate.arguments.set("alternate-exchange", "x");
+    let to_read = [(Group, "q"), (Read, "q")];
+    vec![
+        row(exchange("new", "direct").into(), &[(Manage, "new")]),
+        row(with_alternate.into(), &[(Manage, "z"), (Write, "x")]),
+        row(exchange("x", "direct").into(), &[(Write, "x")]),
+        row(
+            ExchangeDelete { exchange: "new".into(), ..Default::default() }.into(),
+            &[(Manage, "new")],
+        ),
+        row(between.into(), &[(Read, "x"), (Write, "y")]),
+        row(no_longer.into(), &[(Read, "x"), (Write, "y")]),
+        row(durable("new", Table::default()).into(), &[(Manage, "new")]),
+        row(durable("r", with_dead_letters).into(), &[(Manage, "r"), (Write, "x")]),
+        row(durable("q", Table::default()).into(), &[(Write, "q")]),
+        row(QueueDelete { queue: "new".into(), ..Default::default() }.into(), &[(Manage, "new")]),
+        row(bind("x", "", "q").into(), &[(Read, "x"), (Write, "q")]),
+        row(unbind("x", "", "q").into(), &[(Read, "x"), (Write, "q")]),
+        row(QueuePurge { queue: queue(), ..Default::default() }.into(), &to_read),
+        row(BasicGet { queue: queue(), ..Default::default() }.into(), &to_read),
+        row(BasicConsume { queue: queue(), ..Default::default() }.into(), &to_read),
+        (message("x", "q", Properties::default(), ""), vec![(Write, "x")]),
+        (message("", "q", Properties::default(), ""), vec![(Write, "q")]),
+    ]
+}
+
+struct Site {
+    cluster: Servers,
+    tls: TlsConfig,
+    admin: quipu::client::Client,
+    user_count: usize,
+    _root: tempfile::TempDir,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let root = temp_dir();
+        let tls = files(root.path(), "tls");
+        let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
+        let admin = client(&cluster, Some(&tls));
+        let site = Self { cluster, tls, admin, user_count: 0, _root: root };
+        let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+        admin.declare(durable("q", Table::default())).await.unwrap();
+        for name in ["x", "y"] {
+            admin.call(exchange(name, "direct")).await.unwrap();
+        }
+        site
+    }
+
+    async fn log_in(&self, token: &Token) -> Result<Client> {
+        Client::log_in(self.cluster.server(0).addresses().clients, &self.tls, token).await
+    }
+
+    /// Creates a user, and connects it.
+    async fn user(&mut self, grants: &[(Permission, &str)]) -> Client {
+        self.user_count += 1;
+        let token = create_user(&self.admin, &format!("user-{}", self.user_count), grants).await;
+        self.log_in(&token).await.unwrap()
+    }
+}
+
+async fn execute(mut client: Client, frames: &[Frame]) -> Result<()> {
+    client.send(frames).await?;
+    if frames.len() > 1 {
+        client.confirm().await.map(drop)
+    } else {
+        client.response().await.map(drop)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_needs_exactly_its_permissions() {
+    let mut site = Site::start().await;
+    for (frames, needs) in rows() {
+        for missing in &needs {
+            let mut grants = [Read, Write, Manage, Group].map(|may| (may, "other*")).to_vec();
+            grants.extend(needs.iter().filter(|need| *need != missing));
+            let result = execute(site.user(&grants).await, &frames).await;
+            let code = result.map_err(|closed| closed.code);
+            assert_eq!(code, Err(ACCESS_REFUSED), "{:?} without {missing:?}", frames[0]);
+        }
+        assert_eq!(execute(site.user(&needs).await, &frames).await, Ok(()), "{:?}", frames[0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_user_with_tls_and_a_valid_token_gets_in() {
+    let site = Site::start().await;
+    let address = site.cluster.server(0).addresses().clients;
+    let without_tls = Client::connect(address).await.map(drop).unwrap_err();
+    assert!(without_tls.text.contains("amqps://"), "{without_tls:?}");
+    let stranger = site.log_in(&Token::random("admin")).await.map(drop).unwrap_err();
+    assert_eq!(stranger.code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generated_queue_belongs_to_its_user() {
+    let mut site = Site::start().await;
+    let mut owner = site.user(&[(Read, "x")]).await;
+    let name = owner.declare(QueueDeclare::default()).await.unwrap().queue;
+    owner.call(bind("x", "", &name)).await.unwrap();
+    let mut responder = site.user(&[(Write, "amq.gen-*")]).await;
+    assert_eq!(responder.publish("", &name, "reply").await, Ok(Confirm::Stored));
+    assert_eq!(responder.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
+    assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_ends_when_its_user_loses_the_permission() {
+    let mut site = Site::start().await;
+    let mut consumer = site.user(&[(Group, "q"), (Read, "q")]).await;
+    consumer.consume("q", 1).await.unwrap();
+    let revoke = vec![Grant { permission: Read.into(), name: "q".to_owned() }];
+    let request = AlterUserRequest { name: "user-1".to_owned(), revoke, ..Default::default() };
+    site.admin.call(request).await.unwrap();
+    assert_eq!(consumer.delivery().await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records() {
+    let site = Site::start().await;
+    let max_length = Some(MaxLength { records: 1, reject_new: true });
+    let request = AlterGroupRequest { group: "q".to_owned(), max_length, ..Default::default() };
+    for (name, may, is_allowed) in [("reader", Read, false), ("manager", Manage, true)] {
+        let token = Some(create_user(&site.admin, name, &[(Group, "q"), (may, "q")]).await);
+        let user =
+            quipu::client::Client::new(ClientConfig { token, ..site.admin.config().clone() });
+        assert_eq!(user.unwrap().alter_group(request.clone()).await.is_ok(), is_allowed, "{name}");
+    }
+}

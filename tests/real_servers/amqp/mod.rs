@@ -1,0 +1,4 @@
+//! Clients of RabbitMQ, which speak AMQP 0-9-1.
+
+mod access;
+mod applications;
