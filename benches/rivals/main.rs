@@ -18,6 +18,7 @@ mod kafka;
 mod libraries;
 mod nats;
 mod peers;
+mod perftest;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
 #[path = "../support/processes.rs"]
 mod processes;
@@ -69,7 +70,7 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 15] = [
+const PARTS: [(&str, Part); 16] = [
     ("defaults", defaults::compare),
     ("streams", streams),
     ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
@@ -77,6 +78,7 @@ const PARTS: [(&str, Part); 15] = [
     ("fan-out", fan_out),
     ("queues", queues),
     ("backlog", backlog),
+    ("perftest", perftest::compare),
     ("topics", topics),
     ("settings", other_settings),
     ("partitions", partition_counts),

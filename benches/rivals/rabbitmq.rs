@@ -3,22 +3,35 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::net::TcpStream;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crate::peers::{Driver, Load, installed};
 use crate::processes::{Process, free_addresses};
 
 const NODES: usize = 3;
+const START_TIME_MAX: Duration = Duration::from_secs(120);
 /// The kernel of Erlang listens for other nodes on loopback only.
 const ERLANG: &str = "-kernel inet_dist_use_interface {127,0,0,1} -setcookie bench";
 
 /// Starts the nodes with directories below `root`, and a driver for their queues. Returns `None` if
 /// the nodes are not installed or fail.
 pub(crate) fn start(root: &Path, load: Load) -> Option<Driver> {
-    let programs = ["rabbitmq/rabbitmq-server", "rabbitmq/epmd", "release/quipu-peers"];
-    let [server, names, driver] = installed("RabbitMQ", programs)?;
+    let [driver] = installed("RabbitMQ", ["release/quipu-peers"])?;
     let root = root.join("rabbitmq");
-    fs::create_dir_all(&root).expect("a directory can be created");
+    let (clients, processes) = start_nodes(&root)?;
+    let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
+    Driver::start(&driver, "rabbitmq", &numbers, &clients.join(","), processes, &root)
+}
+
+/// Starts the nodes with directories below `root`. Returns their addresses for clients, and their
+/// processes. Returns `None` if the nodes are not installed or fail.
+pub(crate) fn start_nodes(root: &Path) -> Option<(Vec<String>, Vec<Process>)> {
+    let programs = ["rabbitmq-4/bin", "rabbitmq-4/bin/rabbitmq-server", "rabbitmq-4/bin/epmd"];
+    let [erlang, server, names] = installed("RabbitMQ", programs)?;
+    let search_path = format!("{}:/usr/bin:/bin", erlang.display());
+    fs::create_dir_all(root).expect("a directory can be created");
     let port = |address: &String| address.rsplit(':').next().expect("there is a port").to_owned();
     let [names_port] = free_addresses::<1>().each_ref().map(port);
     let clients: [String; NODES] = free_addresses();
@@ -40,7 +53,8 @@ pub(crate) fn start(root: &Path, load: Load) -> Option<Driver> {
         fs::create_dir_all(&data).expect("a directory can be created");
         let path = |path: &Path| path.display().to_string();
         let variables = [
-            ("HOME", path(&root)),
+            ("HOME", path(root)),
+            ("PATH", search_path.clone()),
             ("ERL_EPMD_PORT", names_port.clone()),
             ("RABBITMQ_NODENAME", format!("bench{n}@localhost")),
             ("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1".to_owned()),
@@ -59,6 +73,15 @@ pub(crate) fn start(root: &Path, load: Load) -> Option<Driver> {
         arguments.push(path(&server));
         processes.push(Process::start(Path::new("/usr/bin/env"), &arguments, &log(&n.to_string())));
     }
-    let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
-    Driver::start(&driver, "rabbitmq", &numbers, &clients.join(","), processes, &root)
+    // A node listens after it has joined the cluster. A queue that is declared earlier would have
+    // fewer than three replicas.
+    let started = Instant::now();
+    while clients.iter().any(|address| TcpStream::connect(address.as_str()).is_err()) {
+        if started.elapsed() > START_TIME_MAX {
+            eprintln!("RabbitMQ has not started within {START_TIME_MAX:?}");
+            return None;
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Some((clients.to_vec(), processes))
 }
