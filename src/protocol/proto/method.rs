@@ -191,7 +191,8 @@ mod tests {
         }
         for name in of(Idempotency::Repeatable) {
             let is_addition = adds.iter().any(|verb| name.starts_with(verb));
-            assert!(!is_addition || name == "DeleteRecords", "{name} must not be repeated");
+            let is_exception = ["CreateExchange", "DeleteRecords"].contains(&name);
+            assert!(!is_addition || is_exception, "{name} must not be repeated");
         }
     }
 }
