@@ -187,11 +187,8 @@ pub(super) async fn run(
         Subcommand::Delete(delete) => {
             let queue = find(client, &delete.name).await?;
             delete.run(client, output).await?;
-            // AMQP clients cannot declare the queue again while one of these topics exists.
-            for topic in queue.topics.iter().filter(|_| queue.declaration.is_some()) {
-                if client.describe_topic(topic).await.is_ok() {
-                    eprintln!("the topic {topic} stays; `quipu topic delete {topic}` deletes it");
-                }
+            if queue.declaration.is_some() {
+                name_remaining_topics(client, &queue).await;
             }
         }
     }
@@ -209,6 +206,17 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Group> {
         "{name} is a consumer group, not a queue: see `quipu group --help`"
     );
     Ok(found)
+}
+
+/// Names the topics that a deleted queue has left. AMQP clients cannot declare the queue again
+/// while its own topics exist.
+async fn name_remaining_topics(client: &Client, queue: &Group) {
+    for topic in &queue.topics {
+        // The queue is deleted already, so an error costs only this hint.
+        if client.describe_topic(topic).await.is_ok() {
+            eprintln!("the topic {topic} stays; `quipu topic delete {topic}` deletes it");
+        }
+    }
 }
 
 impl Create {
