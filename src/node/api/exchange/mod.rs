@@ -144,9 +144,9 @@ pub(crate) async fn list_bindings(
     context.try_catch_up().await;
     let state = context.local_state()?;
     // The token of a page is its first binding. The empty token stands for the lowest binding.
-    let token = BASE64_URL_SAFE_NO_PAD.decode(&request.page_token).ok();
-    let from = token.and_then(|token| Binding::decode(&token[..]).ok());
-    let from = from.ok_or_else(|| Error::field("page_token", "that of the previous response"))?;
+    let invalid = || Error::field("page_token", "that of the previous response");
+    let token = BASE64_URL_SAFE_NO_PAD.decode(&request.page_token).map_err(|_| invalid())?;
+    let from = Binding::decode(&token[..]).map_err(|_| invalid())?;
     let is_wanted = |name: &String, wanted: &String| wanted.is_empty() || name == wanted;
     let found = state.exchanges().bindings_from(from).filter(|binding| {
         is_wanted(&binding.source, &request.source)
