@@ -228,6 +228,19 @@ func TestKeysArePlacedAsTheNodePlacesThem(t *testing.T) {
 	}
 }
 
+func TestAnIdleProducerLearnsOfNewPartitions(t *testing.T) {
+	f := setUp(t)
+	record := quipu.Record{Key: []byte("1")}
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, record)))
+	f.must(errorOf(pb.NewTopicServiceClient(f.client).AddPartitions(f.ctx, &pb.AddPartitionsRequest{
+		Name: f.topic, PartitionCount: 5,
+	})))
+	time.Sleep(14 * time.Second)
+	position, err := f.client.Send(f.ctx, f.topic, record)
+	f.must(err)
+	f.equal(position.Partition, 4)
+}
+
 func TestAnInvalidRecordFailsAloneAndNoFlushMissesIt(t *testing.T) {
 	f := setUp(t)
 	topic := f.newTopic(1, map[string]string{"max.record.bytes": "1024"})

@@ -144,6 +144,13 @@ class ProducerTest(ClusterTest):
         positions = self.client.call(ProduceRequest(topic=topic, batch=batch)).positions
         self.assertEqual([hash_key(key) % 7 for key in keys], [at.partition for at in positions])
 
+    def test_an_idle_producer_learns_of_new_partitions(self) -> None:
+        self.client.send(self.topic, "before", key="1")
+        self.client.call(AddPartitionsRequest(name=self.topic, partition_count=5))
+        with mock.patch("quipu._producer._REFRESH_AFTER", 0):
+            wait_until(lambda: self.client._session.find_sender(self.topic)._count == 5)
+        self.assertEqual(self.client.send(self.topic, "after", key="1").partition, 4)
+
     def test_an_invalid_record_fails_alone_and_close_reports_it(self) -> None:
         topic = self.new_topic(max_record_bytes="1024")
         producer = self.client.producer(topic)
