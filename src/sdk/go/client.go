@@ -56,6 +56,8 @@ type Client struct {
 	// members counts the memberships in groups, and tasks counts the other goroutines.
 	members sync.WaitGroup
 	tasks   sync.WaitGroup
+	// refreshing starts refreshCounts with the first producer.
+	refreshing sync.Once
 
 	hasHadToken atomic.Bool
 

@@ -150,7 +150,22 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 		return nil, errClientClosed
 	}
 	c.producers[p] = struct{}{}
+	c.refreshing.Do(func() { c.tasks.Go(c.refreshCounts) })
 	return p, nil
+}
+
+// refreshCounts lets all producers learn of new partitions, until the client is closed. An idle
+// producer needs that, too, because Send places a record without asking a node.
+func (c *Client) refreshCounts() {
+	for c.running.Err() == nil {
+		c.mu.Lock()
+		producers := slices.Collect(maps.Keys(c.producers))
+		c.mu.Unlock()
+		for _, p := range producers {
+			p.refreshCount()
+		}
+		sleep(c.running, time.Second)
+	}
 }
 
 // Send stores one record exactly once, waits for that, and returns the record's position. For many
@@ -374,7 +389,7 @@ func (p *Producer) refreshCount() {
 	if !isDue {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	ctx, cancel := context.WithTimeout(p.client.running, time.Second)
 	defer cancel()
 	// If the cause of an error lasts, the batches fail, too, and report it.
 	if count, err := p.client.partitionCount(ctx, p.config.Topic); err == nil {

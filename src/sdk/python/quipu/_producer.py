@@ -224,14 +224,13 @@ class Sender:
             self._unreported -= 1
 
     def _store_next_batch(self, state: _Partition) -> None:
-        self._refresh_count()
         with self.monitor.lock:
             batch = state.waiting.popleft()
         outcomes = self._store_or_split(state, batch, batch.records)
         if isinstance(outcomes[0], NotFoundError):
             # The topic may have been created again with fewer partitions.
             self._counted_at -= _REFRESH_AFTER
-            self._refresh_count()
+            self.refresh_count()
         self._finish(batch, outcomes)
         with self.monitor.lock:
             state.is_sending = bool(state.waiting)
@@ -239,7 +238,8 @@ class Sender:
                 # The next batch is a new task, because other partitions may wait for a thread.
                 self._threads.submit(lambda: self._store_next_batch(state))
 
-    def _refresh_count(self) -> None:
+    def refresh_count(self) -> None:
+        """Asks for the number of partitions, if the last answer is old."""
         with self.monitor.lock:
             if time.monotonic() < self._counted_at + _REFRESH_AFTER:
                 return

@@ -65,6 +65,21 @@ class Session:
         except BaseException:
             connection.close()
             raise
+        # With a weak reference, the thread also ends if the application drops an open client.
+        refresh = weakref.WeakMethod(self._refresh_counts)
+        threading.Thread(
+            target=_each_second, args=[refresh, connection.closed], name="quipu-topics", daemon=True
+        ).start()
+
+    def _refresh_counts(self) -> None:
+        """Lets all producers learn of new partitions.
+
+        An idle producer needs that, too, because `send` places a record without asking a node.
+        """
+        with self._lock:
+            senders = list(self._senders)
+        for sender in senders:
+            sender.refresh_count()
 
     def stop(self) -> None:
         """Ends the loops of all workers and consumers after their present records."""
@@ -274,6 +289,12 @@ def queue_request(
 def warn_of_gap(gap: Gap) -> None:
     """Logs records that a group has missed."""
     log.warning("%s", gap)
+
+
+def _each_second(method: weakref.WeakMethod[Callable[[], None]], closed: threading.Event) -> None:
+    while not closed.wait(1) and (call := method()):
+        call()
+        del call  # The variable would keep the object of the method alive.
 
 
 def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
