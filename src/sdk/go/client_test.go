@@ -20,6 +20,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"quipu"
 	pb "quipu/v1"
 )
@@ -402,6 +406,33 @@ func TestAFunctionForTokensMayFailForAWhile(t *testing.T) {
 	}))
 	f.must(err)
 	f.must(client.CreateTopic(f.ctx, quipu.TopicConfig{Name: f.topic, ExistOK: true}))
+	f.must(client.Close())
+}
+
+func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
+	f := &fixture{T: t, ctx: t.Context()}
+	t.Setenv("QUIPU_CA", "")
+	t.Setenv("QUIPU_TOKEN", "")
+	failures := make(chan error, 2)
+	failures <- status.Error(codes.Unavailable, "OUTCOME_UNKNOWN: no response")
+	failures <- status.Error(codes.PermissionDenied, "PERMISSION_DENIED: revoked")
+	node := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); strings.HasSuffix(method, "/Write") {
+			return <-failures
+		}
+		return stream.SendMsg(&pb.GetTopologyResponse{})
+	}))
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	f.must(err)
+	go node.Serve(listener)
+	defer node.Stop()
+	client, err := quipu.Connect(f.ctx, listener.Addr().String())
+	f.must(err)
+	err = client.Transact(f.ctx, func(tx *quipu.Tx) error {
+		tx.Send("orders", text("cup"))
+		return nil
+	})
+	f.fails(err, quipu.ErrOutcomeUnknown, "revoked")
 	f.must(client.Close())
 }
 

@@ -187,6 +187,13 @@ class ProducerTest(ClusterTest):
             self.assertEqual(self.client.send(self.topic, "once"), (0, 0))
         self.assertEqual((len(lost), self.values(self.topic)), (1, [b"once"]))
 
+    def test_a_refused_repetition_leaves_the_outcome_unknown(self) -> None:
+        errors = [quipu.OutcomeUnknownError("no response"), quipu.PermissionDeniedError("revoked")]
+        producer = self.client.producer(self.topic)
+        refusing = mock.patch.object(self.client._session.connection, "attempt", side_effect=errors)
+        with self.assertLogs("quipu"), refusing:
+            self.assertRaisesRegex(quipu.OutcomeUnknownError, "revoked", producer.send("").result)
+
     def test_a_producer_continues_after_it_has_given_up_a_batch(self) -> None:
         producer = self.client.producer(self.topic, delivery_timeout=5)
         connection = self.client._session.connection
