@@ -189,6 +189,9 @@ func (c *Client) invoke(
 	var last error
 	for limited.Err() == nil {
 		err := c.attempt(limited, method, request, response, call.options...)
+		if mayBeDone && hidesOutcome(request, err) {
+			return c.giveUp(ctx, call.what, err, true)
+		}
 		if err == nil || !isTemporary(err) {
 			return err
 		}
@@ -206,6 +209,17 @@ func (c *Client) invoke(
 		}
 	}
 	return c.giveUp(ctx, call.what, last, mayBeDone)
+}
+
+// hidesOutcome reports whether a node has refused records without checking whether it has them
+// already.
+func hidesOutcome(request any, err error) bool {
+	switch request.(type) {
+	case *pb.ProduceRequest, *pb.WriteRequest:
+		hasMoved := reasonOf(err) == "READ_ONLY_MIRROR" || reasonOf(err) == "TOPIC_MOVED"
+		return hasMoved || errors.Is(err, ErrPermissionDenied)
+	}
+	return false
 }
 
 // giveUp returns the error of an operation whose time is over. last is the error of its last

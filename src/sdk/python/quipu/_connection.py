@@ -23,6 +23,7 @@ from ._errors import (
     ClosedError,
     InvalidArgumentError,
     OutcomeUnknownError,
+    PermissionDeniedError,
     QuipuError,
     UnavailableError,
     from_status,
@@ -165,9 +166,10 @@ class Connection:
             except QuipuError as error:
                 is_unknown = isinstance(error, OutcomeUnknownError)
                 may_be_done |= is_unknown and level != MethodOptions.NO_SIDE_EFFECTS
-                if not is_temporary(error) or (is_unknown and not is_repeatable):
+                is_final = not is_temporary(error) or (is_unknown and not is_repeatable)
+                if is_final and not (may_be_done and _hides_outcome(request, error)):
                     raise
-                if not retries.wait(error):
+                if is_final or not retries.wait(error):
                     if may_be_done:
                         text = f"{what} may have succeeded or not: {error}"
                         raise OutcomeUnknownError(text, error.reason) from None
@@ -313,6 +315,14 @@ class Retries:
             return ClosedError("the client is closed")
         text = f"{self._what} did not succeed within {self._timeout:g} s: {error}"
         return UnavailableError(text, error.reason)
+
+
+def _hides_outcome(request: Message, error: QuipuError) -> bool:
+    """Returns True if a node has refused records without checking whether it has them already."""
+    if not isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest):
+        return False
+    has_moved = error.reason in ("READ_ONLY_MIRROR", "TOPIC_MOVED")
+    return has_moved or isinstance(error, PermissionDeniedError)
 
 
 def _method_of(request: Message) -> Any:
