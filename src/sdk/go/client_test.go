@@ -554,3 +554,23 @@ func TestATransformWhosePartitionMovesRepeatsNoResult(t *testing.T) {
 	f.waitUntil(func() bool { return f.progress().NextOffset == 20 })
 	f.equal(f.replay(quipu.ReaderConfig{Topic: results}), f.replay(quipu.ReaderConfig{Topic: f.topic}))
 }
+
+func TestATransformDividesResultsThatExceedOneRequest(t *testing.T) {
+	f := setUp(t)
+	f.fill(2000)
+	results := f.newTopic(1, nil)
+	ctx, stop := context.WithCancel(f.ctx)
+	defer stop()
+	enlarge := func(_ context.Context, record quipu.Record, tx *quipu.Tx) error {
+		if record.Offset >= 1964 {
+			tx.Send(results, quipu.Record{Value: make([]byte, 1_000_000)})
+		}
+		if record.Offset == 1999 {
+			stop()
+		}
+		return nil
+	}
+	f.must(f.client.Transform(ctx, f.group(), enlarge))
+	f.equal(len(f.replay(quipu.ReaderConfig{Topic: results})), 36)
+	f.equal(f.progress().NextOffset, uint64(2000))
+}

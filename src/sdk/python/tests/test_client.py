@@ -403,6 +403,19 @@ class TransactionTest(ClusterTest):
             self.client.transform(self.topic, copy, group=self.group)
         self.assertEqual(self.values(results), [b"%d" % number for number in range(300)])
 
+    def test_a_transform_divides_results_that_exceed_one_request(self) -> None:
+        self.fill(2000)
+        results = self.new_topic()
+
+        def enlarge(record: quipu.Record, transaction: quipu.Transaction) -> None:
+            if record.offset >= 1964:
+                transaction.send(results, bytes(1_000_000))
+            if record.offset == 1999:
+                self.client.stop()
+
+        self.client.transform(self.topic, enlarge, group=self.group)
+        self.assertEqual((len(self.values(results)), self.committed()), (36, 2000))
+
     def test_a_handler_that_yields_commits_nothing(self) -> None:
         self.fill(1)
         with self.assertRaisesRegex(TypeError, "yield"):
