@@ -248,9 +248,9 @@ func (m *member) finishLocked() {
 	}
 }
 
-// offsetsInHand returns the commit of the records that the application has taken, for a
+// offsetsInHand returns the commit of the taken records up to and including last, for a
 // transaction.
-func (m *member) offsetsInHand() *pb.CommitOffsetsRequest {
+func (m *member) offsetsInHand(last Record) *pb.CommitOffsetsRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	assignment := m.inHand.assignment
@@ -259,7 +259,7 @@ func (m *member) offsetsInHand() *pb.CommitOffsetsRequest {
 		TopicId:    assignment.TopicId,
 		Partition:  assignment.Partition,
 		Generation: assignment.Generation,
-		NextOffset: m.inHand.taken,
+		NextOffset: uint64(last.Offset) + 1,
 	}
 	return &pb.CommitOffsetsRequest{
 		Group:    m.join.Group,

@@ -11,6 +11,10 @@ import (
 	pb "quipu/v1"
 )
 
+// fullBytes is the size at which Transform ends its transaction, because nodes limit the size of a
+// request.
+const fullBytes = 4 << 20
+
 // Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
 // ends. A Tx is not safe for concurrent use, and is valid only in the function that gets it.
 type Tx struct {
@@ -18,6 +22,7 @@ type Tx struct {
 	// batches has the last batch for each topic, and sizes has its size.
 	batches map[string]*pb.RecordBatch
 	sizes   map[string]int
+	bytes   int
 	jobs    []*Job
 	err     error
 }
@@ -39,6 +44,7 @@ func (tx *Tx) Send(topic string, record Record) {
 			&pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
 	}
 	tx.batches[topic].Records = append(tx.batches[topic].Records, message)
+	tx.bytes += size
 	tx.sizes[topic] += size
 }
 
@@ -94,16 +100,22 @@ func (c *Client) Transform(
 	var failure error
 	err := c.consume(ctx, config, batchRecordsMax, false, func(m *member, records []Record) bool {
 		tx := newTx()
-		for _, record := range records {
+		var err error
+		for i, record := range records {
 			if running.Err() != nil {
 				return false
 			}
 			if failure = handler(ctx, record, tx); failure != nil {
 				return false
 			}
+			if i == len(records)-1 || tx.bytes >= fullBytes {
+				tx.request.Offsets = []*pb.CommitOffsetsRequest{m.offsetsInHand(record)}
+				if err = c.commit(committing, call{timeout: math.MaxInt64}, tx); err != nil {
+					break
+				}
+				tx = newTx()
+			}
 		}
-		tx.request.Offsets = []*pb.CommitOffsetsRequest{m.offsetsInHand()}
-		err := c.commit(committing, call{timeout: math.MaxInt64}, tx)
 		switch reason := reasonOf(err); {
 		case err == nil:
 			return true

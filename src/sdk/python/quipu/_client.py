@@ -350,7 +350,10 @@ class Client:
                 transaction = self.transaction()
                 for record in records:
                     _call_blocking(handler, record, transaction)
-                self._session.commit_with_offsets(transaction, member)
+                    if record is records[-1] or transaction._is_full():
+                        if not self._session.commit_with_offsets(transaction, member, record):
+                            break
+                        transaction = self.transaction()
 
     def request(
         self,

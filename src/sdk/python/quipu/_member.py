@@ -139,8 +139,8 @@ class Member:
             if is_due or self._ends_message or partition.is_revoked or not self._buffer:
                 self._commit()
 
-    def offsets_in_hand(self) -> CommitOffsetsRequest:
-        """Returns the commit of the records that the application has taken, for a transaction."""
+    def offsets_in_hand(self, last: Record) -> CommitOffsetsRequest:
+        """Returns the commit of the taken records up to and including `last`, for a transaction."""
         with self.monitor.lock:
             assert self._in_hand, "the application has taken records"
             assignment = self._in_hand.assignment
@@ -149,7 +149,7 @@ class Member:
                 topic_id=assignment.topic_id,
                 partition=assignment.partition,
                 generation=assignment.generation,
-                next_offset=self._in_hand.taken,
+                next_offset=last.offset + 1,
             )
             join = self._join
             return CommitOffsetsRequest(

@@ -20,7 +20,7 @@ from ._errors import (
 )
 from ._member import Member
 from ._producer import Compression, Sender, partition_count
-from ._records import Gap, Start, offset_spec
+from ._records import Gap, Record, Start, offset_spec
 from ._requests import Inbox
 from ._transaction import Changes, Writers
 from ._worker import Worker
@@ -254,9 +254,9 @@ class Session:
         for worker in workers:
             worker.note_acknowledged(receipts)
 
-    def commit_with_offsets(self, changes: Changes, member: Member) -> None:
-        """Stores changes together with the offset after the records that a member has taken."""
-        changes._request.offsets.append(member.offsets_in_hand())
+    def commit_with_offsets(self, changes: Changes, member: Member, last: Record) -> bool:
+        """Stores changes with the offset after `last`. Returns False if the partition is lost."""
+        changes._request.offsets.append(member.offsets_in_hand(last))
         try:
             self.commit(changes, keeps_trying=member.is_running)
         except ConflictError as error:
@@ -265,6 +265,8 @@ class Session:
             # Nothing is stored, and the next owner of the partition gets the same records.
             log.info("a transaction is dropped, because its partition has moved: %s", error)
             member.drop_partition_in_hand()
+            return False
+        return True
 
 
 def group_request(name: str, topics: Topics, start: Start) -> CreateGroupRequest:

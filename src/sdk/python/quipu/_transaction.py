@@ -14,6 +14,8 @@ from .v1.log_pb2 import ProduceRequest
 from .v1.transaction_pb2 import WriteRequest, WriteResponse
 
 _BATCH_BYTES = 1 << 20
+# The size at which a transform ends its transaction, because nodes limit the size of a request.
+_FULL_BYTES = 4 << 20
 
 
 class Changes:
@@ -31,6 +33,7 @@ class Changes:
         self._request = WriteRequest(writer=writer, number=number)
         self._batches: dict[tuple[str, int | None], tuple[ProduceRequest, int]] = {}
         """The last batch for each topic and partition, with its size."""
+        self._bytes = 0
         self._has_ended = False
 
     def send(
@@ -53,6 +56,7 @@ class Changes:
             request, size = self._request.records.add(topic=topic, partition=partition), 0
         request.batch.records.append(record)
         self._batches[topic, partition] = request, size + record_bytes
+        self._bytes += record_bytes
 
     def ack(self, job: Job) -> None:
         """Finishes a job together with the other changes.
@@ -63,6 +67,9 @@ class Changes:
         if not isinstance(job, Job):
             raise TypeError("only a job of a queue can be acknowledged: for a group, see transform")
         self._request.acks.add(receipts=[job.receipt])
+
+    def _is_full(self) -> bool:
+        return self._bytes >= _FULL_BYTES
 
     def _check_open(self) -> None:
         if self._has_ended:

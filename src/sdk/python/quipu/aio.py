@@ -300,10 +300,14 @@ class Client:
         async with _Opening(join) as consumer:
             while records := await consumer._take(500, None):
                 transaction = self.transaction()
-                with session.handling():
-                    for record in records:
+                for record in records:
+                    with session.handling():
                         await handler(record, transaction)
-                await _in_thread(session.commit_with_offsets, transaction, consumer._member)
+                    if record is records[-1] or transaction._is_full():
+                        commit = session.commit_with_offsets
+                        if not await _in_thread(commit, transaction, consumer._member, record):
+                            break
+                        transaction = self.transaction()
 
     async def request(
         self,
