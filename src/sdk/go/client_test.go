@@ -574,3 +574,24 @@ func TestATransformDividesResultsThatExceedOneRequest(t *testing.T) {
 	f.equal(len(f.replay(quipu.ReaderConfig{Topic: results})), 36)
 	f.equal(f.progress().NextOffset, uint64(2000))
 }
+
+func TestATransformContinuesInATopicThatIsCreatedAgain(t *testing.T) {
+	f := setUp(t)
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, text("old"))))
+	results, topics := f.newTopic(1, nil), pb.NewTopicServiceClient(f.client)
+	ctx, stop := context.WithCancel(f.ctx)
+	defer stop()
+	forward := func(_ context.Context, record quipu.Record, tx *quipu.Tx) error {
+		tx.Send(results, record)
+		if string(record.Value) == "old" {
+			f.must(errorOf(topics.DeleteTopic(ctx, &pb.DeleteTopicRequest{Name: f.topic})))
+			f.must(f.client.CreateTopic(ctx, quipu.TopicConfig{Name: f.topic}))
+			f.fill(1)
+		} else {
+			stop()
+		}
+		return nil
+	}
+	f.must(f.client.Transform(ctx, f.group(), forward))
+	f.equal(f.replay(quipu.ReaderConfig{Topic: results}), []string{"0"})
+}

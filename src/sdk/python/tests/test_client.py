@@ -22,7 +22,7 @@ from quipu._records import hash_key
 from quipu.v1.group_pb2 import FetchOffsetsRequest, ResetOffsetsRequest
 from quipu.v1.log_pb2 import ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest
-from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest
+from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest, DeleteTopicRequest
 from quipu.v1.transaction_pb2 import WriteRequest
 from quipu.v1.user_pb2 import CreateUserRequest
 
@@ -415,6 +415,22 @@ class TransactionTest(ClusterTest):
 
         self.client.transform(self.topic, enlarge, group=self.group)
         self.assertEqual((len(self.values(results)), self.committed()), (36, 2000))
+
+    def test_a_transform_continues_in_a_topic_that_is_created_again(self) -> None:
+        self.client.send(self.topic, "old")
+        results = self.new_topic()
+
+        def copy(record: quipu.Record, transaction: quipu.Transaction) -> None:
+            transaction.send(results, record.value)
+            if record.value == b"old":
+                self.client.call(DeleteTopicRequest(name=self.topic))
+                self.client.create_topic(self.topic)
+                self.fill(1)
+            else:
+                self.client.stop()
+
+        self.client.transform(self.topic, copy, group=self.group)
+        self.assertEqual(self.values(results), [b"0"])
 
     def test_a_handler_that_yields_commits_nothing(self) -> None:
         self.fill(1)
