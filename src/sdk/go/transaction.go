@@ -119,7 +119,8 @@ func (c *Client) Transform(
 		switch reason := reasonOf(err); {
 		case err == nil:
 			return true
-		case reason == "ILLEGAL_GENERATION" || reason == "PARTITION_NOT_ASSIGNED":
+		case reason == "ILLEGAL_GENERATION" || reason == "PARTITION_NOT_ASSIGNED" ||
+			reason == "UNKNOWN_TOPIC_ID":
 			// Nothing is stored, and the next owner of the partition gets the same records.
 			m.dropPartitionInHand()
 			return true

@@ -39,8 +39,8 @@ Topics = str | Iterable[str]
 BUFFER_BYTES = 32 << 20
 _CONNECT_TIMEOUT = 10.0
 _QUEUES = (GROUP_MODE_QUEUE, GROUP_MODE_KEYED_QUEUE)
-# The reasons with which a transaction fails if the partition of its offset has moved.
-_MOVED = ("ILLEGAL_GENERATION", "PARTITION_NOT_ASSIGNED")
+# The reasons with which a transaction fails if the partition of its offset has moved or is gone.
+_LOST = ("ILLEGAL_GENERATION", "PARTITION_NOT_ASSIGNED", "UNKNOWN_TOPIC_ID")
 # The session whose `work` or `transform` runs the present code.
 _handling: ContextVar[Session | None] = ContextVar("quipu_handling", default=None)
 
@@ -259,11 +259,11 @@ class Session:
         changes._request.offsets.append(member.offsets_in_hand(last))
         try:
             self.commit(changes, keeps_trying=member.is_running)
-        except ConflictError as error:
-            if error.reason not in _MOVED:
+        except (ConflictError, NotFoundError) as error:
+            if error.reason not in _LOST:
                 raise
             # Nothing is stored, and the next owner of the partition gets the same records.
-            log.info("a transaction is dropped, because its partition has moved: %s", error)
+            log.info("a transaction is dropped, because its partition is lost: %s", error)
             member.drop_partition_in_hand()
             return False
         return True
