@@ -19,6 +19,7 @@ from unittest import mock
 import quipu
 import quipu.aio
 from quipu._records import hash_key
+from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import FetchOffsetsRequest, ResetOffsetsRequest
 from quipu.v1.log_pb2 import ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest
@@ -94,6 +95,9 @@ class ConnectionTest(ClusterTest):
             with self.assertRaises(quipu.PermissionDeniedError) as raised:
                 client.create_topic("missing", exist_ok=True)
         self.assertEqual(raised.exception.reason, "PERMISSION_DENIED")
+
+    def test_call_reaches_the_exchanges(self) -> None:
+        self.client.call(ListExchangesRequest())
 
     def test_bad_input_is_named(self) -> None:
         client, topic = self.client, self.topic
