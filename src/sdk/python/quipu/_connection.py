@@ -33,6 +33,7 @@ from ._monitor import Monitor
 from .v1 import (
     bucket_pb2,
     cluster_pb2,
+    exchange_pb2,
     group_pb2,
     link_pb2,
     log_pb2,
@@ -69,7 +70,7 @@ _OPTIONS = [
     ("grpc.enable_retries", 0),
 ]
 _FILES = (
-    *(bucket_pb2, cluster_pb2, group_pb2, link_pb2, log_pb2),
+    *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
     *(queue_pb2, topic_pb2, transaction_pb2, user_pb2),
 )
 _METHODS = {
