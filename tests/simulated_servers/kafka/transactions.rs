@@ -3,9 +3,10 @@
 
 use std::mem::replace;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
-use quipu::client::NewTopic;
+use quipu::client::{NewTopic, OffsetSpec};
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
@@ -22,10 +23,11 @@ use quipu::proto::v1::{
     CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, PromoteLinkRequest,
     ReceiveRequest, ResumeNodeRequest,
 };
+use quipu::types::now_ms;
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
 use quipu_testing::tls::origin_access;
 use quipu_testing::{TIMEOUT, wait_for};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::classic::Member;
 use super::{LATEST, TOPIC, connect_to_leader, find_offset, find_offset_with, start, values_of};
@@ -291,6 +293,26 @@ async fn a_reader_can_wait_for_the_records_behind_an_open_transaction() {
     }
     assert_eq!(producer.end(true).await, 0);
     assert_eq!(read(&nodes, 2).await, ["open", "behind"]);
+}
+
+/// A replay up to a time would otherwise end early, and lack acknowledged records.
+#[apply(simulated)]
+async fn a_time_is_found_behind_an_open_transaction() {
+    let (cluster, nodes) = start().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("open").await;
+    let mut times = Vec::new();
+    for value in ["first", "second"] {
+        super::store(&nodes, &batch(&[value.to_owned()], None)).await;
+        sleep(Duration::from_secs(1)).await;
+        times.push(now_ms());
+        sleep(Duration::from_secs(1)).await;
+    }
+    let client = cluster.client();
+    for (time_ms, expected) in times.into_iter().zip([2, 3]) {
+        let found = client.list_offsets(TOPIC, vec![0], OffsetSpec::TimeMs(time_ms)).await.unwrap();
+        assert_eq!((found[0].offset, found[0].high_watermark), (expected, 0));
+    }
 }
 
 /// No node remembers the transaction after its start, and the client never returns.
