@@ -667,7 +667,7 @@ impl Handle {
     }
 
     /// Returns the offset of the first record on the disk that is not older than `time_ms`, or
-    /// `None` if there is none.
+    /// `None` if there is none. The record can wait behind an open transaction.
     ///
     /// # Errors
     /// As [`Self::offset_after`].
@@ -677,11 +677,11 @@ impl Handle {
         now_ms: i64,
         access: Access,
     ) -> storage::Result<Option<u64>> {
-        let ReplicaStatus { high_watermark, log_start, .. } = self.status();
+        let ReplicaStatus { committed_end, log_start, .. } = self.status();
         let older = self.offset_after(time_ms, now_ms, access)?;
         let log_start = log_start.max(self.committed().local_start());
         let offset = older.unwrap_or(log_start).max(log_start);
-        if offset >= high_watermark {
+        if offset >= committed_end {
             return Ok(None);
         }
         Ok(Some(offset))

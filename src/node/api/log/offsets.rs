@@ -176,7 +176,7 @@ async fn attempt(
 }
 
 /// Resolves `spec` to an offset on the replica of this node, after a quorum has confirmed that the
-/// replica leads. A time after the last record gives the high watermark.
+/// replica leads. A time after the last record gives the end of the acknowledged records.
 async fn look_up_local(
     context: &Context,
     handle: &Handle,
@@ -203,10 +203,10 @@ async fn look_up_local(
             let mut found = offset_for_time(context, handle, time_ms).await?;
             let local_start = handle.committed().local_start();
             // If the first record on the disk is late enough, the bucket may have an earlier match.
-            if log_start < local_start && found.unwrap_or(high_watermark) <= local_start {
+            if log_start < local_start && found.unwrap_or(acknowledged_end) <= local_start {
                 found = context.archived_offset_for_time(handle, time_ms).await?.or(found);
             }
-            found.map_or(high_watermark, |offset| offset.min(high_watermark))
+            found.map_or(acknowledged_end, |offset| offset.min(acknowledged_end))
         }
     };
     Ok(PartitionOffset {
