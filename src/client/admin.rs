@@ -105,7 +105,12 @@ impl Client {
         partition: u32,
         before_offset: u64,
     ) -> Result<u64, Error> {
-        let request = api::DeleteRecordsRequest { name: name.to_owned(), partition, before_offset };
+        let request = api::DeleteRecordsRequest {
+            name: name.to_owned(),
+            partition,
+            before_offset,
+            ..Default::default()
+        };
         Ok(self.call(request).await?.log_start_offset)
     }
 

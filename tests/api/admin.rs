@@ -274,9 +274,12 @@ async fn invalid_topic_changes_are_rejected() {
         name: name.into(),
         partition,
         before_offset,
+        topic_id: String::new(),
     };
+    let topic_id = "00000000-0000-0000-0000-000100000000".to_owned();
     for (bad, expected) in [
         (records("u", 0, 0), NO_TOPIC),
+        (DeleteRecordsRequest { topic_id, ..records("t", 0, 0) }, NO_TOPIC_ID),
         (records("t", 2, 0), NO_PARTITION),
         (records("t", 0, 1), BAD_FIELD),
         (records("t", 0, u64::MAX), BAD_FIELD),

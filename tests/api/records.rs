@@ -180,7 +180,7 @@ async fn a_look_up_by_time_skips_deleted_records() {
     let batch = batch_of(0..10, 8, Codec::None);
     client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
     let mut topics = TopicServiceClient::new(cluster.nodes[0].channel().await);
-    let delete = DeleteRecordsRequest { name: "t".into(), partition: 0, before_offset: 6 };
+    let delete = DeleteRecordsRequest { name: "t".into(), before_offset: 6, ..Default::default() };
     topics.delete_records(delete).await.unwrap();
     assert_eq!(offset_of(&mut client, "t", Spec::TimeMs(0)).await, 6);
 }

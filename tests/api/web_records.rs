@@ -171,7 +171,8 @@ async fn deleted_records_are_named_and_a_deleted_topic_ends_the_response() {
         post(node.address, "/topics/t", value).await;
     }
     let mut topics = TopicServiceClient::new(node.channel().await);
-    let delete = DeleteRecordsRequest { name: "t".to_owned(), partition: 0, before_offset: 2 };
+    let delete =
+        DeleteRecordsRequest { name: "t".to_owned(), before_offset: 2, ..Default::default() };
     topics.delete_records(delete).await.unwrap();
     let mut following = Following::start(node.address, "t?from=0:0", "").await;
     let gap = json!({ "gap": { "partition": 0, "from_offset": 0, "to_offset": 2 } });

@@ -350,7 +350,8 @@ async fn a_frozen_member_loses_its_partitions_after_the_session_timeout() {
 async fn doctor_reports_records_that_were_deleted_before_a_group_read_them() {
     let cluster = with_backlog(1, 10).await;
     let client = cluster.client();
-    let delete = DeleteRecordsRequest { name: TOPIC.to_owned(), partition: 0, before_offset: 7 };
+    let delete =
+        DeleteRecordsRequest { name: TOPIC.to_owned(), before_offset: 7, ..Default::default() };
     client.call(delete).await.unwrap();
     let mut stream = Stream::open(cluster.nodes[0].address(), join()).await;
     assert_eq!(stream.next_data().await.unwrap().records[0].offset, 7);

@@ -135,7 +135,12 @@ pub(crate) async fn delete_all_records(
         async move {
             let before_offset = end.offset;
             let partition = end.partition;
-            let request = api::DeleteRecordsRequest { name, partition, before_offset };
+            let request = api::DeleteRecordsRequest {
+                name,
+                partition,
+                before_offset,
+                topic_id: String::new(),
+            };
             delete_records(context, request, call).await?;
             Ok::<_, Error>(end.offset.saturating_sub(end.log_start_offset))
         }
