@@ -81,6 +81,7 @@ async fn delete_before(
     }
     // The empty topic id means that only the name selects the topic.
     let target = context.target(topic, "", request.partition).await?;
+    request.topic_id = target.topic_id.to_string();
     let ends = vec![(OffsetSpec::Latest, target)];
     let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
     let end = ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?;

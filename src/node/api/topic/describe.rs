@@ -129,18 +129,17 @@ pub(crate) async fn delete_all_records(
         spec: Some(OffsetSpec::Latest.into()),
         ..ListOffsetsRequest::default()
     };
-    let ends = list_offsets(context, ends, call).await?.offsets;
-    let deletions = ends.into_iter().map(|end| {
-        let name = name.clone();
+    let ends = list_offsets(context, ends, call).await?;
+    let topic_id = ends.topic_id;
+    let deletions = ends.offsets.into_iter().map(|end| {
+        let request = api::DeleteRecordsRequest {
+            name: name.clone(),
+            // A topic that is created again meanwhile has other records at these offsets.
+            topic_id: topic_id.clone(),
+            partition: end.partition,
+            before_offset: end.offset,
+        };
         async move {
-            let before_offset = end.offset;
-            let partition = end.partition;
-            let request = api::DeleteRecordsRequest {
-                name,
-                partition,
-                before_offset,
-                topic_id: String::new(),
-            };
             delete_records(context, request, call).await?;
             Ok::<_, Error>(end.offset.saturating_sub(end.log_start_offset))
         }
@@ -156,10 +155,12 @@ pub(crate) async fn delete_all_records(
 /// The topic is read-only, the offset is after the high watermark, or the partition has no leader.
 pub(crate) async fn delete_records(
     context: &Context,
-    request: api::DeleteRecordsRequest,
+    mut request: api::DeleteRecordsRequest,
     call: RequestContext,
 ) -> Result<api::DeleteRecordsResponse, Error> {
-    let target = context.target(&request.name, "", request.partition).await?;
+    let target = context.target(&request.name, &request.topic_id, request.partition).await?;
+    // The leader may already know a newer topic of this name.
+    request.topic_id = target.topic_id.to_string();
     if !target.accepts_records {
         return Err(context.confirmed_read_only_error(&request.name).await);
     }
