@@ -315,6 +315,21 @@ async fn a_time_is_found_behind_an_open_transaction() {
     }
 }
 
+#[apply(simulated)]
+async fn deleting_all_records_leaves_none_behind_an_open_transaction() {
+    let (cluster, nodes) = start().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("open").await;
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    let client = cluster.client();
+    let commit = async {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(producer.end(true).await, 0);
+    };
+    let (deleted, ()) = tokio::join!(client.delete_all_records(TOPIC), commit);
+    assert_eq!(deleted.unwrap(), 2);
+}
+
 /// No node remembers the transaction after its start, and the client never returns.
 #[apply(simulated)]
 async fn an_abandoned_transaction_ends_although_all_nodes_restart() {
