@@ -62,7 +62,7 @@ struct Create {
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
     session_timeout: Duration,
-    /// Delete the group after this time without a member or an offset commit [default: never]
+    /// Delete the group after this time without a member [default: never]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     idle_expiry: Option<Duration>,
     /// Check the request only
