@@ -183,3 +183,18 @@ async fn a_removed_node_joins_again_only_with_the_setting_rejoin() {
     cluster.start_all().await;
     load.stop().await.expect_all(&client).await;
 }
+
+/// A removed node gets no more metadata, so it would accept revoked tokens forever.
+#[apply(simulated)]
+async fn a_removed_node_serves_no_clients() {
+    let mut cluster = Cluster::start(4).await;
+    let address = cluster.node(4).address();
+    let connected = channel(address);
+    describe(&connected).await.unwrap();
+    cluster.node(1).client().remove_node(4, false).await.unwrap();
+    wait_for("a closed port", async || TcpStream::connect(address).await.is_err()).await;
+    wait_for("the end of the connection", async || describe(&connected).await.is_err()).await;
+    // Kubernetes would restart a node that fails this probe, and the node would join again.
+    assert!(cluster.node(4).get("/healthz").await.is_some());
+    cluster.node(4).stop().await;
+}
