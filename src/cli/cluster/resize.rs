@@ -77,8 +77,8 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
     args.confirmation.request(async || Ok(Some(loss))).await?;
     let mut progress = Progress::default();
     loop {
-        // A removed node no longer gets the metadata, and would list itself forever. Behind a load
-        // balancer, only a new connection reaches another node.
+        // A removed node no longer gets the metadata, and lists itself until it closes its ports.
+        // Behind a load balancer, only a new connection reaches another node.
         let client = Client::new(client.config().clone())?;
         let mut leaving = client.describe_cluster().await?.nodes;
         leaving.retain(|node| node.id > args.count);

@@ -197,6 +197,21 @@ pub(super) async fn expect_alone(
     }
 }
 
+/// Returns true if one of the other nodes says that the cluster has removed this node.
+pub(super) async fn is_removed(bootstrap: &Bootstrap) -> bool {
+    let peers = bootstrap.known_peers();
+    let mut responses = FuturesUnordered::new();
+    for (_, address) in &peers {
+        responses.push(peer::identify(address, bootstrap));
+    }
+    while let Some(response) = responses.next().await {
+        if response.is_ok_and(|answer| answer.is_removed) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Checks that the node at the address of a seed has the id that the list of seeds names.
 fn check(
     identity: NodeIdentity,

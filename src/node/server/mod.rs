@@ -56,6 +56,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Time for which a node that stops waits for a disk that hangs.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of threads that read from disk for followers that catch up.
 const CATCH_UP_THREADS: usize = 2;
 
@@ -108,6 +109,7 @@ pub struct Addresses {
 #[derive(Debug)]
 pub struct Server {
     node: Arc<Node>,
+    bootstrap: Arc<Bootstrap>,
     context: Context,
     reassignment: ReassignmentTask,
     addresses: Addresses,
@@ -191,6 +193,7 @@ impl Server {
         let drain_timeout = config.drain_timeout;
         let server = Self {
             node,
+            bootstrap: opened.bootstrap.clone(),
             context,
             reassignment,
             addresses,
@@ -240,6 +243,36 @@ impl Server {
     /// Cancel safe: it has no effect but the wait.
     pub async fn failed(&self) -> String {
         self.context.runner().node_ended().await
+    }
+
+    /// Waits until the cluster has removed this node.
+    ///
+    /// Cancel safe: it changes nothing.
+    async fn removed(&self) {
+        loop {
+            cluster::tick(REMOVAL_CHECK_INTERVAL).await;
+            // A node leaves the Raft group of the metadata before its removal, so its own metadata
+            // never has that change. The node only notices that it has lost the leader.
+            let leader = self.node.metadata_leader();
+            let has_leader = leader.is_some_and(|leader| self.node.liveness().is_heard(leader));
+            if !has_leader && bootstrap::is_removed(&self.bootstrap).await {
+                return;
+            }
+        }
+    }
+
+    /// Sends the clients of a removed node to other nodes. Such a node gets no more metadata, so it
+    /// would list old topics and accept revoked tokens.
+    ///
+    /// The process stays, and answers health probes. Otherwise, Kubernetes would restart the node,
+    /// which would then join the cluster again.
+    async fn stop_serving(&mut self) {
+        tracing::warn!("this node was removed from the cluster, and serves no clients; stop it");
+        self.context.drain();
+        let deadline = Instant::now() + SHUTDOWN_GRACE;
+        self.ports.release_clients(&self.context, SHUTDOWN_GRACE, deadline).await;
+        self.context.close();
+        self.ports.close_all_but_http();
     }
 
     /// Stops the node: waits for replicas on other nodes that have to catch up, transfers

@@ -208,6 +208,12 @@ impl Ports {
         }
     }
 
+    /// Ends the peer port, and the connections that [`Self::release_clients`] has left open.
+    pub(super) fn close_all_but_http(&mut self) {
+        self.clients.abort_all();
+        self.stop.send_replace(true);
+    }
+
     /// Closes the ports. Waits for the connections of peers, of Kafka clients and of the HTTP port,
     /// but not longer than `limit`. [`Self::release_clients`] has waited for the other clients.
     pub(super) async fn stop(mut self, limit: Duration) {

@@ -36,7 +36,7 @@ async fn run_once(
     on_start: &dyn Fn(&Server),
 ) -> Result<bool, ServeError> {
     tracing::info!(node = %config.node_id, data_dir = %config.data_dir.display(), "starting");
-    let server = tokio::select! {
+    let mut server = tokio::select! {
         server = Server::start_on(config, fs) => server?,
         () = shutdown.draining() => return Ok(false),
     };
@@ -52,16 +52,23 @@ async fn run_once(
         ),
         () = shutdown.draining() => {}
         () = server.restarting() => {}
+        () = server.removed() => {}
         reason = server.failed() => return Err(ServeError::Failed(reason)),
     }
     let mut is_restarting = false;
+    let mut is_removed = false;
     tokio::select! {
         () = shutdown.draining() => {}
         () = server.restarting() => is_restarting = true,
+        () = server.removed() => is_removed = true,
         reason = server.failed() => {
             // DURABILITY: the node writes nothing more. The next start recovers the logs.
             return Err(ServeError::Failed(reason));
         }
+    }
+    if is_removed {
+        server.stop_serving().await;
+        shutdown.draining().await;
     }
     tokio::select! {
         () = server.stop() => tracing::info!("stopped in order"),
