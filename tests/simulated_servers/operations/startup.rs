@@ -198,3 +198,24 @@ async fn a_removed_node_serves_no_clients() {
     assert!(cluster.node(4).get("/healthz").await.is_some());
     cluster.node(4).stop().await;
 }
+
+#[apply(simulated)]
+async fn seeds_that_have_all_lost_their_disks_return_to_their_cluster() {
+    let mut cluster = Cluster::start(2).await;
+    for _ in 0..3 {
+        cluster.add();
+    }
+    cluster.start_all().await;
+    wait_for("five voters", async || {
+        cluster.wait_until_seen_by(3).await.metadata_voter_ids.len() == 5
+    })
+    .await;
+    cluster.settle().await;
+    let former = cluster.wait_until_seen_by(3).await.cluster_id;
+    for seed in [1, 2] {
+        cluster.node(seed).lose_disk();
+        cluster.node(seed).config.discovery_time = Duration::from_secs(2);
+    }
+    cluster.revive();
+    assert_eq!(cluster.wait_until_seen_by(1).await.cluster_id, former);
+}
