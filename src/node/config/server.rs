@@ -42,8 +42,8 @@ pub struct ServerConfig {
     pub rejoin: bool,
     /// The rack or availability zone; empty for none.
     pub rack: String,
-    /// The time for which a node without data and without other seeds waits for the nodes of its
-    /// former cluster. No key sets it.
+    /// The time for which a seed waits for the nodes of a former cluster, before it creates a new
+    /// cluster. No key sets it.
     pub discovery_time: Duration,
     /// Threads that run partition replicas.
     pub shards: usize,

@@ -7,8 +7,8 @@
 //! others. Each of them keeps the first record that it receives.
 //! ¶ A node that lost its directory finds the others in a cluster, so it never creates a second
 //! one. While a seed does not answer, no node creates a cluster, because that seed may belong to
-//! one. A node without other seeds waits for a moment, in which the nodes of its former cluster
-//! open streams to it.
+//! one. Before a node creates a cluster, it waits for a moment, in which the nodes of a former
+//! cluster open streams to it.
 
 use std::sync::{Arc, Mutex, OnceLock};
 

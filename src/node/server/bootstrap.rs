@@ -110,11 +110,9 @@ pub(super) async fn discover_cluster(
         let is_seed = seeds.iter().any(|(node, _)| *node == identity.node_id());
         let is_creator = is_seed && has_lowest_id && !config.join;
         if is_creator && silent.is_empty() {
-            // If the only seed has lost its disk, no other seed can tell it about its cluster. So
-            // it first waits for a call from a node of that cluster.
-            if identities.is_empty()
-                && let Some(cluster) = find_former_cluster(bootstrap, config.discovery_time).await
-            {
+            // If all seeds have lost their disks, only the nodes that joined later know the
+            // cluster. So this node first waits for a call from one of those nodes.
+            if let Some(cluster) = find_former_cluster(bootstrap, config.discovery_time).await {
                 return Ok(bootstrap.join_cluster(&cluster)?);
             }
             return create_cluster(bootstrap, &identity, seeds, &identities).await;
