@@ -145,6 +145,7 @@ async function work(page) {
 
   console.log('send it again, changed')
   await button('Send again…').click()
+  assert.equal(await page.locator('dialog textarea').inputValue(), '{"total":12345678901234567890}')
   await page.locator('dialog textarea').fill('{"total":7}')
   await send()
   await page.locator('tbody tr', { hasText: '{"total":7}' }).waitFor()
