@@ -10,7 +10,7 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
-import { count, indent, localTime, minute, quote, rate, some, sum } from './text.js'
+import { count, localTime, minute, quote, rate, some, sum } from './text.js'
 import { readersOf } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
@@ -65,7 +65,7 @@ export const send = (topic, like = { key: '', value: '', headers: [] }) => ask({
   action: 'Send',
   fields: [
     { name: 'key', label: 'Key', value: textOf(like.key) },
-    { name: 'value', label: 'Value', type: 'area', value: indent(textOf(like.value)) },
+    { name: 'value', label: 'Value', type: 'area', value: textOf(like.value) },
   ],
   run: ({ key, value }) => produce(topic, [
     ...key ? [['key', key]] : [],
@@ -76,6 +76,10 @@ export const send = (topic, like = { key: '', value: '', headers: [] }) => ask({
 // Returns true if the dialog can store a record unchanged.
 const canSendAgain = ({ key, value, headers, schema_id }) => schema_id === undefined
   && [key ?? '', value, ...headers.map(header => header.value)].every(isText)
+  // Browsers remove line breaks from the field for the key, and carriage returns from the value.
+  && !/[\r\n]/.test(key ?? '') && !value.includes('\r')
+  // An empty field stands for no key, and `=` ends the name of a header.
+  && key !== '' && !headers.some(({ name }) => name.includes('='))
 
 const none = () => h('i', {}, 'none')
 const tag = (name, value) => h('span.tag', {}, h('i', {}, name), ` ${value}`)
