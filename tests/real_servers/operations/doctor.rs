@@ -1,7 +1,7 @@
 //! `quipu doctor` on healthy and unhealthy clusters.
 
 use quipu_testing::tls::files;
-use quipu_testing::{Cluster, temp_dir, wait_for};
+use quipu_testing::{Cluster, command, temp_dir, wait_for};
 use serde_json::Value;
 
 /// Returns the exit code and the report.
@@ -98,4 +98,18 @@ async fn the_doctor_reports_the_problems_of_a_cluster() {
     assert_eq!(diagnose(&cluster, &[]).0, Some(4));
     let (code, _) = diagnose(&cluster, &["--offline", "--data-dir", &dir]);
     assert_eq!(code, Some(0), "an unclean shutdown is not a problem");
+}
+
+/// Nodes that were first started as their own seeds stay separate clusters.
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_of_different_clusters_are_a_problem() {
+    let mut first = Cluster::start(1).await;
+    let second = Cluster::start(1).await;
+    let servers = [first.servers(), second.servers()].concat().join(",");
+    let mut doctor = command(&first.node(1).program);
+    doctor.args(["-o", "json", "doctor", "--server", &servers]);
+    wait_for("the finding", async || {
+        String::from_utf8_lossy(&doctor.output().unwrap().stdout).contains("another cluster")
+    })
+    .await;
 }
