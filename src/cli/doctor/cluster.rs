@@ -41,6 +41,9 @@ pub(super) async fn collect(
         }
     }
     found.findings.extend(of_clock(&ahead_ms));
+    let servers = client.config().servers.iter();
+    let strangers = join_all(servers.map(|server| of_server(client, &cluster, server))).await;
+    found.findings.extend(strangers.into_iter().flatten());
     Ok((cluster, found))
 }
 
@@ -51,14 +54,39 @@ struct Answer {
     ahead_ms: i64,
 }
 
-async fn ask(client: &Client, node: &Node) -> Result<Answer, Error> {
-    let config = ClientConfig {
-        servers: vec![node.address.clone()],
+/// Returns a client that knows only the server at `address`.
+fn client_of(client: &Client, address: &str) -> Result<Client, Error> {
+    Client::new(ClientConfig {
+        servers: vec![address.to_owned()],
         timeout: NODE_TIMEOUT,
         connect_timeout: NODE_TIMEOUT,
         ..client.config().clone()
-    };
-    let client = Client::new(config)?;
+    })
+}
+
+/// Returns a problem if a server that the user has named belongs to another cluster. Clients with
+/// these addresses would spread their records over both clusters.
+async fn of_server(
+    client: &Client,
+    cluster: &DescribeClusterResponse,
+    address: &str,
+) -> Option<Finding> {
+    if cluster.nodes.iter().any(|node| node.address == address) {
+        return None;
+    }
+    // A server that does not answer gets no records.
+    let other = client_of(client, address).ok()?.describe_cluster().await.ok()?;
+    if other.cluster_id == cluster.cluster_id {
+        return None;
+    }
+    let what = format!("it belongs to another cluster, {}", other.cluster_id);
+    let remedy = "correct the list of servers; a node stays in the cluster of its first start, and \
+                  joins other `seeds` only with another, empty data directory";
+    Some(Finding::problem(&format!("server {address}"), what, remedy))
+}
+
+async fn ask(client: &Client, node: &Node) -> Result<Answer, Error> {
+    let client = client_of(client, &node.address)?;
     let before_ms = now_ms();
     let described = client.describe_node().await?;
     // The node has read its clock at some time in between.
