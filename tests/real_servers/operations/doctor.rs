@@ -113,3 +113,15 @@ async fn servers_of_different_clusters_are_a_problem() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_can_share_the_address_of_a_load_balancer() {
+    let mut cluster = Cluster::new(3);
+    // Node 1 stands in for the load balancer.
+    let advertise = format!("--advertise={}", cluster.node(1).addresses.clients);
+    cluster.iter_mut().for_each(|node| node.set(&advertise));
+    cluster.start_all().await;
+    wait_for_report(&cluster, 0).await;
+    cluster.node(3).kill();
+    cluster.wait_for_output(&["doctor"], "no server runs").await;
+}
