@@ -235,6 +235,10 @@ async fn silences(cluster: &DescribeClusterResponse, reports: &[NodeReport]) -> 
     // finding may advise to give up its data.
     let silent = cluster.nodes.iter().filter(|node| !node.alive);
     let connecting = silent.map(async |node| {
+        if cluster.nodes.iter().any(|other| other.alive && other.address == node.address) {
+            // A load balancer, or the successor of the node, would accept the connection.
+            return None;
+        }
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&node.address)).await;
         connected.is_ok_and(|connected| connected.is_ok()).then_some(node.id)
     });
