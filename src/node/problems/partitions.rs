@@ -103,4 +103,14 @@ mod tests {
         let moving = Partition { target_replicas: vec![2], ..partition(1, &[]) };
         assert!(!check(&moving)[0].is_problem);
     }
+
+    #[test]
+    fn running_nodes_without_their_data_lead_to_a_recovery() {
+        for reason in [UnavailableReason::Behind, UnavailableReason::Stopped] {
+            let found = check(&Partition { replicas: vec![1], ..partition(0, &[(1, reason)]) });
+            assert_eq!(found.len(), 1, "{found:?}");
+            let remedy = &found[0].remedy;
+            assert!(remedy.contains("quipu recover") && !remedy.contains("start"), "{remedy}");
+        }
+    }
 }
