@@ -15,7 +15,8 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
         findings.push(of_offline(&about, partition, silences));
     }
     let behind = nodes(partition, &[UnavailableReason::Behind]);
-    if !behind.is_empty() {
+    // A replica can only catch up with a leader.
+    if partition.leader_id != 0 && !behind.is_empty() {
         let what = format!("the replica on {} has to catch up", node_names(&behind));
         let remedy = "restart no other node until this is done; if it takes long, check the disk \
                       and the network of the node";
@@ -29,9 +30,12 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
 }
 
 /// Returns the problem of a partition without a leader. The remedy depends on how many of its
-/// replicas are down or stopped.
+/// replicas are down, stopped or lost.
 fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Finding {
-    let lost = nodes(partition, &[UnavailableReason::NodeDown, UnavailableReason::Stopped]);
+    use UnavailableReason::{Behind, NodeDown, Stopped};
+    // Without a leader, a replica is behind only if its node has lost it. It cannot vote then.
+    let lost = nodes(partition, &[NodeDown, Stopped, Behind]);
+    let down = nodes(partition, &[NodeDown]);
     if lost.len() * 2 < partition.replicas.len() {
         // A majority of the replicas runs, and should be able to elect a leader.
         let what = "offline: it accepts no records, because its replicas elect no leader";
@@ -45,9 +49,11 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
     let remedy = if !running.is_empty() {
         // A node that still runs has its data, so no advice may give that data up.
         format!("let {} take part again: see its own findings", node_names(&running))
-    } else if lost.len() < partition.replicas.len() {
+    } else if down.is_empty() {
+        format!("check the data of {names}; if it is lost or damaged for good: quipu recover --all")
+    } else if down.len() < partition.replicas.len() {
         // The command shows its plan, and asks before it changes anything.
-        format!("start {names}; if they are lost for good: quipu recover --all")
+        format!("start {}; if they are lost for good: quipu recover --all", node_names(&down))
     } else {
         format!("start {names}")
     };
