@@ -335,3 +335,14 @@ fn a_closed_pipe_is_not_an_error() {
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), stderr(&output).as_str()), (Some(0), ""));
 }
+
+/// The directory of a client has the certificate of its cluster, but no key.
+#[test]
+fn keygen_keeps_a_certificate_without_a_key() {
+    let dir = quipu_testing::temp_dir();
+    let certificate = dir.path().join("ca.crt");
+    fs::write(&certificate, "old").unwrap();
+    let output = quipu(&["keygen", dir.path().to_str().unwrap()]);
+    assert!(!output.status.success(), "{output:?}");
+    assert_eq!(fs::read_to_string(certificate).unwrap(), "old");
+}
