@@ -47,7 +47,8 @@ pub struct Created {
 /// Creates the files of a cluster in `dir`. Keeps an existing key and token.
 ///
 /// # Errors
-/// [`TlsError`] if a file cannot be written, or if the existing key is damaged.
+/// [`TlsError`] if a file cannot be written, if the existing key is damaged, or if `dir` has a
+/// certificate without a key.
 pub fn create(dir: &Path) -> Result<Created, TlsError> {
     let cannot = |name: &'static str| {
         move |error: io::Error| {
@@ -56,6 +57,13 @@ pub fn create(dir: &Path) -> Result<Created, TlsError> {
     };
     fs::create_dir_all(dir).map_err(cannot(""))?;
     let is_new = !dir.join(CLUSTER_KEY).exists();
+    if is_new && dir.join(CA_CERTIFICATE).exists() {
+        return Err(TlsError(format!(
+            "{} has {CA_CERTIFICATE}, but no {CLUSTER_KEY}: copy the key from a node, or use \
+             another directory for a new cluster",
+            dir.display()
+        )));
+    }
     if is_new {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(invalid(CLUSTER_KEY))?;
         let pem = key.serialize_pem();
@@ -67,7 +75,7 @@ pub fn create(dir: &Path) -> Result<Created, TlsError> {
         certificates.push_str(&certificate.pem());
     }
     // A new signature has other bytes, so an existing file stays.
-    let ca_certificate = is_new || !dir.join(CA_CERTIFICATE).exists();
+    let ca_certificate = !dir.join(CA_CERTIFICATE).exists();
     if ca_certificate {
         let path = dir.join(CA_CERTIFICATE);
         fs::write(path, certificates).map_err(cannot(CA_CERTIFICATE))?;
