@@ -95,6 +95,9 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- range $key, $value := $settings }}
+            {{- /* In Helm, `null` removes a value. */}}
+            {{- if kindIs "invalid" $value }}{{ continue }}{{ end }}
+            {{- if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
             - name: {{ printf "quipu.%s" $key | replace "." "_" | upper }}
               value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
             {{- end }}
