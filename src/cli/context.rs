@@ -28,7 +28,7 @@ pub(super) struct Args {
 enum Subcommand {
     /// List all contexts
     List,
-    /// Add a context, or change its addresses
+    /// Add a context, or replace its addresses and files
     Add {
         /// Name: letters, digits, - and _
         #[arg(value_parser = parse_name)]
