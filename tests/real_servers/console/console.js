@@ -116,6 +116,9 @@ async function work(page) {
   await button('Sign in').click()
   await heading('Quipu is ready')
 
+  console.log('show an unknown number, such as the end of a partition without a leader')
+  assert.equal(await page.evaluate(async () => (await import('/text.js')).count(undefined)), '–')
+
   console.log('create a topic')
   await button('Create a topic').click()
   await page.getByLabel('Name', { exact: true }).fill('orders')
