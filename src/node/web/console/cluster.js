@@ -48,7 +48,9 @@ export async function cluster() {
         value: rate(rateOf('quipu_topic_produced_records_total')) },
       { label: 'Consumed', unit: 'records/s', line: fetched,
         value: rate(rateOf('quipu_topic_fetched_records_total')) },
-      { label: 'Lag', value: count(sumOf('quipu_group_lag_records')), unit: 'records', line: lag },
+      { label: 'Lag', unit: 'records', line: lag,
+        // Only the leaders of partitions report lags.
+        value: page.cluster.offline_partitions ? '–' : count(sumOf('quipu_group_lag_records')) },
       { label: 'Produce p99', value: slowestWrite ? duration(slowestWrite) : '–' }),
     nodes(),
     h('h2', {}, 'Backup'),

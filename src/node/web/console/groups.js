@@ -57,7 +57,7 @@ function progress(name, lag) {
 const COLUMNS = {
   'Name': ['', groupLink],
   'Kind': ['x', ({ mode }) => KINDS[mode]],
-  'Lag': ['n', group => count(lagOf(group))],
+  'Lag': ['n', group => count(group.lag)],
   'Oldest': ['n', group => oldestOf(group) > 0 && age(oldestOf(group))],
   'Trend': ['x', group => progress(group.name, lagOf(group))],
   'Dead letters':

@@ -1,6 +1,7 @@
 // Numbers, times and sizes as people read them.
 
-export const count = number => Math.round(number).toLocaleString('en')
+// The API leaves out a number that is unknown, for example while a partition has no leader.
+export const count = number => number === undefined ? '–' : Math.round(number).toLocaleString('en')
 export const short = new Intl.NumberFormat('en', { notation: 'compact' }).format
 export const some = (number, thing) => `${count(number)} ${thing}${number === 1 ? '' : 's'}`
 export const rate = number =>

@@ -218,8 +218,12 @@ function replicas(partitions) {
     ] })))
 }
 
-// Returns the number of records. Compaction and partitions without a leader make it inexact.
+// Returns the number of records. Compaction makes it inexact.
 function contentOf({ partitions }) {
+  // A partition without a leader must not look empty before a deletion.
+  if (partitions.some(({ high_watermark }) => high_watermark === undefined)) {
+    return 'an unknown number of records'
+  }
   const stored = ({ high_watermark = 0, log_start_offset = 0 }) => high_watermark - log_start_offset
   return `about ${some(sum(partitions, stored), 'record')}`
 }
