@@ -372,9 +372,12 @@ impl Job {
         };
         let outcome = self.outcome(&state);
         let mut users = Vec::new();
-        if is_whole && let Some(newest) = self.history.before(i64::MAX).await? {
+        if is_whole
+            && !outcome.is_own_backup()
+            && let Some(newest) = self.history.before(i64::MAX).await?
+        {
             // DURABILITY: the users are the newest ones, because a token that was revoked since the
-            // time must not work again.
+            // time must not work again. The owner of the bucket has newer users than its backup.
             users.extend(newest.metadata.state.users().cloned());
         }
         let owner = Owner::find(&self.context, &self.history).await?.unwrap_or_default();

@@ -51,9 +51,12 @@ impl Outcome<'_> {
     /// Returns true if the former cluster may still be running, so that this cluster must not call
     /// its webhooks.
     fn is_drill(&self) -> bool {
-        let is_owner =
-            self.state.bucket().is_some_and(|bucket| bucket.lease.claim != Id::default());
-        !is_owner && !self.restore.takes_over
+        !self.is_own_backup() && !self.restore.takes_over
+    }
+
+    /// Returns true if this cluster has owned the bucket before the restore.
+    pub(super) fn is_own_backup(&self) -> bool {
+        self.state.bucket().is_some_and(|bucket| bucket.lease.claim != Id::default())
     }
 
     /// Returns the groups of the moment that come back.
@@ -157,6 +160,7 @@ impl Outcome<'_> {
         self.note_topics(&mut notes);
         self.note_groups(&mut notes);
         if self.restore.is_whole {
+            let newest = if self.is_own_backup() { self.state } else { newest };
             let then = &self.moment.metadata;
             for link in then.links() {
                 notes.add("links are not restored; create them again", &link.name);
