@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::store::{Store, URL};
 use super::{
     Site, configure, content, expect_refusal, of_topic, produce, restore, restore_copy,
-    start_cluster, wait_for_backup, whole,
+    start_cluster, take_bucket, wait_for_backup, whole,
 };
 use crate::cluster::Cluster;
 use crate::{amqp, kernel};
@@ -389,4 +389,31 @@ async fn a_restore_into_the_same_cluster_brings_no_deleted_user_back() {
     restore(&site.client, RestoreRequest { time_ms, ..whole() }).await;
     site.cluster.settle().await;
     assert!(engine.state().user("shop").is_none());
+}
+
+#[apply(simulated)]
+async fn a_restore_names_the_records_that_a_return_to_disk_snapshots_has_lost() {
+    let mut site = Site::start(1).await;
+    site.keep_history().await;
+    produce(&site.client, TOPIC, 0..5).await;
+    wait_for_backup(&site.client).await;
+    let snapshot = site.cluster.nodes[0].disk.files.fork();
+    produce(&site.client, TOPIC, 5..10).await;
+    sleep(Duration::from_secs(5)).await;
+    let complete_ms = wait_for_backup(&site.client).await;
+    let last_ms = now_ms();
+    let node = site.cluster.node(1);
+    node.kill();
+    node.disk.files.put_back(&snapshot);
+    node.disk.files.process_crash();
+    sleep(Duration::from_secs(10)).await;
+    site.cluster.start_all().await;
+    let client = site.cluster.client();
+    take_bucket(&client).await.unwrap();
+    sleep(Duration::from_secs(20)).await;
+
+    let old = |time_ms| RestoreRequest { rename: "old".to_owned(), ..of_topic(time_ms) };
+    expect_refusal(client.call(old(last_ms)).await, "disk snapshots");
+    restore(&client, old(complete_ms)).await;
+    assert_eq!(content(&client, "old").await[&0].len(), 10);
 }
