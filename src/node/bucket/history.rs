@@ -303,6 +303,44 @@ impl History {
         }))
     }
 
+    /// Returns a loss if a moment has rows from after a return of the cluster to disk snapshots.
+    /// Such rows look complete, but lack all entries between the snapshots and the moment.
+    pub(super) async fn loss_by_snapshots(
+        &self,
+        moment: &Moment,
+    ) -> Result<Option<String>, BucketError> {
+        let Some(before) = self.before(moment.time_ms).await? else { return Ok(None) };
+        let mut last = before.metadata;
+        let generation = moment.rows.values().map(|found| found.tail.generation).max().unwrap_or(0);
+        let later: Vec<_> =
+            self.tails.valid.iter().copied().filter(|tail| *tail > last.tail).collect();
+        let mut indexes = std::pin::pin!(self.indexes(later));
+        // A cluster from snapshots needs a new claim, whose tails skip at least one generation.
+        while last.tail.generation + 1 < generation
+            && let Some((tail, index)) = indexes.try_next().await?
+            && index.cluster == last.cluster
+        {
+            let Some(next) = self.metadata(tail, &index).await? else { continue };
+            if claim_of(&next.state) != claim_of(&last.state) {
+                // A claim for another reason, such as a lost object `owner`, continues the log of
+                // the metadata.
+                let mut replay =
+                    MetadataReplay::new(last.state.clone(), last.tail.time_ms, i64::MAX);
+                replay.apply(&self.changes(tail, &index).await?.unwrap_or_default());
+                if claim_of(&replay.state) != claim_of(&next.state) {
+                    return Ok(Some(format!(
+                        "all topics: the cluster seems to have returned to disk snapshots after \
+                         {}, so all records since those snapshots can be missing; choose a time \
+                         a minute before that",
+                        time(last.tail.time_ms)
+                    )));
+                }
+            }
+            last = next;
+        }
+        Ok(None)
+    }
+
     /// Applies the changes between a checkpoint and a later time.
     async fn replay_metadata(
         &self,
@@ -546,6 +584,11 @@ fn partition_name(state: &State, log: LogId) -> String {
     let (id, partition) = topic_of(log).expect("only partitions have rows");
     let topic = state.topic(id).expect("the callers have found the log in this metadata");
     format!("{}/{partition}", topic.name)
+}
+
+/// Returns the claim with which a cluster has taken its bucket.
+pub(super) fn claim_of(state: &State) -> Option<Id> {
+    state.bucket().map(|bucket| bucket.lease.claim)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -67,6 +67,7 @@ pub(crate) async fn start(
         losses: outcome.losses(),
         notes: notes(context, &history, outcome).await?,
     };
+    response.losses.extend(history.loss_by_snapshots(&moment).await?);
 
     if request.validate_only {
         // A real restore lists the objects for its plan, and then stops for the same losses.

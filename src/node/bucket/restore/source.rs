@@ -12,7 +12,7 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, LogId};
 
 use crate::api::bucket::BucketError;
 use crate::bucket::gaps::{Directory, Gap};
-use crate::bucket::history::{History, Moment, Rows, topic_with};
+use crate::bucket::history::{History, Moment, Rows, claim_of, topic_with};
 use crate::bucket::tail::{Row, TailRow};
 use crate::tasks::join_limited;
 
@@ -287,10 +287,9 @@ fn with_earlier_base(archive: Archive, earlier: Option<Archive>) -> Archive {
 /// Returns true if a log has only grown between two states of the metadata. A recovery, or a start
 /// from disk snapshots, can replace its entries.
 fn has_same_history(then: &State, now: &State, log: LogId) -> bool {
-    let claim = |state: &State| state.bucket().map(|bucket| bucket.lease.claim);
     let recovery = |state: &State| -> Option<Option<Recovery>> {
         let (_, partition) = topic_of(log)?;
         Some(topic_with(state, log)?.partitions[partition as usize].recovery)
     };
-    claim(then) == claim(now) && recovery(then) == recovery(now)
+    claim_of(then) == claim_of(now) && recovery(then) == recovery(now)
 }
