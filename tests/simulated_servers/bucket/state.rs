@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quipu::amqp::codec::methods::QueueDeclare;
+use quipu::amqp::codec::Table;
+use quipu::amqp::codec::methods::{QueueDeclare, QueueDelete};
 use quipu::client::{Client, NewTopic, OffsetSpec};
 use quipu::cluster::command::{CommandKind, SetUser, User};
 use quipu::proto::v1::{
@@ -11,6 +12,7 @@ use quipu::proto::v1::{
     SetBucketRequest, UnsubscribeRequest, WriteRequest,
 };
 use quipu::types::now_ms;
+use quipu_testing::amqp::durable;
 use quipu_testing::load::TOPIC;
 use quipu_testing::transactions::records;
 use tokio::time::sleep;
@@ -416,4 +418,18 @@ async fn a_restore_names_the_records_that_a_return_to_disk_snapshots_has_lost() 
     expect_refusal(client.call(old(last_ms)).await, "disk snapshots");
     restore(&client, old(complete_ms)).await;
     assert_eq!(content(&client, "old").await[&0].len(), 10);
+}
+
+#[apply(simulated)]
+async fn a_restore_names_the_priorities_of_a_queue_that_it_would_leave_out() {
+    let site = Site::start(1).await;
+    let mut client = amqp::connect(&site.cluster, 1).await;
+    client.declare(durable("jobs", Table::default().with("x-max-priority", 2))).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    client.call(QueueDelete { queue: "jobs".to_owned(), ..Default::default() }).await.unwrap();
+
+    let of = |name: &str| RestoreRequest { topics: vec![name.to_owned()], ..of_topic(time_ms) };
+    expect_refusal(site.client.call(of("jobs")).await, "jobs.priority-*");
+    assert_eq!(restore(&site.client, of("jobs*")).await.topics.len(), 3);
 }
