@@ -13,7 +13,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
 use quipu_engine::cluster::command::{Topic, TopicConfig, Topology};
 use quipu_engine::group::subscription::reads;
-use quipu_engine::group::{Group, Mode, TopicStartOffsets};
+use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, TopicStartOffsets};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::types::text::{duration, time};
 use quipu_protocol::types::{Id, LogId};
@@ -42,6 +42,28 @@ impl Outcome<'_> {
             .topics
             .iter()
             .filter_map(|target| Some((self.moment.metadata.topic(target.source)?, &*target.name)))
+    }
+
+    /// Returns true if the restore brings back the topic that had this name at the moment.
+    fn restores(&self, name: &str) -> bool {
+        let Some(topic) = self.moment.metadata.topic_named(name) else { return false };
+        self.restore.topics.iter().any(|target| target.source == topic.id)
+    }
+
+    /// Returns true if the moment has a topic of this name, and the restore leaves it out.
+    fn leaves_out(&self, name: &str) -> bool {
+        self.moment.metadata.topic_named(name).is_some() && !self.restores(name)
+    }
+
+    /// Returns true if a restore of single topics has only some priorities of a queue. Each
+    /// priority is a topic, which the application and its operator may not know.
+    fn lacks_priorities(&self, queue: &Group) -> bool {
+        let own: Vec<_> = queue.topics.iter().filter(|name| queue.is_own_topic(name)).collect();
+        if self.restore.is_whole || own.len() < 2 || !own.iter().any(|name| self.restores(name)) {
+            return false;
+        }
+        let mut left_out = own.iter().filter(|name| self.leaves_out(name));
+        left_out.any(|name| self.state.topic_named(name).is_none() || self.is_renamed())
     }
 
     fn is_renamed(&self) -> bool {
@@ -148,6 +170,15 @@ impl Outcome<'_> {
                     "group {}: another group has this name now, and reads other topics; to \
                      restore the group with its offsets, delete that other group",
                     group.name
+                ));
+            }
+        }
+        for queue in moment.metadata.groups().iter() {
+            if self.lacks_priorities(queue) {
+                let name = &queue.name;
+                losses.push(format!(
+                    "queue {name}: the records of its other priorities are in further topics; \
+                     restore all of them with --topics '{name},{name}{PRIORITY_INFIX}*'"
                 ));
             }
         }
