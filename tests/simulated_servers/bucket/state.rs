@@ -12,7 +12,7 @@ use quipu::proto::v1::{
     SetBucketRequest, UnsubscribeRequest, WriteRequest,
 };
 use quipu::types::now_ms;
-use quipu_testing::amqp::durable;
+use quipu_testing::amqp::{bind, durable};
 use quipu_testing::load::TOPIC;
 use quipu_testing::transactions::records;
 use tokio::time::sleep;
@@ -432,4 +432,25 @@ async fn a_restore_names_the_priorities_of_a_queue_that_it_would_leave_out() {
     let of = |name: &str| RestoreRequest { topics: vec![name.to_owned()], ..of_topic(time_ms) };
     expect_refusal(site.client.call(of("jobs")).await, "jobs.priority-*");
     assert_eq!(restore(&site.client, of("jobs*")).await.topics.len(), 3);
+}
+
+#[apply(simulated)]
+async fn a_queue_whose_topic_is_left_out_does_not_block_its_exchange() {
+    let site = Site::start(1).await;
+    let mut client = amqp::connect(&site.cluster, 1).await;
+    amqp::declare_events(&mut client).await;
+    client.declare(durable("jobs", Table::default())).await.unwrap();
+    create_group(&site.client, TOPIC, GroupMode::Queue, &[TOPIC], OffsetSpec::Earliest).await;
+    for queue in ["jobs", TOPIC] {
+        client.call(bind("events", "order.*", queue)).await.unwrap();
+    }
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+
+    let copy = start_cluster(1).await;
+    let excluded_topics = vec!["jobs".to_owned(), TOPIC.to_owned()];
+    restore(&copy.client(), RestoreRequest { is_copy: true, time_ms, excluded_topics, ..whole() })
+        .await;
+    amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
+    assert_eq!(copy.client().list_groups("jobs").await.unwrap(), []);
 }
