@@ -7,7 +7,7 @@
 //!   restore stops until the operator accepts losses.
 //! * A *note* follows from the request or from the settings. For example, a drill calls no webhook.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
@@ -66,6 +66,14 @@ impl Outcome<'_> {
         left_out.any(|name| self.state.topic_named(name).is_none() || self.is_renamed())
     }
 
+    /// Returns true if the topic in which a queue stores published records will not exist.
+    fn lacks_own_topic(&self, queue: &Group) -> bool {
+        queue.mode().is_queue()
+            && queue.topics.contains(&queue.name)
+            && self.state.topic_named(&queue.name).is_none()
+            && self.leaves_out(&queue.name)
+    }
+
     fn is_renamed(&self) -> bool {
         self.topics().any(|(topic, name)| topic.name != name)
     }
@@ -92,6 +100,11 @@ impl Outcome<'_> {
             }
             if group.is_temporary() {
                 // The queue belongs to a connection that has ended.
+                return false;
+            }
+            if group.declaration.is_some() && group.topics.len() == 1 && self.lacks_own_topic(group)
+            {
+                // The queue ends with its topic, so that its application can declare both again.
                 return false;
             }
             self.restore.is_whole || self.topics().any(|(topic, _)| reads(group, topic))
@@ -138,11 +151,16 @@ impl Outcome<'_> {
     /// Returns the exchanges and bindings of the moment that come back: all of them in a whole
     /// restore, and otherwise those that lead to restored queues.
     pub(super) fn topology(&self) -> Topology {
-        let all = self.moment.metadata.exchanges().topology();
+        // One bound queue without its topic would make an exchange refuse the records of all.
+        let usable = self.groups().filter(|group| !self.lacks_own_topic(group));
+        let queues: BTreeSet<_> = usable.map(|group| &*group.name).collect();
+        let mut all = self.moment.metadata.exchanges().topology();
         if self.restore.is_whole {
+            all.bindings
+                .retain(|binding| binding.is_to_exchange || queues.contains(&*binding.destination));
             return all;
         }
-        all.leading_to(&self.groups().map(|group| &*group.name).collect())
+        all.leading_to(&queues)
     }
 
     /// Returns the losses that need no look at the objects.
@@ -290,6 +308,12 @@ impl Outcome<'_> {
                         &former.name,
                     );
                 }
+            }
+            if self.lacks_own_topic(former) {
+                notes.add(
+                    "these queues lack the topic of their name, so they get no bindings back",
+                    &former.name,
+                );
             }
             if former.webhook.is_some() && self.is_drill() {
                 notes.add("a copy calls no webhook, so these queues wait", &former.name);
