@@ -454,3 +454,21 @@ async fn a_queue_whose_topic_is_left_out_does_not_block_its_exchange() {
     amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
     assert_eq!(copy.client().list_groups("jobs").await.unwrap(), []);
 }
+
+#[apply(simulated)]
+async fn a_restored_queue_keeps_its_start_in_a_topic_that_is_not_restored() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    client.create_topic(NewTopic::new("other").partitions(1)).await.unwrap();
+    produce(client, "other", 0..3).await;
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC, "other"], OffsetSpec::Latest).await;
+    produce(client, "other", 3..4).await;
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(client).await;
+    client.delete_group("jobs", true).await.unwrap();
+    client.delete_topic(TOPIC).await.unwrap();
+
+    let notes = restore(client, of_topic(time_ms)).await.notes;
+    assert_eq!(lease(client, 10).await.0, [3]);
+    assert!(notes.iter().any(|note| note.ends_with("jobs in other")), "{notes:?}");
+}
