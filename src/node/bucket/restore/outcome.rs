@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
 use quipu_engine::cluster::command::{Topic, TopicConfig, Topology};
-use quipu_engine::group::subscription::reads;
+use quipu_engine::group::subscription::{self, reads};
 use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, TopicStartOffsets};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::types::text::{duration, time};
@@ -127,7 +127,10 @@ impl Outcome<'_> {
         let mut groups = Vec::new();
         for former in self.groups() {
             let mut group = former.definition(!self.is_drill());
-            group.starts.clear();
+            // A deleted group keeps its start in the topics that still exist. Without that start,
+            // it would get the records from before its subscription.
+            let is_deleted = self.state.groups().get(former.id).is_none();
+            group.starts.retain(|start| is_deleted && self.state.topic(start.topic).is_some());
             for start in &former.starts {
                 let Some((id, restore)) = hidden.get(&start.topic) else { continue };
                 let mut offsets = start.offsets.clone();
@@ -208,6 +211,7 @@ impl Outcome<'_> {
         let mut notes = Notes::default();
         self.note_topics(&mut notes);
         self.note_groups(&mut notes);
+        self.note_other_topics(&mut notes);
         if self.restore.is_whole {
             let newest = if self.is_own_backup() { self.state } else { newest };
             let then = &self.moment.metadata;
@@ -324,6 +328,24 @@ impl Outcome<'_> {
                     &format!("these queues drop records that are older than {}", duration(ttl_ms)),
                     &former.name,
                 );
+            }
+        }
+    }
+
+    /// Adds a note for each deleted group that comes back with only some of its topics. The offsets
+    /// of a group are in its topics, so the other offsets do not come back.
+    fn note_other_topics(&self, notes: &mut Notes) {
+        if self.restore.is_whole {
+            return;
+        }
+        for former in self.groups().filter(|group| self.state.groups().get(group.id).is_none()) {
+            for topic in subscription::topics(&self.moment.metadata, former) {
+                if !self.restores(&topic.name) {
+                    notes.add(
+                        "these groups can miss or repeat records of topics that are not restored",
+                        &format!("{} in {}", former.name, topic.name),
+                    );
+                }
             }
         }
     }
