@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quipu::amqp::codec::Table;
-use quipu::amqp::codec::methods::{QueueDeclare, QueueDelete};
+use quipu::amqp::codec::methods::{ExchangeBind, ExchangeUnbind, QueueDeclare, QueueDelete};
 use quipu::client::{Client, NewTopic, OffsetSpec};
 use quipu::cluster::command::{CommandKind, SetUser, User};
 use quipu::proto::v1::{
@@ -12,7 +12,7 @@ use quipu::proto::v1::{
     SetBucketRequest, UnsubscribeRequest, WriteRequest,
 };
 use quipu::types::now_ms;
-use quipu_testing::amqp::{bind, durable};
+use quipu_testing::amqp::{Confirm, bind, durable, exchange};
 use quipu_testing::load::TOPIC;
 use quipu_testing::transactions::records;
 use tokio::time::sleep;
@@ -471,4 +471,29 @@ async fn a_restored_queue_keeps_its_start_in_a_topic_that_is_not_restored() {
     let notes = restore(client, of_topic(time_ms)).await.notes;
     assert_eq!(lease(client, 10).await.0, [3]);
     assert!(notes.iter().any(|note| note.ends_with("jobs in other")), "{notes:?}");
+}
+
+#[apply(simulated)]
+async fn the_restore_of_a_queue_does_not_bind_two_present_exchanges_again() {
+    let site = Site::start(1).await;
+    let mut client = amqp::connect(&site.cluster, 1).await;
+    amqp::declare_events(&mut client).await;
+    client.call(exchange("private", "fanout")).await.unwrap();
+    let (source, destination) = ("private".to_owned(), "events".to_owned());
+    let binding = ExchangeBind {
+        source: source.clone(),
+        destination: destination.clone(),
+        ..Default::default()
+    };
+    client.call(binding).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    client.call(ExchangeUnbind { source, destination, ..Default::default() }).await.unwrap();
+    site.client.delete_topic("mails").await.unwrap();
+
+    let request = RestoreRequest { topics: vec!["mails".to_owned()], ..of_topic(time_ms) };
+    let notes = restore(&site.client, request).await.notes;
+    assert_eq!(client.publish("private", "order.paid", "").await, Ok(Confirm::Returned));
+    assert!(notes.iter().any(|note| note.ends_with("private to events")), "{notes:?}");
+    amqp::expect_events(&mut client).await;
 }
