@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
-use quipu_engine::cluster::command::{Topic, TopicConfig, Topology};
+use quipu_engine::cluster::command::{Binding, Topic, TopicConfig, Topology};
 use quipu_engine::group::subscription::{self, reads};
 use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, TopicStartOffsets};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
@@ -151,9 +151,27 @@ impl Outcome<'_> {
         groups
     }
 
-    /// Returns the exchanges and bindings of the moment that come back: all of them in a whole
-    /// restore, and otherwise those that lead to restored queues.
+    /// Returns the exchanges and bindings of the moment that come back.
     pub(super) fn topology(&self) -> Topology {
+        let mut topology = self.selected_topology();
+        topology.bindings.retain(|binding| !self.stays_unbound(binding));
+        topology
+    }
+
+    /// Returns true for a removed binding between two exchanges that still exist. It would also
+    /// send records to queues that are not restored.
+    fn stays_unbound(&self, binding: &Binding) -> bool {
+        let present = self.state.exchanges();
+        !self.restore.is_whole
+            && binding.is_to_exchange
+            && present.get(&binding.source).is_some()
+            && present.get(&binding.destination).is_some()
+            && !present.has_binding(binding)
+    }
+
+    /// Returns the exchanges and bindings of the moment that the request selects: all of them in a
+    /// whole restore, and otherwise those that lead to restored queues.
+    fn selected_topology(&self) -> Topology {
         // One bound queue without its topic would make an exchange refuse the records of all.
         let usable = self.groups().filter(|group| !self.lacks_own_topic(group));
         let queues: BTreeSet<_> = usable.map(|group| &*group.name).collect();
@@ -212,6 +230,7 @@ impl Outcome<'_> {
         self.note_topics(&mut notes);
         self.note_groups(&mut notes);
         self.note_other_topics(&mut notes);
+        self.note_exchanges(&mut notes);
         if self.restore.is_whole {
             let newest = if self.is_own_backup() { self.state } else { newest };
             let then = &self.moment.metadata;
@@ -347,6 +366,23 @@ impl Outcome<'_> {
                     );
                 }
             }
+        }
+    }
+
+    /// Adds the notes about present exchanges that route records differently than at the moment.
+    fn note_exchanges(&self, notes: &mut Notes) {
+        let Topology { exchanges, bindings } = self.selected_topology();
+        for former in &exchanges {
+            let present = self.state.exchanges().get(&former.name);
+            if present.is_some_and(|present| present.check_same(former).is_err()) {
+                notes.add("these exchanges have other settings now, and keep them", &former.name);
+            }
+        }
+        for binding in bindings.iter().filter(|binding| self.stays_unbound(binding)) {
+            notes.add(
+                "these exchanges still exist, so they are not bound to each other again",
+                &format!("{} to {}", binding.source, binding.destination),
+            );
         }
     }
 }
