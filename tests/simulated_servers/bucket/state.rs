@@ -497,3 +497,16 @@ async fn the_restore_of_a_queue_does_not_bind_two_present_exchanges_again() {
     assert!(notes.iter().any(|note| note.ends_with("private to events")), "{notes:?}");
     amqp::expect_events(&mut client).await;
 }
+
+#[apply(simulated)]
+async fn a_renamed_topic_of_a_queue_has_a_note_about_unfinished_records() {
+    let site = Site::start(1).await;
+    let mut client = amqp::connect(&site.cluster, 1).await;
+    amqp::declare_events(&mut client).await;
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    let topics = vec!["mails".to_owned()];
+    let request = RestoreRequest { topics, rename: "old".to_owned(), ..of_topic(time_ms) };
+    let notes = restore(&site.client, request).await.notes;
+    assert!(notes.iter().any(|note| note.contains("dead letters")), "{notes:?}");
+}
