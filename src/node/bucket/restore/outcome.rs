@@ -286,6 +286,13 @@ impl Outcome<'_> {
                     "renamed topics get no groups, and keep their records without a time limit",
                     name,
                 );
+                if topic.config.is_kept_until_consumed {
+                    notes.add(
+                        "queues move old dead letters, delayed records and retries out of their \
+                         topics, so these records can be missing under a new name",
+                        name,
+                    );
+                }
             } else if let Some(age_ms) = topic.retention().ms
                 && !self.restore.is_whole
             {
