@@ -2,6 +2,7 @@
 
 mod compaction;
 pub mod faults;
+mod groups;
 mod needed_records;
 pub mod owners;
 pub mod progress;
