@@ -30,7 +30,7 @@ pub use super::users::{Grant, KafkaAcl, Quota, SetUser, User, UserToken};
 use crate::group::{
     AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
     RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,
-    SetTargetAssignment,
+    SetTargetAssignment, TopicStartOffsets,
 };
 
 /// Administrative state of a node.
@@ -423,6 +423,9 @@ pub struct OpenMirrors {
     /// True to continue without the origin.
     #[prost(bool, tag = "3")]
     pub is_forced: bool,
+    /// In a forced move, the high watermarks of the copies. No group starts after these offsets.
+    #[prost(message, repeated, tag = "4")]
+    pub latest_starts: Vec<TopicStartOffsets>,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.

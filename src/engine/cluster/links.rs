@@ -497,7 +497,7 @@ impl State {
         open: &OpenMirrors,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        let OpenMirrors { link, hand_over, is_forced } = open;
+        let OpenMirrors { link, hand_over, is_forced, latest_starts } = open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
@@ -534,8 +534,24 @@ impl State {
                 self.on_lost_records(*id);
             }
         }
+        for latest in latest_starts.iter().filter(|latest| ids.contains(&latest.topic)) {
+            self.limit_offsets(latest);
+        }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
+    }
+
+    /// Lowers the offsets in the metadata that lie after the end of a copy.
+    ///
+    /// DURABILITY: a link copies the metadata sooner than the records. After a forced move, new
+    /// records get the offsets of the lost records. A group with a later start would skip the new
+    /// records, and a keyed queue would wait for the lost records.
+    fn limit_offsets(&mut self, latest: &TopicStartOffsets) {
+        self.groups.limit_starts(latest);
+        let Some(topic) = self.topics.get_mut(&latest.topic) else { return };
+        for addition in &mut topic.additions {
+            latest.limit(&mut addition.log_ends);
+        }
     }
 
     /// Deletes groups that had moved to the origin together with topics that now come back, and

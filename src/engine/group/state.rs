@@ -10,7 +10,7 @@ use super::classic::KAFKA_TOPICS_MAX;
 use super::command::{
     AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups,
     LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, ReleaseAssignments,
-    SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions,
+    SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions, TopicStartOffsets,
 };
 use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
 use super::subscription::{Subscription, is_pattern, matches, reads};
@@ -297,6 +297,15 @@ impl Groups {
             let subscriptions = group.subscriptions.iter_mut().filter(|known| has_former(known));
             subscriptions.for_each(Subscription::widen_former_filters);
             group.generation += 1;
+        }
+    }
+
+    /// Lets no group start after `latest` in the topic of these offsets.
+    pub(crate) fn limit_starts(&mut self, latest: &TopicStartOffsets) {
+        for group in self.by_id.values_mut() {
+            if let Some(at) = group.starts.iter().position(|start| start.topic == latest.topic) {
+                latest.limit(&mut Arc::make_mut(group).starts[at].offsets);
+            }
         }
     }
 

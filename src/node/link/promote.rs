@@ -8,7 +8,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, StartOffset, TopicStartOffsets};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::tls::token_id;
@@ -19,13 +19,16 @@ use super::hand_over::find_lost;
 use super::partner::{Origin, connect, unreachable};
 use super::rules::{self, is_replaced, moving_topics};
 use super::{describe, find};
+use crate::api::group::partitions::{offsets, partitions_of};
 use crate::api::{Context, Error, Freshness};
-use crate::peer::RequestContext;
+use crate::peer::{CallSource, RequestContext};
 
 /// Time for which a call waits for the confirmation of the origin.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Lag above which copies must catch up before a hand-over, because producers wait meanwhile.
 const LAG_MS_MAX: u64 = 10_000;
+/// Time for which a forced move waits for the high watermarks of the copies.
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Moves the topics of a link to this cluster.
@@ -308,8 +311,46 @@ fn in_progress() -> Error {
 
 /// Makes copies accept records without the origin.
 async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(), Error> {
-    let open = OpenMirrors { link: link.name.clone(), hand_over, is_forced: true };
+    let latest_starts = high_watermarks(context, &hand_over.topics).await?;
+    let open = OpenMirrors { link: link.name.clone(), hand_over, is_forced: true, latest_starts };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
+}
+
+/// Returns the high watermarks of copies. A partition without a leader gets the largest offset,
+/// because that partition must not prevent the fail-over of all other partitions.
+async fn high_watermarks(
+    context: &Context,
+    moving: &[MovingTopic],
+) -> Result<Vec<TopicStartOffsets>, Error> {
+    let state = context.local_state()?;
+    let mut partitions = Vec::new();
+    for copy in moving {
+        if let Some(topic) = state.topic(copy.id) {
+            partitions.extend(partitions_of(topic));
+        }
+    }
+    let deadline = Instant::now() + LOOK_UP_TIMEOUT;
+    let call =
+        RequestContext { deadline, ..RequestContext::with_default_timeout(CallSource::INTERNAL) };
+    let found = offsets(context, &StartOffset::Latest(true), &partitions, call).await?;
+    let mut topics: Vec<TopicStartOffsets> = Vec::new();
+    for (copy, offset) in partitions.iter().zip(found) {
+        let offset = offset.unwrap_or_else(|error| {
+            tracing::warn!(
+                topic = copy.topic,
+                partition = copy.target.partition,
+                %error,
+                "the end of a copy is unknown, so new groups of the origin may start after it"
+            );
+            u64::MAX
+        });
+        if copy.target.partition == 0 {
+            let topic = copy.target.topic_id.into();
+            topics.push(TopicStartOffsets { topic, offsets: Vec::new() });
+        }
+        topics.last_mut().expect("a topic begins with partition 0").offsets.push(offset);
+    }
+    Ok(topics)
 }
 
 fn lost_origin(error: &Error) -> Error {

@@ -320,8 +320,12 @@ pub(crate) fn next_command(
         let before = Some(hand_over.clone());
         Some(CommandKind::SetHandOver(SetHandOver { link: link.name.clone(), before, after }))
     };
-    let open =
-        OpenMirrors { link: link.name.clone(), hand_over: hand_over.clone(), is_forced: false };
+    let open = OpenMirrors {
+        link: link.name.clone(),
+        hand_over: hand_over.clone(),
+        is_forced: false,
+        latest_starts: Vec::new(),
+    };
     match (hand_over.phase(), accepted) {
         (HandOverPhase::Sealing, Some(true)) if has_all_seals => {
             let phase = HandOverPhase::Confirming.into();

@@ -124,7 +124,12 @@ fn a_hand_over_ends_once_although_its_link_is_changed_or_deleted() {
 
 fn force(hand_over: &HandOver) -> CommandKind {
     let link = "hq".to_owned();
-    CommandKind::OpenMirrors(OpenMirrors { link, hand_over: hand_over.clone(), is_forced: true })
+    CommandKind::OpenMirrors(OpenMirrors {
+        link,
+        hand_over: hand_over.clone(),
+        is_forced: true,
+        ..OpenMirrors::default()
+    })
 }
 
 #[test]
