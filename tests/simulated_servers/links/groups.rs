@@ -2,16 +2,22 @@
 
 use std::time::Duration;
 
-use quipu::client::{GroupStart, OffsetSpec};
+use quipu::client::{GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
 use quipu_testing::queues;
 use tokio::time::sleep;
 
+use crate::cluster::Cluster;
 use crate::links::owners::{promote, start};
-use crate::links::{self, LINK, group, produce};
+use crate::links::{self, LINK, group, link_to, produce};
 
 /// A time in which the background tasks of both clusters notice a change.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+fn queue_of(name: &str, topics: &[&str]) -> api::CreateGroupRequest {
+    let topics = topics.iter().map(|topic| (*topic).to_owned()).collect();
+    api::CreateGroupRequest { topics, mode: GroupMode::Queue.into(), ..group(name) }
+}
 
 /// The link copies the groups and partitions of the origin sooner than its records.
 #[apply(simulated)]
@@ -40,4 +46,46 @@ async fn a_queue_gets_all_new_records_after_a_forced_move_of_a_slow_copy() {
     for _ in 0..20 {
         queues::ack(&copy, &queues::next(&copy, "jobs").await).await;
     }
+}
+
+#[apply(simulated)]
+async fn the_time_in_another_cluster_does_not_count_as_idle() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    let expiring = api::CreateGroupRequest { idle_expiry_ms: 100_000, ..group("billing") };
+    origin.create_group(expiring).await.unwrap();
+    for next_owner in [&copy, &origin] {
+        sleep(Duration::from_secs(55)).await;
+        promote(next_owner, false).await;
+    }
+    sleep(SETTLE_TIME).await;
+    origin.describe_group("billing").await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_queue_moves_back_with_its_changes() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    origin.create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    origin.create_group(queue_of("jobs", &["orders", "returns"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    promote(&copy, false).await;
+    let leave =
+        api::UnsubscribeRequest { group: "jobs".into(), topic: "returns".into(), force: true };
+    copy.call(leave).await.unwrap();
+    let change = api::AlterGroupRequest {
+        group: "jobs".into(),
+        max_attempts: Some(7),
+        paused: Some(true),
+        ..Default::default()
+    };
+    copy.alter_group(change).await.unwrap();
+    sleep(SETTLE_TIME).await;
+
+    promote(&origin, false).await;
+    let queue = origin.describe_group("jobs").await.unwrap();
+    assert_eq!((queue.max_attempts, queue.paused), (Some(7), Some(true)));
+    assert_eq!(queue.topics, ["orders"]);
 }
