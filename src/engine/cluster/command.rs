@@ -426,6 +426,10 @@ pub struct OpenMirrors {
     /// In a forced move, the high watermarks of the copies. No group starts after these offsets.
     #[prost(message, repeated, tag = "4")]
     pub latest_starts: Vec<TopicStartOffsets>,
+    /// True to restart the idle time of groups that come back, and to adopt all their changes.
+    /// False only in older logs, whose replay must give the same state as before.
+    #[prost(bool, tag = "5")]
+    pub updates_returned_groups: bool,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.

@@ -497,7 +497,8 @@ impl State {
         open: &OpenMirrors,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        let OpenMirrors { link, hand_over, is_forced, latest_starts } = open;
+        let OpenMirrors { link, hand_over, is_forced, latest_starts, updates_returned_groups } =
+            open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
@@ -528,7 +529,10 @@ impl State {
         }
         link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
         local_ids.retain(|_, id| ids.contains(id));
-        self.adopt_groups(groups, &topology, &local_ids, time_ms);
+        self.adopt_groups(groups.clone(), &topology, &local_ids, time_ms);
+        if *updates_returned_groups {
+            self.update_returned_groups(&groups, &ids, time_ms);
+        }
         if *is_forced {
             for id in &ids {
                 self.on_lost_records(*id);
@@ -539,6 +543,18 @@ impl State {
         }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
+    }
+
+    /// Updates the groups that come back with the `opened` topics. `groups` are the groups that the
+    /// origin has now.
+    fn update_returned_groups(&mut self, groups: &[Group], opened: &[Id], time_ms: i64) {
+        let topics = opened.iter().filter_map(|id| self.topics.get(id));
+        let names: Vec<String> = topics.map(|topic| topic.name.clone()).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        for arriving in groups {
+            let is_in_use = is_in_use(self, arriving.id, &names);
+            self.groups.update_returned(arriving, &names, is_in_use, time_ms);
+        }
     }
 
     /// Lowers the offsets in the metadata that lie after the end of a copy.

@@ -254,6 +254,37 @@ impl Groups {
         }
     }
 
+    /// Completes [`Self::take_over`] for a group that this cluster has had before.
+    pub(crate) fn update_returned(
+        &mut self,
+        arriving: &Group,
+        topics: &[&str],
+        is_in_use: bool,
+        time_ms: i64,
+    ) {
+        let Some(known) = self.by_id.get_mut(&arriving.id) else { return };
+        if topics.iter().all(|topic| known.entry_for(topic).is_none()) {
+            return;
+        }
+        let known = Arc::make_mut(known);
+        // DURABILITY: the clients were in the other cluster. If that time counted as idle, the
+        // group would expire at once, and a declared queue would take its records with it.
+        known.idle_since_ms = known.idle_since_ms.max(time_ms);
+        if is_in_use || !known.mode().is_queue() {
+            // The rest applies to queues that only the other cluster was serving.
+            return;
+        }
+        known.failures_max = arriving.failures_max;
+        known.is_paused = arriving.is_paused;
+        for topic in topics {
+            let has_unsubscribed = arriving.entry_for(topic).is_none();
+            // A queue must keep at least one topic.
+            if has_unsubscribed && known.topics.len() > 1 {
+                known.remove_topic(topic);
+            }
+        }
+    }
+
     /// Brings back a group of an earlier time, together with the restored `topics`.
     ///
     /// # Panics

@@ -312,7 +312,13 @@ fn in_progress() -> Error {
 /// Makes copies accept records without the origin.
 async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(), Error> {
     let latest_starts = high_watermarks(context, &hand_over.topics).await?;
-    let open = OpenMirrors { link: link.name.clone(), hand_over, is_forced: true, latest_starts };
+    let open = OpenMirrors {
+        link: link.name.clone(),
+        hand_over,
+        is_forced: true,
+        latest_starts,
+        updates_returned_groups: true,
+    };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
 }
 

@@ -325,6 +325,7 @@ pub(crate) fn next_command(
         hand_over: hand_over.clone(),
         is_forced: false,
         latest_starts: Vec::new(),
+        updates_returned_groups: true,
     };
     match (hand_over.phase(), accepted) {
         (HandOverPhase::Sealing, Some(true)) if has_all_seals => {
