@@ -673,3 +673,19 @@ async fn a_fenced_producer_gets_a_code_that_its_version_has() {
         );
     }
 }
+
+/// The new owner would never get the offset, so the records would be processed twice.
+#[apply(simulated)]
+async fn a_transaction_holds_no_offset_of_a_group_that_has_moved() {
+    const UNKNOWN_MEMBER_ID: i16 = 25;
+    let clusters: [Cluster; 2] = links::owners::start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    let mut producer = Producer::start(&clusters[0].addresses(), TIMEOUT_MS).await;
+    assert_eq!((producer.add_offsets().await, producer.hold(1).await), (0, 0));
+    assert_eq!(producer.end(true).await, 0);
+    links::owners::promote(&copy, false).await;
+    origin.create_link(links::link_to(&clusters[1], &[TOPIC])).await.unwrap();
+    links::produce(&copy, TOPIC, 100..101).await;
+    links::records(&origin, TOPIC, 101).await;
+    assert_eq!((producer.add_offsets().await, producer.hold(2).await), (0, UNKNOWN_MEMBER_ID));
+}
