@@ -16,6 +16,7 @@ use quipu_protocol::types::LogId;
 
 use super::classic::{subscribed_topics, uuid_of};
 use super::consumer::Generations;
+use super::has_moved;
 use super::member::check_topics;
 use crate::api::commands::{execute, execute_in_generation, fence};
 use crate::api::convert::OffsetSpec;
@@ -162,6 +163,11 @@ pub(in crate::kafka) async fn offsets_to_hold(
             let group = state.groups().named(&request.group_id).ok_or(UNKNOWN_MEMBER_ID)?;
             if group.mode() != Mode::Classic {
                 // Only in a classic group do all partitions have the generation of the group.
+                return Err(UNKNOWN_MEMBER_ID);
+            }
+            if has_moved(&state, group, request.topics.iter().map(|topic| &topic.name)) {
+                // DURABILITY: the group continues in another cluster, which would never get the
+                // offsets, and would deliver the records again.
                 return Err(UNKNOWN_MEMBER_ID);
             }
             Access::new(group.id, group.generation)
