@@ -10,8 +10,10 @@ use quipu::proto::v1::{DeleteLinkRequest, DescribeLinkResponse, MirrorState};
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;
+use crate::kafka::transactions::Producer;
+use crate::links::faults::has_state;
 use crate::links::owners::promote;
-use crate::links::{link_to, pause, wait_for_link};
+use crate::links::{link_to, pause, produce, wait_for_link};
 
 const TOPIC: &str = "prices";
 const KEYS: u32 = 20;
@@ -63,8 +65,8 @@ impl Clusters {
 
     /// Waits until the origin has deleted the entries up to `index`, and has only the compacted
     /// records.
-    async fn wait_for_deletion(&mut self, index: u64) {
-        let topic = self.nodes[0].client().describe_topic(TOPIC).await.unwrap();
+    async fn wait_for_deletion(&mut self, topic: &str, index: u64) {
+        let topic = self.nodes[0].client().describe_topic(topic).await.unwrap();
         wait_for("the deletion of the segments", async || {
             let found = self.nodes[0].node(1).segments(&topic.partitions[0].log_id);
             let first = found
@@ -139,7 +141,7 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     clusters.expect(0, live - 5 + 1).await;
 
     // A new copy gets the records that compaction has left.
-    clusters.wait_for_deletion(ROUND.into()).await;
+    clusters.wait_for_deletion(TOPIC, ROUND.into()).await;
     let copy = clusters.client(1);
     copy.create_link(link_to(&clusters.nodes[0], &[TOPIC])).await.unwrap();
     clusters.expect(1, live).await;
@@ -148,7 +150,7 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     copy.alter_link(pause(true)).await.unwrap();
     clusters.write(0, 5..15).await;
     clusters.expect(0, live).await;
-    clusters.wait_for_deletion((2 * ROUND).into()).await;
+    clusters.wait_for_deletion(TOPIC, (2 * ROUND).into()).await;
     clusters.wait_until_tombstones_expire().await;
     copy.alter_link(pause(false)).await.unwrap();
     clusters.expect(1, live).await;
@@ -187,10 +189,37 @@ async fn a_copy_that_was_forgotten_does_not_continue_without_deletions() {
     clusters.client(0).call(forget).await.unwrap();
     clusters.write(0, 0..10).await;
     clusters.expect(0, live - 10 + 1).await;
-    clusters.wait_for_deletion((2 * ROUND).into()).await;
+    clusters.wait_for_deletion(TOPIC, (2 * ROUND).into()).await;
     clusters.nodes[1].node(1).start();
     let has_diverged = |link: &DescribeLinkResponse| {
         link.partitions.iter().any(|copy| copy.state() == MirrorState::Diverged)
     };
     wait_for_link(&clusters.client(1), "the copy continues", has_diverged).await;
+}
+
+/// The copy would hide the records of the transaction, although the origin has committed them.
+#[apply(simulated)]
+async fn a_copy_does_not_continue_without_the_end_of_a_transaction() {
+    let mut clusters = Clusters::start().await;
+    let origin = clusters.client(0);
+    let copy = clusters.client(1);
+    // The record of the transaction has no key, so compaction begins later.
+    let topic = compacted("orders").config("cleanup.policy", "delete");
+    origin.create_topic(topic.partitions(1)).await.unwrap();
+    let mut producer = Producer::start(&clusters.nodes[0].addresses(), 600_000).await;
+    producer.write("paid").await;
+    copy.create_link(link_to(&clusters.nodes[0], &["orders"])).await.unwrap();
+    wait_for_link(&copy, "not copied", has_state("orders", MirrorState::Live, 1)).await;
+    copy.alter_link(pause(true)).await.unwrap();
+    wait_for_link(&copy, "running", super::is_paused).await;
+
+    assert_eq!(producer.end(true).await, 0);
+    let policy = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
+    origin.alter_topic("orders", policy, Vec::new()).await.unwrap();
+    for _ in 0..ROUND {
+        produce(&origin, "orders", 0..1).await;
+    }
+    clusters.wait_for_deletion("orders", ROUND.into()).await;
+    copy.alter_link(pause(false)).await.unwrap();
+    wait_for_link(&copy, "the copy continues", has_state("orders", MirrorState::Diverged, 1)).await;
 }
