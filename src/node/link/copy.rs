@@ -245,6 +245,12 @@ enum Failure {
          {topic}` and `quipu link alter {link} --copy-again {topic}`"
     )]
     Diverged { from: u64, topic: String, partition: u32, link: String },
+    #[error(
+        "the transaction at offset {offset} was open when the copy was interrupted, and the origin \
+         has deleted its outcome since; copy the topic again with `quipu topic delete {copy}` and \
+         `quipu link alter {link} --copy-again {topic}`"
+    )]
+    OutcomeDeleted { offset: u64, copy: String, topic: String, link: String },
 }
 
 impl Failure {
@@ -264,7 +270,7 @@ impl Failure {
             Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
                 MirrorState::Incompatible
             }
-            Self::Diverged { .. } => MirrorState::Diverged,
+            Self::Diverged { .. } | Self::OutcomeDeleted { .. } => MirrorState::Diverged,
             Self::Partition(_) | Self::NotCommitted | Self::Closed | Self::Metadata(_) => {
                 MirrorState::Connecting
             }
@@ -277,7 +283,7 @@ impl Failure {
             Self::Origin(error) => error.reason(),
             Self::Partition(error) => Error::from(error.clone()).detail().reason(),
             Self::Metadata(error) => error.detail().reason(),
-            Self::Diverged { .. } => ErrorReason::Diverged,
+            Self::Diverged { .. } | Self::OutcomeDeleted { .. } => ErrorReason::Diverged,
             Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed => {
                 ErrorReason::Unspecified
             }
@@ -313,7 +319,8 @@ impl Copy {
             // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
             tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
             let failed = (failure.state(), failure.detail());
-            let is_lasting = matches!(failure, Failure::Diverged { .. });
+            let is_lasting =
+                matches!(failure, Failure::Diverged { .. } | Failure::OutcomeDeleted { .. });
             self.context.copies().update(log, |status| {
                 status.is_open = false;
                 status.failure = Some(failed);
@@ -429,6 +436,9 @@ impl Copy {
             common_end,
         };
         let start = start.check()?;
+        if before.is_some_and(|before| !before.is_after_records()) {
+            self.check_transactions(piece.log_start_offset)?;
+        }
         // A start in the middle of a copy skips the records that the origin has deleted before they
         // were copied. The gap is recorded before the start, so that no consumer skips it silently.
         let start_offset = position.tip.end_offset;
@@ -454,6 +464,24 @@ impl Copy {
         }
         self.note_copied(position);
         Ok(Some(position))
+    }
+
+    /// Checks that the copy can skip entries that the origin has deleted, usually by compaction.
+    ///
+    /// DURABILITY: these entries can have committed a transaction that is open in the copy. The
+    /// copy would treat the transaction as aborted, and hide records that the origin still has.
+    fn check_transactions(&self, origin_log_start: u64) -> Result<(), Failure> {
+        let status = self.job.handle.status();
+        // The records of open transactions lie between the high watermark and the committed end.
+        if status.high_watermark.max(origin_log_start) >= status.committed_end {
+            return Ok(());
+        }
+        Err(Failure::OutcomeDeleted {
+            offset: status.high_watermark,
+            copy: self.job.link.copy_name(&self.job.topic),
+            topic: self.job.topic.clone(),
+            link: self.job.link.name.clone(),
+        })
     }
 
     /// Builds a request for the origin's log. The origin continues after `position` in its own log,
