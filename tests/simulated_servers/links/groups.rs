@@ -89,3 +89,27 @@ async fn a_queue_moves_back_with_its_changes() {
     assert_eq!((queue.max_attempts, queue.paused), (Some(7), Some(true)));
     assert_eq!(queue.topics, ["orders"]);
 }
+
+#[apply(simulated)]
+async fn dead_letters_wait_until_their_destination_has_moved_too() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_topic(NewTopic::new("parked").partitions(1)).await.unwrap();
+    origin.create_group(queue_of("parked", &["parked"])).await.unwrap();
+    let route =
+        api::DeadLetterRoute { exchange: String::new(), routing_key: Some("parked".into()) };
+    let queue = api::CreateGroupRequest {
+        dead_letter_route: Some(route),
+        ..queue_of(queues::QUEUE, &["orders"])
+    };
+    origin.create_group(queue).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let topics = vec!["orders".to_owned()];
+    let first = api::PromoteLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    links::promote(&copy, first).await;
+    queues::reject_one(&copy).await;
+    sleep(SETTLE_TIME).await;
+
+    promote(&copy, false).await;
+    assert_eq!(queues::value(&queues::next(&copy, "parked").await), "0");
+}
