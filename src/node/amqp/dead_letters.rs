@@ -21,6 +21,7 @@ use super::queues::name_of;
 use crate::api::counters::add;
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
 use crate::api::exchange::publisher::{Publisher, Target};
+use crate::api::group::admin::ends_in_origin;
 use crate::api::group::partitions::GroupPartition;
 use crate::api::queue::failed;
 use crate::api::{Context, Error, Freshness};
@@ -71,6 +72,12 @@ impl DeadLetterRouter {
         // DURABILITY: with older metadata, a binding could be missing, and the letters would be
         // dropped.
         let state = context.state(Freshness::Linearizable).await?;
+        if ends_in_origin(&state, to) {
+            // DURABILITY: the letters would match no binding here, and would be dropped.
+            let text = "the queue for the dead letters is still in another cluster; move its topic \
+                        here with `quipu link promote`";
+            return Err(Error::Precondition(text.to_owned()));
+        }
         let mut finished = Vec::new();
         let mut storing = Vec::new();
         for (letter, content) in letters {

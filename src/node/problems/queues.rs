@@ -8,7 +8,7 @@ use quipu_engine::group::Group;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
 use quipu_protocol::types::text::count;
 
-use crate::api::group::admin::dead_end_of;
+use crate::api::group::admin::{dead_end_of, ends_in_origin};
 
 /// The offsets of a queue in its partitions.
 pub(super) struct Queue {
@@ -60,7 +60,13 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
 /// Returns a note if the route for the dead letters of a queue leads nowhere. Like RabbitMQ, the
 /// cluster drops such letters.
 pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Finding> {
-    let reason = dead_end_of(state, queue.dead_letter_route.as_ref()?)?;
+    let route = queue.dead_letter_route.as_ref()?;
+    let reason = dead_end_of(state, route)?;
+    if ends_in_origin(state, route) {
+        let what = format!("keeps its dead letters, because {reason} in this cluster");
+        let remedy = "move the queue for them here: see `quipu link promote --help`";
+        return Some(Finding::note(&format!("group {}", queue.name), what, remedy));
+    }
     let remedy = "bind a queue for them: see `quipu exchange --help`";
     let what = format!("drops its dead letters, because {reason}");
     Some(Finding::note(&format!("group {}", queue.name), what, remedy))

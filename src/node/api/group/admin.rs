@@ -252,6 +252,22 @@ pub(crate) fn dead_end_of(state: &State, route: &DeadLetterRoute) -> Option<Stri
     None
 }
 
+/// Returns true if a route for dead letters leads nowhere in this cluster, but to a queue that has
+/// yet to move here from the origin of a link.
+pub(crate) fn ends_in_origin(state: &State, route: &DeadLetterRoute) -> bool {
+    if dead_end_of(state, route).is_none() {
+        return false;
+    }
+    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+    state.links().any(|link| {
+        if exchange.is_empty() {
+            return link.groups.iter().any(|queue| Some(&queue.name) == routing_key.as_ref());
+        }
+        let Some(topology) = &link.topology else { return false };
+        topology.exchanges.iter().any(|known| known.name == exchange)
+    })
+}
+
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
     let limit = if mode.is_queue() { ATTEMPTS_MAX } else { 0 };
     if failures_max > limit {
