@@ -3,6 +3,7 @@
 mod calls;
 mod expiry;
 mod keyed;
+mod options;
 mod streams;
 
 use std::cell::Cell;
