@@ -625,7 +625,7 @@ impl Queue {
         }
     }
 
-    fn is_breaker_open(&self) -> bool {
+    pub(super) fn is_breaker_open(&self) -> bool {
         self.state.breaker.as_ref().is_some_and(Breaker::is_open)
     }
 
