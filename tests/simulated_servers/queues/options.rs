@@ -1,7 +1,7 @@
 //! Maximum lengths, routes for dead letters and `returned_first`, together with other features.
 
 use quipu::proto::v1 as api;
-use quipu_testing::queues::{QUEUE, receive, send};
+use quipu_testing::queues::{QUEUE, receive, reject_one, send};
 
 use super::start;
 
@@ -32,4 +32,21 @@ async fn an_open_breaker_probes_with_new_records_although_returned_ones_come_fir
         client.call(nack(job)).await.unwrap();
     }
     panic!("two bad records hold up the third record");
+}
+
+#[apply(simulated)]
+async fn a_redrive_does_not_exceed_the_maximum_length() {
+    let (_cluster, client) = start(1, 1).await;
+    send(&client, 0..3).await;
+    for _ in 0..3 {
+        reject_one(&client).await;
+    }
+    let max_length = Some(api::MaxLength { records: 2, reject_new: false });
+    client.alter_group(api::AlterGroupRequest { max_length, ..alter(QUEUE) }).await.unwrap();
+    let filter = Some(api::FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
+    let all = api::RedriveRecordsRequest { filter, ..Default::default() };
+    let refused = client.call(all.clone()).await.unwrap_err();
+    assert!(refused.to_string().contains("maximum length"), "{refused}");
+    let two = api::RedriveRecordsRequest { max_records: 2, ..all };
+    assert_eq!(client.call(two).await.unwrap().records, 2);
 }
