@@ -14,7 +14,7 @@ use super::expiry::find_expired;
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::queue_named;
-use super::{content, settle};
+use super::{content, length, settle};
 use crate::api::commands::{execute, execute_one};
 use crate::api::context::Context;
 use crate::api::error::Error;
@@ -112,7 +112,8 @@ impl Selection {
         Ok(selected)
     }
 
-    /// Settles all selected records, up to a number. With `validate_only`, counts them.
+    /// Settles all selected records, up to a number. With `validate_only`, counts them, and checks
+    /// that the queue has room for a redrive.
     async fn settle(
         &self,
         context: &Context,
@@ -125,6 +126,7 @@ impl Selection {
         let mut changed = Changed::default();
         for partition in &self.partitions {
             let mut from = 0;
+            let mut redriven_letters = 0;
             while changed.records < max_records {
                 let left = (max_records - changed.records).min(COUNT_MAX.into()) as u32;
                 let mut found = self.read(context, partition, from, left, call).await?;
@@ -142,6 +144,7 @@ impl Selection {
                     changed.expired += found
                         .extract_if(.., |record| expired.contains(&record.offset))
                         .count() as u64;
+                    redriven_letters += found.iter().filter(|record| record.is_dead).count() as u64;
                 }
                 changed.records += found.len() as u64;
                 changed.deleted += deleted.len() as u64;
@@ -159,6 +162,10 @@ impl Selection {
                 let lost =
                     settle_in(context, &self.queue, partition, &found, settlement, call).await?;
                 changed.records -= lost;
+            }
+            if validate_only && redriven_letters > 0 {
+                length::check_redrive(context, &self.queue, partition, redriven_letters, call)
+                    .await?;
             }
         }
         Ok(changed)
@@ -387,6 +394,10 @@ pub(crate) async fn redrive(
 ) -> Result<api::RedriveRecordsResponse, Error> {
     let selection = Selection::new(context, request.filter).await?;
     let redrive = Settlement::REDRIVE;
+    if selection.queue.max_length.is_some() && !request.validate_only {
+        // A refused request must change no partition, so all partitions are checked first.
+        selection.settle(context, request.max_records, redrive, true, call).await?;
+    }
     let changed =
         selection.settle(context, request.max_records, redrive, request.validate_only, call);
     let Changed { records, deleted, expired, .. } = changed.await?;

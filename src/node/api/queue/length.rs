@@ -88,6 +88,30 @@ pub(crate) async fn trim(
     Ok(trimmed.count.into())
 }
 
+/// Fails if a partition would drop records after a redrive of so many dead letters.
+///
+/// DURABILITY: redriven records are the oldest ones, so the next trim would drop them.
+pub(super) async fn check_redrive(
+    context: &Context,
+    queue: &Group,
+    partitions::GroupPartition { topic, target }: &partitions::GroupPartition,
+    letters: u64,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(()) };
+    let partition = target.partition;
+    let start = queue.start_offset(target.topic_id.into(), partition).unwrap_or(0);
+    let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
+    let room = records.saturating_sub(waiting_in(&found.expect("the partition has a result")?));
+    if letters > room {
+        return Err(Error::Precondition(format!(
+            "the queue would drop redriven records: its maximum length leaves room for {room} of \
+             {letters} in {topic}/{partition}; redrive fewer with --max, or raise --max-length"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
 fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
     let name = &state.topic(topic)?.name;
