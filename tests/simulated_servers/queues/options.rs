@@ -1,7 +1,8 @@
 //! Maximum lengths, routes for dead letters and `returned_first`, together with other features.
 
+use prost::Message as _;
 use quipu::proto::v1 as api;
-use quipu_testing::queues::{QUEUE, receive, reject_one, send};
+use quipu_testing::queues::{QUEUE, TOPIC, create_group, receive, reject_one, send};
 
 use super::start;
 
@@ -49,4 +50,29 @@ async fn a_redrive_does_not_exceed_the_maximum_length() {
     assert!(refused.to_string().contains("maximum length"), "{refused}");
     let two = api::RedriveRecordsRequest { max_records: 2, ..all };
     assert_eq!(client.call(two).await.unwrap().records, 2);
+}
+
+/// Returns a request that stores one record.
+fn produce(topic: &str, key: &[u8]) -> api::ProduceRequest {
+    let record = api::LogRecord { key: Some(key.to_vec().into()), ..Default::default() };
+    let batch = api::RecordBatch { records: vec![record], ..Default::default() };
+    api::ProduceRequest {
+        topic: topic.to_owned(),
+        batch: batch.encode_to_vec().into(),
+        ..Default::default()
+    }
+}
+
+#[apply(simulated)]
+async fn a_full_queue_confirms_the_retry_of_a_stored_record() {
+    let (_cluster, client) = start(1, 1).await;
+    create_group(&client, TOPIC, api::GroupMode::Queue).await;
+    let max_length = Some(api::MaxLength { records: 1, reject_new: true });
+    client.alter_group(api::AlterGroupRequest { max_length, ..alter(TOPIC) }).await.unwrap();
+    let with_id =
+        |id: &str| api::ProduceRequest { message_id: id.to_owned(), ..produce(TOPIC, b"k") };
+    client.call(with_id("first")).await.unwrap();
+    let refused = client.call(with_id("second")).await.unwrap_err();
+    assert_eq!(refused.reason(), api::ErrorReason::LimitReached);
+    assert!(client.call(with_id("first")).await.unwrap().is_duplicate);
 }
