@@ -23,7 +23,7 @@ use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
 use super::groups::{Group, Position, QueueCall, QueueRef, ScanStart};
 use super::mirror::{CopyStart, Mirror, OriginPosition};
-use super::producers::ProducerSummary;
+use super::producers::{ProducerBatchId, ProducerSummary, SequenceCheck};
 use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
 use super::state::State;
@@ -443,6 +443,16 @@ impl Handle {
     /// [`RequestError`].
     pub async fn open_transactions(&self) -> Result<Vec<OpenTransaction>, RequestError> {
         self.read(|state| state.producers().open_transactions().cloned().collect()).await
+    }
+
+    /// Returns true if a batch is the retry of a committed batch.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn is_duplicate(&self, batch: &Entry) -> Result<bool, RequestError> {
+        let id = ProducerBatchId::of(&batch.header);
+        let found = self.read(move |state| state.producers().check(&id, state.time.now_ms)).await?;
+        Ok(matches!(found, SequenceCheck::Duplicate { .. }))
     }
 
     /// Returns the producers that the partition remembers.

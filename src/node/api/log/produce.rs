@@ -155,8 +155,9 @@ pub(in crate::api) fn check_for(
     if length::is_limited_here(context, &target) {
         let context = context.clone();
         return Either::Right(Box::pin(async move {
-            length::check_room(&context, &target).await?;
-            checking.await
+            let checked = checking.await?;
+            length::check_room(&context, &target, &checked.batch).await?;
+            Ok(checked)
         }));
     }
     checking

@@ -47,9 +47,6 @@ pub(crate) async fn convert(
         return Err(context.confirmed_read_only_error(topic).await);
     }
     check_space(context, target.topic_id.into())?;
-    if length::is_limited_here(context, &target) {
-        length::check_room(context, &target).await?;
-    }
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {
         limits = converted_limits(&target.config, kafka::is_compressed(&records));
@@ -143,6 +140,9 @@ pub(crate) async fn submit(
         ..ProduceRequest::default()
     };
     let checked = ValidatedRequest::new(request, target, records.summary, records.crc)?;
+    if length::is_limited_here(context, &target) {
+        length::check_room(context, &target, &checked.batch).await?;
+    }
     let appending = leaders.append(context, &checked, call).await?;
     Ok(Submitted { appending, checked, call })
 }

@@ -10,6 +10,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::log_of;
 use quipu_engine::group::{Group, MaxLength, PRIORITY_INFIX};
 use quipu_engine::partition::{Command, TrimQueue};
+use quipu_engine::storage::Entry;
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::types::Id;
 
@@ -150,11 +151,18 @@ pub(crate) fn is_limited_here(context: &Context, target: &PartitionRef) -> bool 
         && node.replica(target.log).is_some_and(|handle| handle.is_leader())
 }
 
-/// Fails if the queue of a partition that this node leads is full.
-pub(crate) async fn check_room(context: &Context, target: &PartitionRef) -> Result<(), Error> {
+/// Fails if the queue of a partition that this node leads is full, unless it has the batch already.
+pub(crate) async fn check_room(
+    context: &Context,
+    target: &PartitionRef,
+    batch: &Entry,
+) -> Result<(), Error> {
     let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-    match room(context, target.topic_id.into(), target.partition, call).await? {
-        0 => Err(Error::QueueTooLong),
-        _ => Ok(()),
+    if room(context, target.topic_id.into(), target.partition, call).await? > 0 {
+        return Ok(());
     }
+    // A producer that has lost the response must not be told that its batch was refused.
+    let handle =
+        context.node().replica(target.log).ok_or_else(|| context.not_leader(target.log))?;
+    if handle.is_duplicate(batch).await? { Ok(()) } else { Err(Error::QueueTooLong) }
 }
