@@ -1,8 +1,10 @@
 //! Maximum lengths, routes for dead letters and `returned_first`, together with other features.
 
 use prost::Message as _;
+use quipu::client::{Client, NewTopic};
 use quipu::proto::v1 as api;
-use quipu_testing::queues::{QUEUE, TOPIC, create_group, receive, reject_one, send};
+use quipu_testing::queues::{QUEUE, TOPIC, create_group, next, receive, reject_one, send};
+use quipu_testing::subscriptions::group;
 
 use super::start;
 
@@ -75,4 +77,36 @@ async fn a_full_queue_confirms_the_retry_of_a_stored_record() {
     let refused = client.call(with_id("second")).await.unwrap_err();
     assert_eq!(refused.reason(), api::ErrorReason::LimitReached);
     assert!(client.call(with_id("first")).await.unwrap().is_duplicate);
+}
+
+/// Creates a queue with a topic of its name.
+async fn create_queue(client: &Client, name: &str, partitions: u32) {
+    client.create_topic(NewTopic::new(name).partitions(partitions)).await.unwrap();
+    let topics = vec![name.to_owned()];
+    let queue = api::CreateGroupRequest { topics, ..group(name, api::GroupMode::Queue, "") };
+    client.create_group(queue).await.unwrap();
+}
+
+/// Returns a request that sends the dead letters of a queue to another queue.
+fn route(from: &str, to: &str) -> api::AlterGroupRequest {
+    let to = api::DeadLetterRoute { exchange: String::new(), routing_key: Some(to.to_owned()) };
+    api::AlterGroupRequest { dead_letter_route: Some(to), ..alter(from) }
+}
+
+#[apply(simulated)]
+async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "wait", 1).await;
+    let work = api::AlterGroupRequest { max_attempts: Some(1), ..route("work", "wait") };
+    client.alter_group(work).await.unwrap();
+    let wait = api::AlterGroupRequest { ttl_ms: Some(1_000), ..route("wait", "work") };
+    client.alter_group(wait).await.unwrap();
+    client.call(produce("work", b"k")).await.unwrap();
+    for error in ["no such product", "expired"] {
+        let job = next(&client, "work").await;
+        let reject = api::NackRequest { dead_letter: true, error: error.to_owned(), ..nack(job) };
+        client.call(reject).await.unwrap();
+    }
+    assert_eq!(next(&client, "work").await.offset, 2);
 }
