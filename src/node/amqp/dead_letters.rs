@@ -216,10 +216,10 @@ fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) ->
 }
 
 /// Returns true if a message would return to a queue in which it has died, and no consumer has
-/// rejected the message since. Such a message would circle forever.
+/// failed to process the message since. Such a message would circle forever.
 fn is_endless(deaths: &[Table], queue: &str) -> bool {
     for death in deaths {
-        if text(death, "reason") == REJECTED {
+        if matches!(text(death, "reason"), REJECTED | DELIVERY_LIMIT) {
             return false;
         }
         if text(death, "queue") == queue {

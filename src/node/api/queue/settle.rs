@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quipu_engine::group::{Group, subscription};
 use quipu_engine::partition::{
-    Command, DeliveryId, ERROR_BYTES_MAX, Rejection, RequestError, Return, SETTLED_MAX,
-    SettleRecords, Settled, Settlement,
+    Command, DeliveryId, ERROR_BYTES_MAX, EXPIRED, Rejection, RequestError, Return, SETTLED_MAX,
+    SettleRecords, Settled, Settlement, TOO_LONG,
 };
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::ErrorReason;
@@ -272,11 +272,16 @@ fn settlement_of(
     settlement: Settlement,
     error: &str,
 ) -> SettleRecords {
+    let error = match error {
+        // These words alone would mean that the queue itself has dropped the record.
+        EXPIRED | TOO_LONG if queue.dead_letter_route.is_some() => format!("worker: {error}"),
+        _ => error.to_owned(),
+    };
     SettleRecords {
         group: queue.id,
         deliveries: deliveries.collect(),
         settlement: Some(settlement),
-        error: error.to_owned(),
+        error,
         // The partition does not read the metadata, so each command carries the number of failures
         // that make a record a dead letter.
         failures_max: queue.failures_max,
