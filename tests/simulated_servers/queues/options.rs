@@ -1,10 +1,12 @@
 //! Maximum lengths, routes for dead letters and `returned_first`, together with other features.
 
+use std::time::Duration;
+
 use prost::Message as _;
 use quipu::client::{Client, NewTopic};
 use quipu::proto::v1 as api;
 use quipu_testing::queues::{QUEUE, TOPIC, create_group, next, receive, reject_one, send};
-use quipu_testing::subscriptions::group;
+use quipu_testing::subscriptions::{group, total};
 
 use super::start;
 
@@ -109,4 +111,21 @@ async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
         client.call(reject).await.unwrap();
     }
     assert_eq!(next(&client, "work").await.offset, 2);
+}
+
+#[apply(simulated)]
+async fn a_queue_that_reads_its_own_dead_letters_does_not_multiply_them() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "orders-parked", 1).await;
+    let topics = vec!["orders*".to_owned()];
+    let all = api::CreateGroupRequest {
+        topics,
+        ttl_ms: 1_000,
+        ..group("all", api::GroupMode::Queue, "")
+    };
+    client.create_group(all).await.unwrap();
+    client.alter_group(route("all", "orders-parked")).await.unwrap();
+    send(&client, 0..1).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(total(&client, "orders-parked", |offset| offset.lag).await, Some(1));
 }
