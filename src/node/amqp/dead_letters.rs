@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use quipu_engine::cluster::State;
-use quipu_engine::group::{DeadLetterRoute, Group};
+use quipu_engine::group::{DeadLetterRoute, Group, subscription};
 use quipu_engine::partition::{EXPIRED, TOO_LONG};
 use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::LogRecord;
@@ -88,7 +88,8 @@ impl DeadLetterRouter {
             };
             let record = LogRecord::decode(content.record);
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-            let (record, targets) = copies_of(&state, queue, to, &letter, record)?;
+            let (record, targets) =
+                copies_of(&state, queue, &partition.topic, to, &letter, record)?;
             if targets.is_empty() {
                 add(&context.counters().dead_letters_unroutable, 1);
                 finished.push(letter);
@@ -128,10 +129,11 @@ fn id_of(letter: &OpenRecord) -> LetterId {
     (letter.offset, letter.failed_ms)
 }
 
-/// Routes a dead letter. Returns the record to store, and its partitions.
+/// Routes a dead letter of `topic`. Returns the record to store, and its partitions.
 fn copies_of(
     state: &State,
     queue: &Group,
+    topic: &str,
     to: &DeadLetterRoute,
     letter: &OpenRecord,
     original: LogRecord,
@@ -150,7 +152,14 @@ fn copies_of(
     let mut targets = Vec::new();
     let routed = route(state, &address, &|name| message.header(name).map(comparable));
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
+    // A queue can read the topic of a destination, for example through a pattern. It then drops the
+    // copies of its own dead letters, and each further copy for it would cause another one.
+    let is_dropped_copy = is_endless(&deaths, name_of(queue))
+        && routed.queues.iter().any(|next| next.id != queue.id && next.name == topic);
     for next in routed.queues {
+        if is_dropped_copy && subscription::reads_name(queue, &next.name) {
+            continue;
+        }
         if !is_endless(&deaths, name_of(next)) {
             let priority = message.properties.priority.unwrap_or(0);
             targets.push(target(state, next, &message.routing_key, priority)?);
