@@ -129,3 +129,31 @@ async fn a_queue_that_reads_its_own_dead_letters_does_not_multiply_them() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(total(&client, "orders-parked", |offset| offset.lag).await, Some(1));
 }
+
+#[apply(simulated)]
+async fn a_dead_letter_with_a_binary_key_reaches_the_partition_of_its_key() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "parked", 4).await;
+    let mut exchange = api::Exchange { name: "failed".to_owned(), ..Default::default() };
+    exchange.set_type(api::ExchangeType::Fanout);
+    client.call(api::CreateExchangeRequest { exchange: Some(exchange) }).await.unwrap();
+    let binding = api::Binding {
+        source: "failed".to_owned(),
+        destination: "parked".to_owned(),
+        ..Default::default()
+    };
+    client.call(api::BindRequest { binding: Some(binding) }).await.unwrap();
+    let to = api::DeadLetterRoute { exchange: "failed".to_owned(), routing_key: None };
+    let settings = api::AlterGroupRequest { dead_letter_route: Some(to), ..alter("work") };
+    client.alter_group(settings).await.unwrap();
+    for n in 0..8 {
+        let key = [0xff, n];
+        client.call(produce("parked", &key)).await.unwrap();
+        let produced = next(&client, "parked").await;
+        client.call(produce("work", &key)).await.unwrap();
+        let job = next(&client, "work").await;
+        client.call(api::NackRequest { dead_letter: true, ..nack(job) }).await.unwrap();
+        assert_eq!(next(&client, "parked").await.partition, produced.partition);
+    }
+}
