@@ -149,6 +149,11 @@ fn copies_of(
     let keys = message.routing_keys();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let address = Address { virtual_host: &to.virtual_host, exchange: &to.exchange, keys: &keys };
+    // A binary or long key is no routing key, but still selects the partition.
+    let stored_key = match original.key.as_deref() {
+        Some(key) if to.routing_key.is_none() => key,
+        _ => message.routing_key.as_bytes(),
+    };
     let mut targets = Vec::new();
     let routed = route(state, &address, &|name| message.header(name).map(comparable));
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
@@ -162,7 +167,7 @@ fn copies_of(
         }
         if !is_endless(&deaths, name_of(next)) {
             let priority = message.properties.priority.unwrap_or(0);
-            targets.push(target(state, next, &message.routing_key, priority)?);
+            targets.push(target(state, next, stored_key, priority)?);
         }
     }
     // A message cannot express all records of other clients, such as those with a binary key.

@@ -93,7 +93,7 @@ pub(crate) fn route<'a>(
 pub(crate) fn target(
     state: &State,
     queue: &Group,
-    key: &str,
+    key: impl AsRef<[u8]>,
     priority: u8,
 ) -> Result<Target, Error> {
     let mut topic = check_own_topic(state, queue)?;
@@ -106,7 +106,7 @@ pub(crate) fn target(
         let mut own = names.filter(|name| queue.is_own_topic(name) && queue.topics.contains(name));
         topic = own.find_map(|name| state.topic_named(&name)).unwrap_or(topic);
     }
-    let partition = partition_of(key.as_bytes(), topic.partitions.len() as u32);
+    let partition = partition_of(key.as_ref(), topic.partitions.len() as u32);
     Ok(Target { topic: topic.id, partition })
 }
 
