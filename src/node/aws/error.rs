@@ -153,3 +153,14 @@ impl From<Status> for Fault {
         Self::new(kind, message_of(&status))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_repeat_a_message_that_a_full_queue_has_refused() {
+        let full = Status::from(crate::api::Error::QueueTooLong);
+        assert_eq!(Fault::from(full).kind, FaultKind::ServiceUnavailable);
+    }
+}
