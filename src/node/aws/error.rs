@@ -6,6 +6,7 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 use super::Service;
+use crate::api::Error;
 
 /// The beginning of most codes.
 const PREFIX: &str = "AWS.SimpleQueueService.";
@@ -147,6 +148,10 @@ impl From<Status> for Fault {
             Code::Unauthenticated => FaultKind::UnrecognizedClient,
             Code::InvalidArgument | Code::OutOfRange => FaultKind::InvalidParameterValue,
             Code::AlreadyExists => FaultKind::QueueNameExists,
+            // The queue has room again when its workers have caught up.
+            Code::FailedPrecondition if Error::from(status.clone()).is_queue_too_long() => {
+                FaultKind::ServiceUnavailable
+            }
             Code::FailedPrecondition | Code::Unimplemented => FaultKind::UnsupportedOperation,
             _ => FaultKind::ServiceUnavailable,
         };
@@ -160,7 +165,7 @@ mod tests {
 
     #[test]
     fn clients_repeat_a_message_that_a_full_queue_has_refused() {
-        let full = Status::from(crate::api::Error::QueueTooLong);
+        let full = Status::from(Error::QueueTooLong);
         assert_eq!(Fault::from(full).kind, FaultKind::ServiceUnavailable);
     }
 }
