@@ -287,7 +287,8 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             let request = |alternate| api::CreateExchangeRequest {
                 exchange: Some(api::Exchange { name: t(), alternate, ..Default::default() }),
             };
-            [one(&[Manage], &request(String::new())), one(&[Manage, Write], &request(t()))].concat()
+            [one(&[Manage], &request(String::new())), one(&[Manage, Read, Write], &request(t()))]
+                .concat()
         }
         Method::ListExchanges => one(&[], &api::ListExchangesRequest::default()),
         Method::DeleteExchange => {

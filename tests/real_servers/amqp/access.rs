@@ -36,7 +36,7 @@ fn rows() -> Vec<Row> {
     let to_read = [(Group, "q"), (Read, "q")];
     vec![
         row(exchange("new", "direct").into(), &[(Manage, "new")]),
-        row(with_alternate.into(), &[(Manage, "z"), (Write, "x")]),
+        row(with_alternate.into(), &[(Manage, "z"), (Read, "z"), (Write, "x")]),
         row(exchange("x", "direct").into(), &[(Write, "x")]),
         row(
             ExchangeDelete { exchange: "new".into(), ..Default::default() }.into(),
@@ -45,7 +45,7 @@ fn rows() -> Vec<Row> {
         row(between.into(), &[(Read, "x"), (Write, "y")]),
         row(no_longer.into(), &[(Read, "x"), (Write, "y")]),
         row(durable("new", Table::default()).into(), &[(Manage, "new")]),
-        row(durable("r", with_dead_letters).into(), &[(Manage, "r"), (Write, "x")]),
+        row(durable("r", with_dead_letters).into(), &[(Manage, "r"), (Read, "r"), (Write, "x")]),
         row(durable("q", Table::default()).into(), &[(Write, "q")]),
         row(QueueDelete { queue: "new".into(), ..Default::default() }.into(), &[(Manage, "new")]),
         row(bind("x", "", "q").into(), &[(Read, "x"), (Write, "q")]),
