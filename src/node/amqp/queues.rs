@@ -158,8 +158,9 @@ async fn check_may_create(
     if is_generated && !client.has(Permission::Write, "") && !client.has(Permission::Read, "") {
         client.may(method, Permission::Group, "").await?;
     }
-    // The cluster publishes the dead letters on behalf of this client.
+    // The cluster reads and publishes the dead letters on behalf of this client.
     let Some(route) = &queue.dead_letter_route else { return Ok(()) };
+    client.may(method, Permission::Read, &queue.name).await?;
     let destination = match shown_route(route) {
         api::DeadLetterRoute { exchange, .. } if !exchange.is_empty() => exchange,
         api::DeadLetterRoute { routing_key: Some(queue), .. } => queue,

@@ -75,7 +75,7 @@ pub(super) mod kinds {
 
     use super::{Need, Object, Permission, REDRIVE_POLICY_KEY};
     use crate::proto::v1::offset_spec::Spec;
-    use crate::proto::v1::{DeadLetterRoute, MaxLength};
+    use crate::proto::v1::{DeadLetterRoute, Exchange, MaxLength};
 
     type Visit<'a> = &'a mut dyn FnMut(Need<'_>);
 
@@ -142,6 +142,19 @@ pub(super) mod kinds {
     ) {
         if let Some(policy) = settings.get(REDRIVE_POLICY_KEY) {
             visit(Need::new(permission, Object::RedrivePolicy, policy));
+        }
+    }
+
+    /// An alternate exchange gets records of an exchange, as if the caller had added a binding.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn with_alternate(
+        permission: Permission,
+        exchange: &Option<Exchange>,
+        visit: Visit<'_>,
+    ) {
+        let Some(exchange) = exchange else { return };
+        if !exchange.alternate.is_empty() {
+            name(permission, &exchange.name, visit);
         }
     }
 
