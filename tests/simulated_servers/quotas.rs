@@ -284,6 +284,21 @@ async fn amqp_clients_keep_the_quotas() {
     assert!(refused.text.contains("quota"), "{refused:?}");
 }
 
+#[apply(simulated)]
+async fn concurrent_requests_give_an_identity_to_only_one_user() {
+    let shop = Shop::with(Quota::default()).await;
+    for round in 0..5 {
+        let request = |name: &str| CreateUserRequest {
+            name: format!("{name}-{round}"),
+            identities: vec![format!("oidc:person-{round}")],
+            ..Default::default()
+        };
+        let (first, second) =
+            tokio::join!(shop.admin.call(request("first")), shop.admin.call(request("second")));
+        assert_ne!(first.is_ok(), second.is_ok(), "{first:?} and {second:?}");
+    }
+}
+
 /// Creates a queue with the name of the topic.
 async fn create_queue(admin: &Client) {
     let queue = CreateGroupRequest {
