@@ -1151,7 +1151,7 @@ async fn no_one_changes_users_through_the_port_for_nodes_without_tls() {
     let cluster = Servers::start_with(1, |config| config.tls = files.clone()).await;
     let server = cluster.server(0);
     let eve = User { name: "eve".to_owned(), ..User::default() };
-    let set = SetUser { name: eve.name.clone(), before: None, after: Some(eve) };
+    let set = SetUser { name: eve.name.clone(), after: Some(eve), ..SetUser::default() };
     let request = ProposeRequest {
         cluster_id: Some(server.node().cluster().into()),
         command: Command::from(CommandKind::SetUser(set)).encode_to_vec().into(),

@@ -131,6 +131,10 @@ pub struct SetUser {
     /// Missing to delete the user.
     #[prost(message, optional, tag = "3")]
     pub after: Option<User>,
+    /// The identities that the user gains. The command is stale if any user has one of them. Empty
+    /// in the commands of older versions, which must keep their effect.
+    #[prost(string, repeated, tag = "4")]
+    pub new_identities: Vec<String>,
 }
 
 /// All users, by name. Each command copies the state, so copies share them.
@@ -249,6 +253,11 @@ impl State {
         self.users.get(name)
     }
 
+    /// Returns the user that has exactly this name or pattern among its identities.
+    pub fn owner_of_identity(&self, entry: &str) -> Option<&User> {
+        self.users().find(|user| user.identities.iter().any(|own| own == entry))
+    }
+
     /// Returns the user as which a client with these external identities logs in, and the identity
     /// that matches.
     ///
@@ -332,17 +341,21 @@ impl State {
             #[expect(clippy::let_underscore_must_use, reason = "an existing user stays as it is")]
             let _ = self.set_user(&SetUser {
                 name: user.name.clone(),
-                before: None,
                 after: Some(user.clone()),
+                ..SetUser::default()
             });
         }
     }
 
     pub(super) fn set_user(&mut self, set: &SetUser) -> Result<CommandResult, Rejection> {
-        let SetUser { name, before, after } = set;
+        let SetUser { name, before, after, new_identities } = set;
         if self.users.get(name) != before.as_ref() {
             // Another command has changed the user since the proposer has read it. Applying this
             // command would undo that change, and could bring back a revoked token.
+            return Err(Rejection::Stale);
+        }
+        if new_identities.iter().any(|entry| self.owner_of_identity(entry).is_some()) {
+            // Another user has got the identity since the proposer has checked it.
             return Err(Rejection::Stale);
         }
         if before.is_none() && self.users.len() >= USERS_MAX {
@@ -429,7 +442,9 @@ mod tests {
         {
             let identities = vec![entry.to_owned()];
             let after = Some(User { name: name.to_owned(), identities, ..User::default() });
-            state.set_user(&SetUser { name: name.to_owned(), before: None, after }).unwrap();
+            state
+                .set_user(&SetUser { name: name.to_owned(), after, ..SetUser::default() })
+                .unwrap();
         }
         let found = |identities: &[&str]| {
             let identities: Vec<_> = identities.iter().map(|name| (*name).to_owned()).collect();
@@ -462,7 +477,12 @@ mod tests {
     fn a_change_of_a_user_undoes_no_other_change() {
         let mut state = State::starting_after(0);
         let name = "shop".to_owned();
-        let set = |before, after| SetUser { name: "shop".to_owned(), before, after };
+        let set = |before, after| SetUser {
+            name: "shop".to_owned(),
+            before,
+            after,
+            ..SetUser::default()
+        };
         let first = User { name: name.clone(), ..User::default() };
         let second = User { tokens: vec![UserToken::default()], ..first.clone() };
         assert_eq!(state.set_user(&set(None, Some(first.clone()))), Ok(0));

@@ -266,7 +266,7 @@ async fn a_topic_that_is_deleted_just_after_a_burst_is_restored_with_the_whole_b
 async fn a_restore_without_tls_keeps_the_users() {
     let site = Site::start(1).await;
     let user = User { name: "shop".to_owned(), ..User::default() };
-    let set = SetUser { name: user.name.clone(), before: None, after: Some(user) };
+    let set = SetUser { name: user.name.clone(), after: Some(user), ..SetUser::default() };
     site.cluster.nodes[0].engine().propose(CommandKind::SetUser(set).into()).await;
     wait_for_backup(&site.client).await;
     let copy = restore_copy(0).await;

@@ -183,10 +183,11 @@ async fn change(
         let state = context.state(Freshness::Linearizable).await?;
         let before = state.user(name).cloned();
         let after = change(before.clone())?;
-        if let Some(user) = &after {
-            check_identities(&state, user)?;
-        }
-        let set = SetUser { name: name.to_owned(), before, after: after.clone() };
+        let new_identities = match &after {
+            Some(user) => new_identities_of(&state, user)?,
+            None => Vec::new(),
+        };
+        let set = SetUser { name: name.to_owned(), before, after: after.clone(), new_identities };
         match context.propose(CommandKind::SetUser(set)).await {
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {}
             changed => return changed.map(|_| after),
@@ -214,23 +215,25 @@ fn identities(mut identities: Vec<String>) -> Result<Vec<String>, Error> {
     Ok(identities)
 }
 
-/// Fails if another user has one of the identities of `user`. A client with that identity could log
-/// in as only one of them.
-fn check_identities(state: &State, user: &User) -> Result<(), Error> {
+/// Returns the identities that `user` gains. Fails if another user has one of them, because a
+/// client with that identity could log in as only one of the two users.
+fn new_identities_of(state: &State, user: &User) -> Result<Vec<String>, Error> {
+    let mut gained = Vec::new();
     let before = state.user(&user.name);
     for entry in &user.identities {
         if before.is_some_and(|before| before.identities.contains(entry)) {
             // Only new identities are checked. The search below would find this user itself.
             continue;
         }
-        if let Some(other) = state.users().find(|other| other.identities.contains(entry)) {
+        if let Some(other) = state.owner_of_identity(entry) {
             return Err(Error::Precondition(format!(
                 "the user {} has the identity {entry:?}; revoke it there first",
                 other.name
             )));
         }
+        gained.push(entry.clone());
     }
-    Ok(())
+    Ok(gained)
 }
 
 /// Applies the fields that a request has set. Returns `None` if no limit remains.
