@@ -277,6 +277,27 @@ async fn a_restore_without_tls_keeps_the_users() {
 }
 
 #[apply(simulated)]
+async fn a_restore_takes_no_identity_from_a_present_user() {
+    let identities = vec!["oidc:ann".to_owned()];
+    let create = |name: &str| {
+        let user =
+            User { name: name.to_owned(), identities: identities.clone(), ..User::default() };
+        let set = SetUser { name: name.to_owned(), after: Some(user), ..SetUser::default() };
+        CommandKind::SetUser(set)
+    };
+    let site = Site::start(1).await;
+    site.cluster.nodes[0].engine().propose(create("former").into()).await;
+    wait_for_backup(&site.client).await;
+    let copy = start_cluster(1).await;
+    copy.nodes[0].engine().propose(create("present").into()).await;
+    let notes = restore(&copy.client(), RestoreRequest { is_copy: true, ..whole() }).await.notes;
+    copy.settle().await;
+    let state = copy.nodes[0].engine().state();
+    assert_eq!(state.user_with_identity(&identities).unwrap().0.name, "present");
+    assert!(notes.iter().any(|note| note.contains("oidc:ann")), "{notes:?}");
+}
+
+#[apply(simulated)]
 async fn tails_from_a_clock_that_was_ahead_do_not_hide_later_records() {
     restore_around_a_jump(86_400_000).await;
 }
