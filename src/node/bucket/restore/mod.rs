@@ -379,7 +379,12 @@ impl Job {
         {
             // DURABILITY: the users are the newest ones, because a token that was revoked since the
             // time must not work again. The owner of the bucket has newer users than its backup.
-            users.extend(newest.metadata.state.users().cloned());
+            for user in newest.metadata.state.users() {
+                let mut user = user.clone();
+                // An identity leads to only one user, and a restore overwrites nothing.
+                user.identities.retain(|entry| state.owner_of_identity(entry).is_none());
+                users.push(user);
+            }
         }
         let owner = Owner::find(&self.context, &self.history).await?.unwrap_or_default();
         let generation = owner.generation + 1;

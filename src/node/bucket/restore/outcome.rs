@@ -241,6 +241,12 @@ impl Outcome<'_> {
                 notes.add("users that were deleted after that time stay deleted", &user.name);
             }
             for user in newest.users() {
+                for entry in &user.identities {
+                    let owner = self.state.owner_of_identity(entry);
+                    if owner.is_some_and(|owner| owner.name != user.name) {
+                        notes.add("these identities stay with their present users", entry);
+                    }
+                }
                 if self.state.user(&user.name).is_some() {
                     notes.add("users that this cluster has already stay as they are", &user.name);
                 } else if !has_tls {
