@@ -162,3 +162,11 @@ async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records() {
         assert_eq!(user.unwrap().alter_group(request.clone()).await.is_ok(), is_allowed, "{name}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_cannot_take_the_name_that_stands_for_another_cluster() {
+    let mut site = Site::start().await;
+    let mut service = site.user(&[(Manage, "*"), (Group, "*")]).await;
+    let refused = service.declare(durable("link.1", Table::default())).await.unwrap_err();
+    assert_eq!(refused.code, ACCESS_REFUSED);
+}
