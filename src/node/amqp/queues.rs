@@ -4,7 +4,9 @@
 //! declaration of an existing queue only reads the metadata.
 
 use quipu_engine::cluster::Rejection;
-use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX, user_of_generated};
+use quipu_engine::group::{
+    GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX, user_of_generated,
+};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
 
@@ -152,6 +154,10 @@ async fn check_may_create(
     client
         .check(method, &&[Need::new(Permission::Manage, Object::NewTopic, &queue.name)][..])
         .await?;
+    if queue.name.starts_with(LINK_GROUP_PREFIX) {
+        // Another cluster can need this name for its group, and could then copy no topic.
+        client.may(method, Permission::Group, &queue.name).await?;
+    }
     // A generated name needs no permission of its own. But a user that may neither publish nor
     // consume anything has no use for such a queue.
     let is_generated = user_of_generated(&queue.name).is_some();
