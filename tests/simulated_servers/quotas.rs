@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
+use quipu::amqp::codec::Table;
 use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{
     Client, ClientConfig, Codec, ConsumerConfig, NewTopic, OffsetSpec, ProducerConfig,
@@ -281,6 +282,17 @@ async fn amqp_clients_keep_the_quotas() {
     expect_rate("deliveries", MESSAGES, started);
     client.declare(QueueDeclare::default()).await.unwrap();
     let refused = client.declare(QueueDeclare::default()).await.unwrap_err();
+    assert!(refused.text.contains("quota"), "{refused:?}");
+}
+
+#[apply(simulated)]
+async fn each_priority_of_a_queue_counts_as_a_partition() {
+    let shop = Shop::with(Quota { partitions: Some(5), ..Quota::default() }).await;
+    let address = shop.cluster.addresses()[0];
+    let mut client = amqp::Client::log_in(address, &optional(), &shop.token).await.unwrap();
+    let queue = || amqp::durable("", Table::default().with("x-max-priority", 2));
+    client.declare(queue()).await.unwrap();
+    let refused = client.declare(queue()).await.unwrap_err();
     assert!(refused.text.contains("quota"), "{refused:?}");
 }
 
