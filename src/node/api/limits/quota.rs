@@ -26,7 +26,6 @@ use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Quota, topic_of};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::ReplicaSize;
 use quipu_protocol::types::{Id, LogId};
 use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
@@ -341,7 +340,7 @@ pub(crate) fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullT
         if bytes_max == 0 {
             continue;
         }
-        let owned = state.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
+        let owned = state.topics().filter(|topic| state.counts_for(user, &topic.name));
         let owned: HashSet<Id> = owned.map(|topic| topic.id).collect();
         let mut bytes = 0;
         for replica in replicas {
