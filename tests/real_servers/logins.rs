@@ -10,7 +10,9 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use quipu::client::{
     Client, ClientConfig, Consumer, ConsumerConfig, NewTopic, OffsetSpec, ProducerRecord, Token,
 };
-use quipu::proto::v1::{AlterUserRequest, CreateUserRequest, ErrorReason, Permission};
+use quipu::proto::v1::{
+    AlterUserRequest, CreateExchangeRequest, CreateUserRequest, ErrorReason, Exchange, Permission,
+};
 use quipu::tls::TlsConfig;
 use quipu_testing::load::Load;
 use quipu_testing::tls::{admin_token, authorities, files};
@@ -279,6 +281,15 @@ async fn the_audit_log_names_the_person_behind_the_identity_of_a_team() {
     )
     .await;
     let is_logged = |line: &str| line.contains("CreateGroup") && line.contains("person-4711");
+    wait_for("the line", async || company.node.log().lines().any(is_logged)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_audit_log_names_an_exchange_as_its_object() {
+    let company = Company::start().await;
+    let exchange = Some(Exchange { name: "events".to_owned(), ..Exchange::default() });
+    company.admin.call(CreateExchangeRequest { exchange }).await.unwrap();
+    let is_logged = |line: &str| line.contains("CreateExchange") && line.contains("object");
     wait_for("the line", async || company.node.log().lines().any(is_logged)).await;
 }
 
