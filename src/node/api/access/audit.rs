@@ -37,7 +37,16 @@ const TEXT_BYTES_MAX: usize = 4 << 10;
 /// at most so many permissions.
 const ITEMS_MAX: usize = 100;
 /// The fields of requests that name their object, the most important one first.
-const OBJECT_FIELDS: [&str; 6] = ["/name", "/group", "/filter/group", "/topic", "/id", "/node_id"];
+const OBJECT_FIELDS: [&str; 8] = [
+    "/name",
+    "/group",
+    "/filter/group",
+    "/topic",
+    "/exchange/name",
+    "/binding/source",
+    "/id",
+    "/node_id",
+];
 
 /// The client that an event is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
