@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::BytesMut;
 use quipu::amqp::codec::methods::{
     BasicConsume, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
 };
 use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, LogRecord, PublishRequest,
+    AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord, PublishRequest,
     SubscribeRequest,
 };
 use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message};
@@ -37,6 +38,11 @@ async fn publish(client: &mut Client, bodies: &[&str]) {
     for body in bodies {
         assert_eq!(client.publish("", JOBS, body).await, Ok(Confirm::Stored));
     }
+}
+
+/// Returns the arguments of a queue whose dead letters go to another queue.
+fn dead_letters_to(queue: &str) -> Table {
+    Table::default().with("x-dead-letter-exchange", "").with("x-dead-letter-routing-key", queue)
 }
 
 /// Declares an exchange that passes the key `order.paid` to the queue `mails`.
@@ -149,11 +155,11 @@ async fn a_direct_reply_reaches_its_client_on_another_node() {
 
 #[apply(simulated)]
 async fn a_rejected_message_waits_in_another_queue_and_returns_with_its_history() {
-    let to = |queue: &str| {
-        Table::default().with("x-dead-letter-exchange", "").with("x-dead-letter-routing-key", queue)
-    };
-    let (_cluster, mut client) = start(3, to("wait")).await;
-    client.declare(durable("wait", to(JOBS).with("x-message-ttl", 5_000))).await.unwrap();
+    let (_cluster, mut client) = start(3, dead_letters_to("wait")).await;
+    client
+        .declare(durable("wait", dead_letters_to(JOBS).with("x-message-ttl", 5_000)))
+        .await
+        .unwrap();
     publish(&mut client, &["hard"]).await;
     client.consume(JOBS, 1).await.unwrap();
     let mut delivery = client.delivery().await.unwrap();
@@ -354,4 +360,42 @@ async fn an_operator_cannot_route_dead_letters_to_a_missing_exchange() {
         AlterGroupRequest { group: JOBS.to_owned(), dead_letter_route, ..Default::default() };
     let error = cluster.client().alter_group(request).await.unwrap_err().to_string();
     assert!(error.contains("exchange typo does not exist"), "{error}");
+}
+
+#[apply(simulated)]
+async fn a_forged_header_sends_no_dead_letter_to_another_queue() {
+    let (cluster, mut client) = start(1, dead_letters_to("parked").with("x-message-ttl", 1)).await;
+    for queue in ["parked", "secret"] {
+        client.declare(durable(queue, Table::default())).await.unwrap();
+    }
+    client.call(exchange("events", "fanout")).await.unwrap();
+    client.call(bind("events", "", JOBS)).await.unwrap();
+    let headers = Some(Table::default().with("BCC", vec![Value::from("secret")]));
+    let mut typed = BytesMut::new();
+    Properties { headers, ..Properties::default() }.put(&mut typed);
+    let headers = vec![Header { name: "amqp:typed".to_owned(), value: Some(typed.freeze()) }];
+    let records = vec![LogRecord { headers, value: Some("forged".into()), ..LogRecord::default() }];
+    cluster.client().call(PublishRequest { exchange: "events".to_owned(), records }).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(client.drain("parked").await.unwrap(), ["forged"]);
+    assert!(client.get("secret").await.unwrap().is_none());
+}
+
+#[apply(simulated)]
+async fn a_dead_letter_stays_in_its_virtual_host() {
+    let cluster = Cluster::start(1).await;
+    let mut other = connect(&cluster, 1).await;
+    let foreign = other.declare(QueueDeclare::default()).await.unwrap().queue;
+    let address = cluster.nodes[0].address();
+    let mut shop = Client::connect_to_virtual_host(address, "shop").await.unwrap();
+    let own = shop.declare(QueueDeclare::default()).await.unwrap().queue;
+    let arguments = Table::default().with("x-dead-letter-exchange", "").with("x-message-ttl", 1);
+    shop.declare(durable(JOBS, arguments)).await.unwrap();
+    shop.call(bind("amq.fanout", "", JOBS)).await.unwrap();
+    for key in [&foreign, &own] {
+        shop.send(&message("amq.fanout", key, Properties::default(), "dead")).await.unwrap();
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(shop.drain(&own).await.unwrap(), ["dead"]);
+    assert!(other.get(&foreign).await.unwrap().is_none());
 }

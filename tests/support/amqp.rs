@@ -77,6 +77,10 @@ impl From<std::io::Error> for Closed {
 
 /// Returns the bytes that open a connection. A client need not wait for the responses.
 pub fn handshake(user: &str, password: &str) -> BytesMut {
+    handshake_in("/", user, password)
+}
+
+fn handshake_in(virtual_host: &str, user: &str, password: &str) -> BytesMut {
     let capabilities = Table::default().with("consumer_cancel_notify", true);
     let start = ConnectionStartOk {
         client_properties: Table::default().with("capabilities", capabilities),
@@ -84,7 +88,8 @@ pub fn handshake(user: &str, password: &str) -> BytesMut {
         response: format!("\0{user}\0{password}").into(),
         locale: "en_US".to_owned(),
     };
-    let open = ConnectionOpen { virtual_host: "/".to_owned(), ..ConnectionOpen::default() };
+    let open =
+        ConnectionOpen { virtual_host: virtual_host.to_owned(), ..ConnectionOpen::default() };
     let mut bytes = BytesMut::from(&PROTOCOL_HEADER[..]);
     for method in [start.into(), ConnectionTuneOk::default().into(), open.into()] {
         Frame::Method(method).put(&mut bytes, 0);
@@ -137,9 +142,14 @@ impl Client {
     }
 
     pub async fn connect_without_confirms(address: SocketAddr) -> Result<Self> {
+        Self::connect_to_virtual_host(address, "/").await
+    }
+
+    /// Connects, and opens a channel without confirms.
+    pub async fn connect_to_virtual_host(address: SocketAddr, name: &str) -> Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        Self::open(Box::new(stream), &handshake("guest", "guest")).await
+        Self::open(Box::new(stream), &handshake_in(name, "guest", "guest")).await
     }
 
     /// Like [`Self::connect`], with TLS. `files` are those of the cluster.
