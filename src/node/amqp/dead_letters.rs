@@ -16,8 +16,8 @@ use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::LogRecord;
 
 use super::codec::{Table, Value};
-use super::message::{CC, Message, comparable};
-use super::queues::name_of;
+use super::message::{BCC, CC, Message, comparable};
+use super::queues::{RESERVED_PREFIX, name_of};
 use crate::api::counters::add;
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
 use crate::api::exchange::publisher::{Publisher, Target};
@@ -139,6 +139,9 @@ fn copies_of(
     original: LogRecord,
 ) -> Result<(LogRecord, Vec<Target>), Error> {
     let mut message = Message::of(original.clone(), name_of(queue));
+    // `basic.publish` never stores this header, but a client of another protocol can forge it. Its
+    // keys would lead to queues for which no permission was checked.
+    message.remove_header(BCC);
     let deaths =
         note_death(&mut message, name_of(queue), reason_of(queue, letter), letter.failed_ms);
     message.exchange.clone_from(&to.exchange);
@@ -165,7 +168,7 @@ fn copies_of(
         if is_dropped_copy && subscription::reads_name(queue, &next.name) {
             continue;
         }
-        if !is_endless(&deaths, name_of(next)) {
+        if may_reach(to, next) && !is_endless(&deaths, name_of(next)) {
             let priority = message.properties.priority.unwrap_or(0);
             targets.push(target(state, next, stored_key, priority)?);
         }
@@ -177,6 +180,18 @@ fn copies_of(
     }
     let key = if to.routing_key.is_some() { record.key } else { original.key };
     Ok((LogRecord { key, headers: record.headers, ..original }, targets))
+}
+
+/// Returns false if the routing key of a message has led out of the virtual host of a route, for
+/// which the creator of the route needed its permission. That can happen with a generated name,
+/// which is the same in all virtual hosts.
+fn may_reach(route: &DeadLetterRoute, queue: &Group) -> bool {
+    let is_chosen_by_message = route.exchange.is_empty() && route.routing_key.is_none();
+    if !is_chosen_by_message || route.virtual_host.is_empty() {
+        return true;
+    }
+    !queue.name.starts_with(RESERVED_PREFIX)
+        || queue.declaration.as_ref().is_some_and(|it| it.virtual_host == route.virtual_host)
 }
 
 fn reason_of(queue: &Group, letter: &OpenRecord) -> &'static str {
