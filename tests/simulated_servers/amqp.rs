@@ -399,3 +399,37 @@ async fn a_dead_letter_stays_in_its_virtual_host() {
     assert_eq!(shop.drain(&own).await.unwrap(), ["dead"]);
     assert!(other.get(&foreign).await.unwrap().is_none());
 }
+
+#[apply(simulated)]
+async fn a_queue_expires_only_after_its_expired_messages_are_published() {
+    let (mut cluster, mut client) = start(3, Table::default()).await;
+    let names = ["delay-1", "delay-2", "delay-3", "delay-4", "delay-5", "delay-6"];
+    for name in names {
+        let arguments =
+            dead_letters_to(JOBS).with("x-message-ttl", 8_000).with("x-expires", 16_000);
+        client.declare(durable(name, arguments)).await.unwrap();
+        assert_eq!(client.publish("", name, name).await, Ok(Confirm::Stored));
+    }
+    cluster.nodes.iter_mut().for_each(crate::node::Node::cut_power);
+    sleep(Duration::from_secs(20)).await;
+    cluster.start_all().await;
+    wait_for("the end of the queues", async || !has_queue(&cluster, "delay").await).await;
+    let mut jobs = connect(&cluster, 2).await.drain(JOBS).await.unwrap();
+    jobs.sort();
+    jobs.dedup();
+    assert_eq!(jobs, names);
+}
+
+#[apply(simulated)]
+async fn a_queue_does_not_expire_while_its_dead_letter_is_refused() {
+    let refusing = Table::default().with("x-max-length", 1).with("x-overflow", "reject-publish");
+    let (cluster, mut client) = start(1, refusing).await;
+    publish(&mut client, &["earlier"]).await;
+    let arguments = dead_letters_to(JOBS).with("x-message-ttl", 1_000).with("x-expires", 2_000);
+    client.declare(durable("delay", arguments)).await.unwrap();
+    assert_eq!(client.publish("", "delay", "delayed").await, Ok(Confirm::Stored));
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(client.get(JOBS).await.unwrap().unwrap().body, "earlier");
+    wait_for("the end of the queue", async || !has_queue(&cluster, "delay").await).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["delayed"]);
+}
