@@ -11,6 +11,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::command::{self, CommandKind, Id};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
 use quipu_engine::group::{DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, subscription};
@@ -22,8 +23,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::api::clock;
 use crate::api::group::delete_orphaned_offsets;
+use crate::api::queue::expiry::has_letters_to_publish;
 use crate::api::{Context, Error};
-use crate::peer::ProposeError;
+use crate::peer::{CallSource, ProposeError, RequestContext};
 use crate::tasks::{Failures, Task};
 
 /// A node that sent nothing for this time counts as failed.
@@ -33,6 +35,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 const FORGET_EVERY: Duration = Duration::from_secs(30);
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Time limit for asking expired queues for their dead letters. Assignments wait meanwhile.
+const INSPECTION_TIME: Duration = Duration::from_secs(1);
 /// Minimum time between two assignments of a group. Clients that join and leave all the time cause
 /// no more commands.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
@@ -295,15 +299,37 @@ impl Coordinator {
     /// Deletes groups after their idle timeout, if the clock is reliable.
     async fn delete_expired(&self, state: &State) -> Result<(), Failures> {
         let Ok(time) = clock::read(self.context.node()) else { return Ok(()) };
-        let mut failures = Failures::default();
+        let call = RequestContext {
+            deadline: Instant::now() + INSPECTION_TIME,
+            ..RequestContext::with_default_timeout(CallSource::INTERNAL)
+        };
+        let mut expired = Vec::new();
+        let mut inspections = Vec::new();
         for group in state.groups().iter() {
             if !is_expired(group, |age| time.before(age)) {
                 continue;
             }
-            let with_topics = group.declaration.is_some();
-            if with_topics && !state.owns_topics(group) {
+            if group.declaration.is_some() && !state.owns_topics(group) {
                 continue;
             }
+            let end_ms = group.idle_since_ms.saturating_add_unsigned(group.expire_after_idle_ms);
+            expired.push(group);
+            inspections.push(has_letters_to_publish(&self.context, group, end_ms, call));
+        }
+        let inspected = join_all(inspections).await;
+        let mut failures = Failures::default();
+        for (group, has_letters) in expired.into_iter().zip(inspected) {
+            // DURABILITY: applications delay a job in a queue that expires soon after the job.
+            // After an outage, both have expired, and the job must leave first.
+            match has_letters {
+                Ok(false) => {}
+                Ok(true) => continue,
+                Err(error) => {
+                    failures.add(format!("group {}", group.name), error);
+                    continue;
+                }
+            }
+            let with_topics = group.declaration.is_some();
             tracing::info!(group = %group.name, "deleting an idle group");
             // With the generation, the metadata rejects the command if the group has changed since.
             let generation = Some(group.generation);

@@ -73,6 +73,11 @@ pub(crate) async fn create(
     for created in topics {
         topic::wait_for_leaders(context, created.id, 0, call.deadline).await;
     }
+    // The elections must not count as idle time. If the renewal fails, the queue was created all
+    // the same.
+    if let Err(error) = renew(context, queue).await {
+        tracing::debug!(%error, "the idle time of a new queue includes its creation");
+    }
     Ok(membership)
 }
 

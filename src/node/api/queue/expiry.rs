@@ -21,7 +21,8 @@ use super::upcoming::{self, Listing, Times};
 use super::{open, settle};
 use crate::api::clock::ReliableTime;
 use crate::api::commands::{execute, execute_one};
-use crate::api::group::partitions::GroupPartition;
+use crate::api::group::lag;
+use crate::api::group::partitions::{self, GroupPartition};
 use crate::api::lookup::PartitionRef;
 use crate::api::{Context, Error, clock, counters};
 use crate::peer::{CallSource, RequestContext};
@@ -165,6 +166,40 @@ pub(crate) async fn drop_oldest(
     context.counters().count_missed(queue.id, added.skipped);
     counters::add(&context.counters().queue_expired, added.expired);
     Ok(Dropped { has_changed: true, ..dropped })
+}
+
+/// Returns true if a queue has yet to publish dead letters to its exchange, or expired records that
+/// are next in line. The deletion of the queue would lose them.
+///
+/// Expired records count only if they were stored by `stored_by_ms`. Otherwise, a queue that gets
+/// records all the time would never be done.
+pub(crate) async fn has_letters_to_publish(
+    context: &Context,
+    queue: &Group,
+    stored_by_ms: i64,
+    call: RequestContext,
+) -> Result<bool, Error> {
+    if queue.dead_letter_route.is_none() {
+        return Ok(false);
+    }
+    let partitions = partitions::all(&*context.local_state()?, queue);
+    let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
+    for (partition, found) in partitions.iter().zip(found) {
+        let found = found?;
+        if found.dead_letters > 0 {
+            return Ok(true);
+        }
+        let unread = found.offset.max(found.log_start_offset)..found.high_watermark;
+        if unread.is_empty() || found.oldest_unread_ms.is_some_and(|at_ms| at_ms > stored_by_ms) {
+            continue;
+        }
+        let next =
+            upcoming::read(context, queue, partition, Listing::UntilDue, unread, call).await?;
+        if !next.expired.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the offsets of the expired records among some open records, which are sorted, and the
