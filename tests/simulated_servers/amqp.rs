@@ -433,3 +433,29 @@ async fn a_queue_does_not_expire_while_its_dead_letter_is_refused() {
     wait_for("the end of the queue", async || !has_queue(&cluster, "delay").await).await;
     assert_eq!(client.drain(JOBS).await.unwrap(), ["delayed"]);
 }
+
+#[apply(simulated)]
+async fn a_message_that_is_rejected_just_before_the_end_of_its_queue_is_published() {
+    let (cluster, mut reader) = start(3, Table::default()).await;
+    for name in ["auto-delete", "exclusive", "deleted"] {
+        let mut client = connect(&cluster, 2).await;
+        let queue = QueueDeclare {
+            auto_delete: name == "auto-delete",
+            exclusive: name == "exclusive",
+            ..durable(name, dead_letters_to(JOBS))
+        };
+        client.declare(queue).await.unwrap();
+        client.consume(name, 1).await.unwrap();
+        assert_eq!(client.publish("", name, name).await, Ok(Confirm::Stored));
+        let delivery = client.delivery().await.unwrap();
+        client.reject(&delivery, false).await.unwrap();
+        if name == "deleted" {
+            client
+                .call(QueueDelete { queue: name.to_owned(), ..Default::default() })
+                .await
+                .unwrap();
+        }
+        client.close().await.unwrap();
+        assert_eq!(reader.drain(JOBS).await.unwrap(), [name]);
+    }
+}
