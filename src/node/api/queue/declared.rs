@@ -4,6 +4,8 @@
 //! Its consumers are members of its group. So all nodes know the consumers, and the coordinator of
 //! groups notices when their node fails.
 
+use std::time::Duration;
+
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, Id, TopicConfig};
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::group::{
@@ -16,6 +18,7 @@ use quipu_protocol::types::now_ms;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
+use super::expiry::has_letters_to_publish;
 use super::settle;
 use crate::api::bucket::flush::flush_all;
 use crate::api::commands::execute;
@@ -27,6 +30,8 @@ use crate::peer::{Backoff, RequestContext};
 /// A use of a queue postpones its expiry by this fraction of its idle time in addition. So not each
 /// use has to change the metadata.
 const EXPIRY_SLACK_DIVISOR: u64 = 10;
+/// The longest time for which a client waits for the dead letters of a queue that it ends.
+const LAST_LETTERS_TIME: Duration = Duration::from_secs(5);
 
 /// The place of a client in a queue. If it is dropped, the node removes the member after a few
 /// seconds.
@@ -132,6 +137,7 @@ pub(crate) async fn delete(
     force: bool,
     call: RequestContext,
 ) -> Result<(), Error> {
+    wait_for_dead_letters(context, vec![queue.id], call).await;
     let with_topics = has_own_topics(&*context.local_state()?, queue);
     let delete = DeleteGroup { id: queue.id, force, generation: None, with_topics };
     let is_deleted = |state: &State| state.groups().get(queue.id).is_none();
@@ -208,8 +214,40 @@ pub(crate) async fn leave(
     if members.is_empty() {
         return Ok(());
     }
+    let mut may_end: Vec<Id> = members.iter().map(|membership| membership.member.group).collect();
+    may_end.retain(|id| {
+        let state = context.node().state();
+        let declaration = state.groups().get(*id).and_then(|queue| queue.declaration.as_ref());
+        declaration.is_some_and(|it| it.is_auto_deleted || it.is_exclusive)
+    });
+    wait_for_dead_letters(context, may_end, call).await;
     let leaving = members.iter().map(|membership| membership.member).collect();
     propose(context, CommandKind::LeaveGroups(LeaveGroups { leaving }), call).await.map(drop)
+}
+
+/// Waits a limited time until queues have published their dead letters.
+///
+/// DURABILITY: a consumer can reject a message and end its queue at once, but the leader of the
+/// partition publishes the message a moment later.
+async fn wait_for_dead_letters(context: &Context, queues: Vec<Id>, call: RequestContext) {
+    let deadline = call.deadline.min(Instant::now() + LAST_LETTERS_TIME);
+    let call = RequestContext { deadline, ..call };
+    let start_ms = now_ms();
+    for id in queues {
+        let mut pauses = Backoff::default();
+        loop {
+            let queue = context.node().state().groups().get(id).cloned();
+            let Some(queue) = queue else { break };
+            let inspecting = Box::pin(has_letters_to_publish(context, &queue, start_ms, call));
+            if matches!(inspecting.await, Ok(false)) {
+                break;
+            }
+            if !pauses.wait(deadline).await {
+                tracing::warn!(queue = %queue.name, "a queue may lose its last dead letters");
+                break;
+            }
+        }
+    }
 }
 
 impl Membership {
