@@ -459,3 +459,18 @@ async fn a_message_that_is_rejected_just_before_the_end_of_its_queue_is_publishe
         assert_eq!(reader.drain(JOBS).await.unwrap(), [name]);
     }
 }
+
+#[apply(simulated)]
+async fn a_message_that_is_published_again_with_its_history_is_no_cycle() {
+    let (_cluster, mut client) = start(1, Table::default()).await;
+    for (queue, next) in [("first", "second"), ("second", JOBS)] {
+        let arguments = dead_letters_to(next).with("x-message-ttl", 100);
+        client.declare(durable(queue, arguments)).await.unwrap();
+    }
+    let mut properties = Properties::default();
+    for _ in 0..3 {
+        client.send(&message("", "first", properties, "retry")).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        properties = client.get(JOBS).await.unwrap().expect("the message arrives").properties;
+    }
+}
