@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use quipu_engine::cluster::State;
-use quipu_engine::group::{DeadLetterRoute, Group, subscription};
+use quipu_engine::group::{DeadLetterRoute, Group};
 use quipu_engine::partition::{EXPIRED, TOO_LONG};
 use quipu_protocol::proto::internal::OpenRecord;
-use quipu_protocol::proto::v1::LogRecord;
+use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::codec::{Table, Value};
-use super::message::{BCC, CC, Message, comparable};
+use super::message::{BCC, CC, Message, PASSED, comparable};
 use super::queues::{RESERVED_PREFIX, name_of};
 use crate::api::counters::add;
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
@@ -88,8 +88,7 @@ impl DeadLetterRouter {
             };
             let record = LogRecord::decode(content.record);
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-            let (record, targets) =
-                copies_of(&state, queue, &partition.topic, to, &letter, record)?;
+            let (record, targets) = copies_of(&state, queue, to, &letter, record)?;
             if targets.is_empty() {
                 add(&context.counters().dead_letters_unroutable, 1);
                 finished.push(letter);
@@ -129,11 +128,10 @@ fn id_of(letter: &OpenRecord) -> LetterId {
     (letter.offset, letter.failed_ms)
 }
 
-/// Routes a dead letter of `topic`. Returns the record to store, and its partitions.
+/// Routes a dead letter. Returns the record to store, and its partitions.
 fn copies_of(
     state: &State,
     queue: &Group,
-    topic: &str,
     to: &DeadLetterRoute,
     letter: &OpenRecord,
     original: LogRecord,
@@ -142,8 +140,9 @@ fn copies_of(
     // `basic.publish` never stores this header, but a client of another protocol can forge it. Its
     // keys would lead to queues for which no permission was checked.
     message.remove_header(BCC);
-    let deaths =
-        note_death(&mut message, name_of(queue), reason_of(queue, letter), letter.failed_ms);
+    let reason = reason_of(queue, letter);
+    note_death(&mut message, name_of(queue), reason, letter.failed_ms);
+    let passed = passed_queues(&original, &queue.name, reason);
     message.exchange.clone_from(&to.exchange);
     if let Some(key) = &to.routing_key {
         message.routing_key.clone_from(key);
@@ -161,20 +160,20 @@ fn copies_of(
     let routed = route(state, &address, &|name| message.header(name).map(comparable));
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
-    // copies of its own dead letters, and each further copy for it would cause another one.
-    let is_dropped_copy = is_endless(&deaths, name_of(queue))
-        && routed.queues.iter().any(|next| next.id != queue.id && next.name == topic);
+    // copies of its own dead letters, and each further copy would cause another one.
+    let is_repeated = passed.iter().skip(1).any(|earlier| *earlier == queue.name);
     for next in routed.queues {
-        if is_dropped_copy && subscription::reads_name(queue, &next.name) {
-            continue;
-        }
-        if may_reach(to, next) && !is_endless(&deaths, name_of(next)) {
+        if !is_repeated && may_reach(to, next) && !passed.contains(&next.name) {
             let priority = message.properties.priority.unwrap_or(0);
             targets.push(target(state, next, stored_key, priority)?);
         }
     }
     // A message cannot express all records of other clients, such as those with a binary key.
     let mut record = message.into_record();
+    if !passed.is_empty() {
+        let value = Some(passed.join(",").into());
+        record.headers.push(Header { name: PASSED.to_owned(), value });
+    }
     if delay_ms > 0 {
         record.headers.push(delivery_time(delay_ms));
     }
@@ -205,8 +204,8 @@ fn reason_of(queue: &Group, letter: &OpenRecord) -> &'static str {
     }
 }
 
-/// Adds a death to the headers of a message. Returns all deaths, the newest one first.
-fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) -> Vec<Table> {
+/// Adds a death to the headers of a message.
+fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) {
     let earlier = message.header(DEATHS).and_then(Value::as_array).unwrap_or_default();
     let mut deaths: Vec<Table> = earlier.iter().filter_map(Value::as_table).collect();
     let is_same = |death: &Table| text(death, "queue") == queue && text(death, "reason") == reason;
@@ -233,7 +232,7 @@ fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) ->
 
     let exchange = message.exchange.clone();
     let headers = message.headers_mut();
-    headers.set(DEATHS, deaths.iter().cloned().map(Value::from).collect::<Vec<_>>());
+    headers.set(DEATHS, deaths.into_iter().map(Value::from).collect::<Vec<_>>());
     for (name, value) in [("queue", queue), ("reason", reason), ("exchange", &exchange)] {
         let first = format!("x-first-death-{name}");
         if headers.get(&first).is_none() {
@@ -241,21 +240,23 @@ fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) ->
         }
         headers.set(&format!("x-last-death-{name}"), value);
     }
-    deaths
 }
 
-/// Returns true if a message would return to a queue in which it has died, and no consumer has
-/// failed to process the message since. Such a message would circle forever.
-fn is_endless(deaths: &[Table], queue: &str) -> bool {
-    for death in deaths {
-        if matches!(text(death, "reason"), REJECTED | DELIVERY_LIMIT) {
-            return false;
-        }
-        if text(death, "queue") == queue {
-            return true;
-        }
+/// Returns the queues to which a record that has died in `queue` must not return, because the
+/// record would circle forever. `queue` is the first one.
+///
+/// The header `x-death` cannot tell that: to retry a message, applications publish it again with
+/// all its headers.
+fn passed_queues(record: &LogRecord, queue: &str, reason: &str) -> Vec<String> {
+    if matches!(reason, REJECTED | DELIVERY_LIMIT) {
+        // A consumer takes part in the loop, and can end it.
+        return Vec::new();
     }
-    false
+    let mut passed = vec![queue.to_owned()];
+    if let Some(header) = record.headers.iter().find(|header| header.name == PASSED) {
+        passed.extend(String::from_utf8_lossy(header.value()).split(',').map(str::to_owned));
+    }
+    passed
 }
 
 fn text<'a>(death: &'a Table, name: &str) -> &'a str {
@@ -267,15 +268,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loop_counts_its_rounds_and_continues_only_with_a_rejection() {
+    fn a_loop_continues_only_with_a_rejection() {
+        let headers = vec![Header { name: PASSED.to_owned(), value: Some("b,a".into()) }];
+        let record = LogRecord { headers, ..LogRecord::default() };
+        assert_eq!(passed_queues(&record, "c", EXPIRED), ["c", "b", "a"]);
+        assert!(passed_queues(&record, "c", REJECTED).is_empty());
+    }
+
+    #[test]
+    fn a_loop_counts_its_rounds() {
         let mut message = Message::default();
         for _ in 0..3 {
             note_death(&mut message, "work", REJECTED, 0);
-            let deaths = note_death(&mut message, "wait", EXPIRED, 0);
-            assert!(!is_endless(&deaths, "work"));
+            note_death(&mut message, "wait", EXPIRED, 0);
         }
-        let deaths = note_death(&mut message, "work", EXPIRED, 0);
-        assert!(is_endless(&deaths, "wait"));
+        note_death(&mut message, "work", EXPIRED, 0);
+        let deaths = message.header(DEATHS).and_then(Value::as_array).unwrap();
+        let deaths: Vec<Table> = deaths.iter().filter_map(Value::as_table).collect();
         let counts: Vec<_> =
             deaths.iter().map(|it| it.get("count").unwrap().as_integer()).collect();
         assert_eq!(counts, [Some(1), Some(3), Some(3)]);
