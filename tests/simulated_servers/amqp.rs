@@ -11,7 +11,7 @@ use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::proto::v1::{
     AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord, PublishRequest,
-    SubscribeRequest,
+    ReceiveRequest, SubscribeRequest,
 };
 use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message};
 use quipu_testing::queues::{self, send_one};
@@ -473,4 +473,14 @@ async fn a_message_that_is_published_again_with_its_history_is_no_cycle() {
         sleep(Duration::from_secs(10)).await;
         properties = client.get(JOBS).await.unwrap().expect("the message arrives").properties;
     }
+}
+
+#[apply(simulated)]
+async fn a_queue_does_not_expire_while_a_grpc_worker_waits() {
+    let (cluster, _client) = start(1, Table::default().with("x-expires", 4_000)).await;
+    let request =
+        ReceiveRequest { group: JOBS.to_owned(), wait_ms: Some(8_000), ..Default::default() };
+    cluster.client().call(request).await.unwrap();
+    assert!(has_queue(&cluster, JOBS).await);
+    wait_for("the end of the queue", async || !has_queue(&cluster, JOBS).await).await;
 }
