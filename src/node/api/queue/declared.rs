@@ -4,6 +4,7 @@
 //! Its consumers are members of its group. So all nodes know the consumers, and the coordinator of
 //! groups notices when their node fails.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, Id, TopicConfig};
@@ -24,7 +25,7 @@ use crate::api::bucket::flush::flush_all;
 use crate::api::commands::execute;
 use crate::api::group::{lag, partitions};
 use crate::api::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
-use crate::api::{Context, Error, convert, topic};
+use crate::api::{Context, Error, Freshness, convert, topic};
 use crate::peer::{Backoff, RequestContext};
 
 /// A use of a queue postpones its expiry by this fraction of its idle time in addition. So not each
@@ -164,6 +165,32 @@ pub(crate) async fn renew(context: &Context, queue: &Group) -> Result<(), Error>
     let idle_since_ms = Some(now_ms.saturating_add_unsigned(slack_ms));
     let alter = AlterGroup { id: queue.id, idle_since_ms, ..AlterGroup::default() };
     context.propose(CommandKind::AlterGroup(alter)).await.map(drop)
+}
+
+/// Like [`renew`], for a worker that is no member of the queue. Returns the renewed queue.
+///
+/// Each renewal wakes all waiting workers, so it happens only after a quarter of the idle time.
+pub(super) async fn renew_for_worker(
+    context: &Context,
+    queue: Arc<Group>,
+) -> Result<Arc<Group>, Error> {
+    let Some(interval_ms) = renewal_interval_ms(&queue) else { return Ok(queue) };
+    if now_ms() < queue.idle_since_ms.saturating_add_unsigned(interval_ms) {
+        return Ok(queue);
+    }
+    // The future is boxed, so that the calls for all other queues stay small.
+    Box::pin(renew(context, &queue)).await?;
+    let state = context.state(Freshness::Linearizable).await?;
+    Ok(state.groups().get(queue.id).cloned().unwrap_or(queue))
+}
+
+/// Returns the interval at which a waiting worker must call [`renew_for_worker`], if the queue can
+/// expire.
+pub(super) fn renewal_interval_ms(queue: &Group) -> Option<u64> {
+    if queue.expire_after_idle_ms == 0 || queue.has_consumers() {
+        return None;
+    }
+    Some(queue.expire_after_idle_ms / 4)
 }
 
 /// Adds a consumer to a queue. The metadata of this node has the consumer afterwards.

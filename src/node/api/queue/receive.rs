@@ -20,7 +20,7 @@ use super::key_order::{self, KeyOrder, KeyOrders, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
 use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
-use super::{failed, full};
+use super::{declared, failed, full};
 use crate::api::counters::add;
 use crate::api::group::admin::{check_cluster, find};
 use crate::api::group::partitions::{self, GroupPartition};
@@ -65,6 +65,7 @@ pub(crate) async fn receive(
             return Err(Rejection::UnknownGroup(request.group.clone()).into());
         }
         check_cluster(context, &group)?;
+        let group = declared::renew_for_worker(context, group).await?;
         let mut response = api::ReceiveResponse { group_id, ..Default::default() };
         if group.is_paused {
             let next = until.min(Instant::now() + PAUSED_POLL);
@@ -74,6 +75,10 @@ pub(crate) async fn receive(
             response.deliveries = failed::lease(context, &group, partitions, demand, call).await?;
             return Ok(response);
         } else {
+            let until = match declared::renewal_interval_ms(&group) {
+                Some(interval_ms) => until.min(Instant::now() + Duration::from_millis(interval_ms)),
+                None => until,
+            };
             let attempt = Attempt { context, session, group: &group, demand, until, call };
             response.deliveries = attempt.run(orders).await?;
             add(&context.counters().queue_deliveries, response.deliveries.len() as u64);
