@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
 use quipu_testing::queues;
 use tokio::time::sleep;
 
+use crate::amqp;
 use crate::cluster::Cluster;
 use crate::links::owners::{promote, start};
 use crate::links::{self, LINK, group, link_to, produce};
@@ -61,6 +63,25 @@ async fn the_time_in_another_cluster_does_not_count_as_idle() {
     }
     sleep(SETTLE_TIME).await;
     origin.describe_group("billing").await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_link_leaves_out_an_auto_delete_queue() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    let queue =
+        |name: &str| QueueDeclare { queue: name.into(), auto_delete: true, ..Default::default() };
+    let mut worker = amqp::connect(&clusters[0], 1).await;
+    worker.declare(queue("control")).await.unwrap();
+    worker.declare(queue("kept")).await.unwrap();
+    // The topic stays, and is an ordinary topic from now on.
+    origin.delete_group("kept", true).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    copy.describe_topic("control").await.unwrap_err();
+    copy.describe_topic("kept").await.unwrap();
+
+    amqp::connect(&clusters[1], 1).await.declare(queue("control")).await.unwrap();
+    promote(&copy, false).await;
 }
 
 #[apply(simulated)]
