@@ -59,6 +59,13 @@ impl State {
                 }
             }
         }
+        if group.is_local() {
+            // A topic that outlives its queue is an ordinary topic, which links must copy.
+            for name in group.topics.iter().filter(|topic| group.is_own_topic(topic)) {
+                let Some(id) = self.topic_named(name).map(|topic| topic.id) else { continue };
+                self.topics.get_mut(&id).expect("the topic was just found").config.is_local = false;
+            }
+        }
         Ok(0)
     }
 

@@ -38,6 +38,10 @@ pub struct TopicConfig {
     /// The topic belongs to a [temporary](crate::group::Group::is_temporary) queue.
     #[prost(bool, tag = "8")]
     pub is_temporary: bool,
+    /// The topic belongs to a [local](crate::group::Group::is_local) queue, so no link copies the
+    /// topic.
+    #[prost(bool, tag = "9")]
+    pub is_local: bool,
 }
 
 /// A partition in the metadata. Replicas are ids as in [`ReplicaId`].

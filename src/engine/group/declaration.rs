@@ -106,6 +106,12 @@ impl Group {
         self.declaration.as_ref().is_some_and(|declaration| declaration.is_exclusive)
     }
 
+    /// Returns true for an exclusive or auto-delete queue. Links leave such a queue out, because it
+    /// ends with its clients. A copy would stay, and keep clients from using the name again.
+    pub fn is_local(&self) -> bool {
+        self.declaration.as_ref().is_some_and(|it| it.is_exclusive || it.is_auto_deleted)
+    }
+
     /// Returns true for the topic with the name of this queue, and for the topics of its
     /// priorities. An operator can have subscribed the queue to further topics.
     pub fn is_own_topic(&self, topic: &str) -> bool {

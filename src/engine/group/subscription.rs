@@ -384,7 +384,7 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
 /// cluster copies the topic. A compacted topic keeps the records that delete their keys.
 pub fn may_need(group: &Group, topic: &Topic) -> bool {
     let is_kept = topic.config.is_kept_until_consumed || topic.is_compacted();
-    let is_copied = group.mode() == Mode::Link && !topic.config.is_temporary;
+    let is_copied = group.mode() == Mode::Link && !topic.config.is_local;
     is_copied && is_kept && reads_name(group, &topic.name)
 }
 

@@ -74,7 +74,7 @@ pub(crate) async fn describe(
     let group_name = request.page_token.strip_prefix(':');
     if group_name.is_none() {
         let topics = state.topics_from(&request.page_token);
-        let topics = topics.filter(|topic| !topic.config.is_temporary).map(describe_topic);
+        let topics = topics.filter(|topic| !topic.config.is_local).map(describe_topic);
         let (topics, next) = page.take(topics, PAGE_SIZE);
         response.topics = topics;
         if let Some(next) = next {
@@ -85,7 +85,7 @@ pub(crate) async fn describe(
     let groups = state
         .groups()
         .named_from(group_name.unwrap_or_default())
-        .filter(|group| is_own_group(&state, group) && !group.is_temporary())
+        .filter(|group| is_own_group(&state, group) && !group.is_local())
         .map(|group| describe_group(group, request.with_webhooks));
     let (groups, next) = page.take(groups, usize::MAX);
     response.groups = groups;

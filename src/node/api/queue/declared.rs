@@ -97,6 +97,7 @@ fn place_topics(context: &Context, queue: &Group) -> Result<Vec<CreateTopic>, Er
         is_kept_until_consumed: true,
         is_memory: queue.is_temporary(),
         is_temporary: queue.is_temporary(),
+        is_local: queue.is_local(),
         record_bytes_max: Some(RECORD_BYTES_MAX),
         batch_bytes_max: Some(BATCH_BYTES_MAX),
         ..TopicConfig::default()

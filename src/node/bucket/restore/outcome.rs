@@ -445,6 +445,7 @@ pub(super) fn config_of(source: &Topic, name: &str) -> TopicConfig {
         retention_ms: None,
         is_kept_until_consumed: false,
         needs_subscribers: false,
+        is_local: false,
         ..source.config
     }
 }
