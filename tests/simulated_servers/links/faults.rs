@@ -215,7 +215,11 @@ async fn a_group_moves_with_the_last_of_its_topics() {
     let mut member = client.group_consumer(GroupConsumerConfig::new("billing"));
     let mut values = BTreeSet::new();
     read_until(&mut member, &mut values, 200).await;
-    promote(&target, "orders").await;
+    let topics = vec!["orders".to_owned()];
+    let split = PromoteLinkRequest { name: LINK.into(), topics, ..PromoteLinkRequest::default() };
+    let refused = target.promote_link(split.clone()).await.unwrap_err().to_string();
+    assert!(refused.contains("also reads payments"), "{refused}");
+    links::promote(&target, PromoteLinkRequest { force: true, ..split }).await;
     produce(&client, "payments", 200..300).await;
     read_until(&mut member, &mut values, 300).await;
     promote(&target, "payments").await;

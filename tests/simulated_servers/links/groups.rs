@@ -6,7 +6,7 @@ use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
 use quipu_testing::queues;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::amqp;
 use crate::cluster::Cluster;
@@ -82,6 +82,30 @@ async fn a_link_leaves_out_an_auto_delete_queue() {
 
     amqp::connect(&clusters[1], 1).await.declare(queue("control")).await.unwrap();
     promote(&copy, false).await;
+}
+
+#[apply(simulated)]
+async fn a_partly_moved_queue_delivers_each_record_in_one_cluster() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    for (value, topic) in (0..).zip(["moves", "stays"]) {
+        origin.create_topic(NewTopic::new(topic).partitions(1)).await.unwrap();
+        produce(&origin, topic, value..value + 1).await;
+    }
+    origin.create_group(queue_of("jobs", &["moves", "stays"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let topics = vec!["moves".to_owned()];
+    let first = api::PromoteLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    links::promote(&copy, first).await;
+    sleep(SETTLE_TIME).await;
+    for (client, value) in [(&copy, "0"), (&origin, "1")] {
+        let received = queues::next(client, "jobs").await;
+        assert_eq!(queues::value(&received), value);
+        queues::ack(client, &received).await;
+        let further = timeout(Duration::from_secs(3), queues::next(client, "jobs")).await;
+        assert!(further.is_err(), "a record of the other cluster was delivered");
+    }
 }
 
 #[apply(simulated)]
