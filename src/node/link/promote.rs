@@ -1,14 +1,16 @@
 //! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and
 //! waits for its end. [`super::hand_over`] takes the steps.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use prost::Message as _;
 use quipu_engine::cluster::command::{
     CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
 };
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription::{is_in_use, reads};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, StartOffset, TopicStartOffsets};
+use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, StartOffset, TopicStartOffsets};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::tls::token_id;
@@ -19,6 +21,7 @@ use super::hand_over::find_lost;
 use super::partner::{Origin, connect, unreachable};
 use super::rules::{self, is_replaced, moving_topics};
 use super::{describe, find};
+use crate::api::convert::is_internal;
 use crate::api::group::partitions::{offsets, partitions_of};
 use crate::api::{Context, Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
@@ -145,6 +148,7 @@ impl Planned<'_> {
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
             check_subscribers(state, link, &topics)?;
+            check_whole_groups(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
         }
@@ -188,6 +192,46 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
                  the group here with `quipu group delete {0}`, or add `--force` to drop these \
                  records",
                 group.name, topic.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each consumer group moves with all of its topics, or with none.
+///
+/// A split group runs in both clusters, and members in both would get the same records. A queue may
+/// be split, because it delivers the records of each topic only in the owner of that topic.
+fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
+    let copies = topics.iter().filter_map(|moving| state.topic(moving.id));
+    let moving: BTreeSet<&str> = copies.map(|copy| copy.name.as_str()).collect();
+    let mut staying = Vec::new();
+    for topic in &origin.topics {
+        let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
+        if is_owned && !is_internal(&topic.name) && !moving.contains(topic.name.as_str()) {
+            staying.push(topic.name.as_str());
+        }
+    }
+    // The groups in the link can be seconds older than those in `origin`.
+    for described in &origin.groups {
+        let group = Group::decode(&described.definition[..])
+            .map_err(|_| Error::Unexpected("the origin sent an invalid group"))?;
+        if group.mode().is_queue() || group.mode() == Mode::Link {
+            continue;
+        }
+        if is_name_taken(state, &group) || !moving.iter().any(|topic| reads_name(&group, topic)) {
+            // The group does not move.
+            continue;
+        }
+        let missing: Vec<&str> =
+            staying.iter().copied().filter(|topic| reads_name(&group, topic)).collect();
+        if !missing.is_empty() {
+            return Err(Error::Precondition(format!(
+                "group {:?} also reads {}, so its members would get the same records in both \
+                 clusters; add these topics to `--topics`, and to the link if it does not copy \
+                 them, or add `--force` to split the group",
+                group.name,
+                missing.join(",")
             )));
         }
     }
@@ -439,11 +483,13 @@ fn lag_records(copy: &MirroredPartition) -> u64 {
 /// Returns the groups of the origin that cannot continue here, because a local group has their
 /// name.
 fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item = &'a Group> {
-    let is_taken = |group: &&Group| {
-        let local = state.groups().named(&group.name);
-        local.is_some_and(|local| local.id != group.id && !local.has_moved)
-    };
-    link.groups.iter().filter(is_taken)
+    link.groups.iter().filter(move |group| is_name_taken(state, group))
+}
+
+/// Returns true if another group of this cluster has the name of a group of the origin.
+fn is_name_taken(state: &State, group: &Group) -> bool {
+    let local = state.groups().named(&group.name);
+    local.is_some_and(|local| local.id != group.id && !local.has_moved)
 }
 
 /// Returns the queues of these topics whose webhooks this cluster does not know.
