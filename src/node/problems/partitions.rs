@@ -117,6 +117,7 @@ mod tests {
             assert_eq!(found.len(), 1, "{found:?}");
             let remedy = &found[0].remedy;
             assert!(remedy.contains("quipu recover") && !remedy.contains("start"), "{remedy}");
+            assert!(remedy.contains("replace the topic"), "{remedy}");
         }
     }
 }

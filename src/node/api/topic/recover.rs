@@ -346,4 +346,14 @@ mod tests {
         copies[0].leader_node = 1;
         assert!(matches!(check(&request, &copies, &[1]), Err(Error::Precondition(_))));
     }
+
+    #[test]
+    fn the_refusal_for_a_partition_without_any_copy_names_the_way_out() {
+        let request =
+            api::RecoverPartitionRequest { topic: "t".into(), node: 3, ..Default::default() };
+        for refused in [newest(&request, &[]), check(&request, &[], &[])] {
+            let text = refused.unwrap_err().to_string();
+            assert!(text.contains("`quipu topic delete t`"), "{text}");
+        }
+    }
 }
