@@ -49,6 +49,11 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
     let remedy = if !running.is_empty() {
         // A node that still runs has its data, so no advice may give that data up.
         format!("let {} take part again: see its own findings", node_names(&running))
+    } else if down.is_empty() && lost.len() == partition.replicas.len() {
+        format!(
+            "check the data of {names}; if no copy is left, you have to replace the topic; to look \
+             for a copy, and for the next steps: quipu recover --all"
+        )
     } else if down.is_empty() {
         format!("check the data of {names}; if it is lost or damaged for good: quipu recover --all")
     } else if down.len() < partition.replicas.len() {

@@ -14,6 +14,7 @@ use super::CHECK_INTERVAL;
 use crate::api::Freshness;
 use crate::api::cluster::check_tls_settings;
 use crate::api::context::Context;
+use crate::api::convert::is_internal;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
@@ -154,8 +155,7 @@ fn newest(
         (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
     });
     let Some(newest) = newest else {
-        let text = format!("no node that answers has a copy of {topic}/{partition}");
-        return Err(Error::Precondition(text));
+        return Err(no_copy(request));
     };
     // If the newest copy has a defect, each choice can lose records, so the operator must choose.
     if has_diverged(newest) {
@@ -171,6 +171,28 @@ fn newest(
         )));
     }
     Ok(newest.node)
+}
+
+/// Returns the refusal for a partition of which no copy was found.
+///
+/// DURABILITY: the partition does not continue with an empty log, because new records would get
+/// offsets to which the starts of groups, links and the bucket still refer. A new topic has a new
+/// id, so nothing mistakes it for the lost topic.
+fn no_copy(request: &api::RecoverPartitionRequest) -> Error {
+    let api::RecoverPartitionRequest { topic, partition, .. } = request;
+    let mut text = format!(
+        "no node that answers has a copy of {topic}/{partition}; start a node with a disk that has \
+         one"
+    );
+    // An internal topic cannot be deleted.
+    if !is_internal(topic) {
+        text = format!(
+            "{text}; if all copies are lost for good, save the other partitions with `quipu \
+             consume {topic} --partition N --until-end`, run `quipu topic delete {topic}`, and \
+             create the topic again or restore it from a backup"
+        );
+    }
+    Error::Precondition(text)
 }
 
 /// Returns true if a copy has no known gaps, and has lost no entries at its end.
@@ -204,12 +226,11 @@ fn check(
         return Err(Error::Precondition(text));
     }
     let Some(copy) = copies.iter().find(|copy| copy.node == *node) else {
+        if copies.is_empty() {
+            return Err(no_copy(request));
+        }
         let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
-        let others = if nodes.is_empty() {
-            "no other node that answered has one".to_owned()
-        } else {
-            format!("use one of the nodes that have one: {}", nodes.join(", "))
-        };
+        let others = format!("use one of the nodes that have one: {}", nodes.join(", "));
         let text = format!("node {node} has no copy of {topic}/{partition}; {others}");
         return Err(Error::Precondition(text));
     };
