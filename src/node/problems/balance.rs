@@ -20,3 +20,14 @@ pub(super) fn check(few: &[u64], plan: &RebalanceResponse) -> Option<Finding> {
         if plan.running { "wait until the rebalance is done" } else { "quipu cluster rebalance" };
     Some(Finding::note("cluster", what, remedy))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_down_needs_no_more_replicas() {
+        let node = |id, alive, replica_count| Node { id, alive, replica_count, ..Node::default() };
+        assert_eq!(few_replicas(&[node(1, true, 9), node(2, true, 0), node(3, false, 0)]), [2]);
+    }
+}

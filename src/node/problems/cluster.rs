@@ -230,4 +230,22 @@ mod tests {
         let remedy = of_leader(&leaderless, &silences).unwrap().remedy;
         assert!(!remedy.contains("recover") && remedy.contains("node 2"), "{remedy}");
     }
+
+    #[test]
+    fn a_majority_that_cannot_join_leads_to_a_recovery() {
+        let mut nodes = vec![node(1)];
+        let mut silences = Silences::default();
+        for id in [2, 3] {
+            nodes.push(Node { alive: false, ..node(id) });
+            silences.add(
+                id,
+                1,
+                &Silence { cause: SilenceCause::Error.into(), ..Silence::default() },
+            );
+        }
+        let cluster =
+            DescribeClusterResponse { nodes, responding_node_id: 1, ..Default::default() };
+        let remedy = of_leader(&cluster, &silences).unwrap().remedy;
+        assert!(remedy.ends_with("quipu recover --metadata --node 1"), "{remedy}");
+    }
 }

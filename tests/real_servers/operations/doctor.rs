@@ -125,3 +125,10 @@ async fn nodes_can_share_the_address_of_a_load_balancer() {
     cluster.node(3).kill();
     cluster.wait_for_output(&["doctor"], "no server runs").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_doctor_notes_a_topic_with_one_replica() {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic(1, 1).await;
+    cluster.wait_for_output(&["doctor"], "one replica").await;
+}
