@@ -3,10 +3,14 @@
 use quipu_protocol::proto::v1::{Finding, Node, RebalanceResponse};
 use quipu_protocol::types::text::node_names;
 
-/// Returns the nodes with less than half as many replicas as another one.
+/// Returns the running nodes with less than half as many replicas as another one.
 pub(super) fn few_replicas(nodes: &[Node]) -> Vec<u64> {
     let most = nodes.iter().map(|node| node.replica_count).max().unwrap_or(0);
-    nodes.iter().filter(|node| node.replica_count * 2 < most).map(|node| node.id).collect()
+    nodes
+        .iter()
+        .filter(|node| node.alive && node.replica_count * 2 < most)
+        .map(|node| node.id)
+        .collect()
 }
 
 /// Returns a finding if replicas should move to these nodes. Racks or full nodes can be the reason

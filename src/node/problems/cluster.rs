@@ -50,7 +50,15 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
              are lost for good: quipu recover --metadata --node {}",
             cluster.responding_node_id
         ),
-        // A silent node that still runs has its data, so no advice may give that data up.
+        // A node with an empty disk refuses calls until it has joined, for which it needs a leader.
+        running if running.iter().all(|node| silences.may_be_starting(*node)) => format!(
+            "let {} take part again: see below; nodes with empty disks cannot join without a \
+             leader, so if a majority of the disks is lost for good: quipu recover --metadata \
+             --node {}",
+            node_names(running),
+            cluster.responding_node_id
+        ),
+        // Any other silent node that runs has its data, so no advice may give that data up.
         running => format!("let {} take part again: see below", node_names(running)),
     };
     Some(Finding::problem("cluster", "no leader for the cluster metadata", remedy))

@@ -137,6 +137,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     let mut findings = cluster::check(&cluster, &reports, &silences, is_replaceable);
     findings.extend(reports.iter().flat_map(|report| nodes::check(&report.node)));
     findings.extend(of_partitions(context, &state, &cluster, &silences));
+    findings.extend(partitions::of_single_replicas(&state));
     findings.extend(links::check(&links));
     findings.extend(state.topics().filter_map(|topic| {
         links::of_topic_elsewhere(&topic.name, &owner_of(&state, topic)?, &links)

@@ -1,10 +1,12 @@
 //! Rules about partitions. [`quipu_engine::cluster::PartitionHealth`] judges their health; this
 //! module adds remedies.
 
+use quipu_engine::cluster::State;
 use quipu_protocol::proto::v1::{Finding, Partition, UnavailableReason};
 use quipu_protocol::types::text::node_names;
 
 use super::silence::Silences;
+use crate::api::convert::is_internal;
 
 /// Returns the findings of a partition. Nodes that are down, and replicas that have stopped, are
 /// findings of their nodes, too.
@@ -25,6 +27,24 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     if !partition.target_replicas.is_empty() {
         let what = format!("moving to {}", node_names(&partition.target_replicas));
         findings.push(Finding::note(&about, what, "wait until it is done"));
+    }
+    findings
+}
+
+/// Returns a note for each topic with a single replica, if the cluster has room for three. A topic
+/// gets no further replicas when its cluster grows.
+pub(super) fn of_single_replicas(state: &State) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if state.nodes().count() < 3 {
+        return findings;
+    }
+    // The cluster itself adds replicas to internal topics.
+    for topic in state.topics().filter(|topic| !is_internal(&topic.name)) {
+        if topic.partitions.iter().any(|partition| partition.desired_replicas().len() == 1) {
+            let what = "one replica: the loss of a single disk loses records";
+            let remedy = "give each partition three nodes: see `quipu cluster move --help`";
+            findings.push(Finding::note(&topic.name, what, remedy));
+        }
     }
     findings
 }

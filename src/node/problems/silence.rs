@@ -56,6 +56,11 @@ impl Silences {
         nodes.iter().copied().filter(is_running).collect()
     }
 
+    /// Returns true if a node answers with an error, as it does until it has joined the cluster.
+    pub(super) fn may_be_starting(&self, node: u64) -> bool {
+        self.of(node).0.cause() == SilenceCause::Error
+    }
+
     /// Returns the finding of a node that no other one reaches. `is_replaceable` is true if the
     /// others have all records and can take over its replicas.
     pub(super) fn check(&self, node: &Node, is_replaceable: bool) -> Finding {
