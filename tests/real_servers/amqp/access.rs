@@ -5,13 +5,15 @@ use quipu::amqp::codec::methods::{
     BasicConsume, BasicGet, ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare,
     QueueDelete, QueuePurge,
 };
-use quipu::amqp::codec::{Frame, Method, Properties, Table};
+use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
-use quipu::proto::v1::{AlterGroupRequest, AlterUserRequest, Grant, MaxLength, Permission};
+use quipu::proto::v1::{
+    AlterGroupRequest, AlterUserRequest, Grant, LogRecord, MaxLength, Permission, PublishRequest,
+};
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
 use quipu_testing::tls::{admin_token, files};
-use quipu_testing::{Servers, temp_dir};
+use quipu_testing::{Servers, queues, temp_dir};
 
 use crate::access::create_user;
 use crate::tls::client;
@@ -137,6 +139,32 @@ async fn a_generated_queue_belongs_to_its_user() {
     assert_eq!(responder.publish("", &name, "reply").await, Ok(Confirm::Stored));
     assert_eq!(responder.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
     assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
+    let mut site = Site::start().await;
+    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+    admin.call(bind("x", "first", "q")).await.unwrap();
+    let expiring = Table::default().with("x-dead-letter-exchange", "x").with("x-message-ttl", 1);
+    admin.declare(durable("first", expiring)).await.unwrap();
+    let user_id = Short::new("user-1");
+    let properties = Properties { user_id: user_id.clone(), ..Properties::default() };
+    let frames = message("", "first", properties, "pay 1");
+    execute(site.user(&[(Write, "first")]).await, &frames).await.unwrap();
+
+    // A gRPC worker gets the message as a dead letter, and forwards it.
+    let delivery = queues::next(&site.admin, "q").await;
+    queues::ack(&site.admin, &delivery).await;
+    let genuine = delivery.record.unwrap();
+    let changed = LogRecord { value: Some("pay 9".into()), ..genuine.clone() };
+    let mut unsigned = genuine.clone();
+    unsigned.headers.retain(|header| header.name == "amqp:typed");
+    for (record, expected) in [(genuine, user_id), (changed, None), (unsigned, None)] {
+        let request = PublishRequest { exchange: "x".to_owned(), records: vec![record] };
+        site.admin.call(request).await.unwrap();
+        assert_eq!(admin.get("q").await.unwrap().unwrap().properties.user_id, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
