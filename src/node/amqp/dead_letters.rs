@@ -18,6 +18,7 @@ use quipu_protocol::proto::v1::{Header, LogRecord};
 use super::codec::{Table, Value};
 use super::message::{BCC, CC, Message, PASSED, comparable};
 use super::queues::{RESERVED_PREFIX, name_of};
+use super::user_id::signature_of;
 use crate::api::counters::add;
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
 use crate::api::exchange::publisher::{Publisher, Target};
@@ -170,6 +171,7 @@ fn copies_of(
     }
     // A message cannot express all records of other clients, such as those with a binary key.
     let mut record = message.into_record();
+    record.headers.extend(signature_of(&original));
     if !passed.is_empty() {
         let value = Some(passed.join(",").into());
         record.headers.push(Header { name: PASSED.to_owned(), value });

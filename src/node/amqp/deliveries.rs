@@ -27,6 +27,7 @@ use super::exception::{Code, Exception};
 use super::message::Message;
 use super::prefetch::Credit;
 use super::queues::name_of;
+use super::user_id::checked_message;
 use crate::api::Error;
 use crate::api::queue::settle::{self, RECEIPTS_MAX};
 
@@ -144,7 +145,7 @@ impl Deliveries {
         method_of: impl FnOnce(Envelope) -> Method,
     ) {
         let Delivery { receipt, record, attempt, redelivered, .. } = delivery;
-        let mut message = Message::of(record.unwrap_or_default(), name_of(queue));
+        let mut message = checked_message(&self.client, record.unwrap_or_default(), name_of(queue));
         if attempt > 1 && queue.failures_max != UNLIMITED_FAILURES {
             message.headers_mut().set("x-delivery-count", i64::from(attempt - 1));
         }

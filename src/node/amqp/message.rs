@@ -25,6 +25,8 @@ pub(super) const BCC: &str = "BCC";
 /// The header of a record with the queues that have passed the message on as a dead letter since a
 /// client has last published or rejected it. Commas separate their names in the cluster.
 pub(super) const PASSED: &str = "amqp:passed";
+/// The header of a record that proves its property `user_id`: see [`super::user_id`].
+pub(super) const SIGNATURE: &str = "amqp:signature";
 const TYPED: &str = "amqp:typed";
 /// A record can have 1,000 headers. The further headers of a message stay in [`TYPED`].
 const PLAIN_HEADERS_MAX: usize = 900;
@@ -184,7 +186,7 @@ fn short_text(bytes: &[u8]) -> Option<&str> {
 
 /// Returns true for the headers of records that consumers do not get.
 fn is_internal(name: &str) -> bool {
-    matches!(name, TYPED | PASSED | EXCHANGE | DELIVER_AT | EXPIRES_AT)
+    matches!(name, TYPED | PASSED | SIGNATURE | EXCHANGE | DELIVER_AT | EXPIRES_AT)
 }
 
 /// Returns true if the header of a record with this name would have another meaning.

@@ -27,6 +27,7 @@
 //! | `consumers`, `dispatcher`, `prefetch` | leases messages for consumers |
 //! | `deliveries` | the unacknowledged deliveries of a channel |
 //! | `message` | converts between messages and records |
+//! | `user_id` | signs and checks the name of a publisher |
 //! | `dead_letters` | publishes dead letters to their exchange |
 //! | `exception` | RabbitMQ's codes for errors |
 //!
@@ -58,6 +59,7 @@ mod prefetch;
 mod publish;
 mod queues;
 mod transaction;
+mod user_id;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +93,7 @@ pub(crate) struct Server {
     key_orders: KeyOrders,
     writers: Writers,
     log: LogLimit,
+    user_id_log: LogLimit,
 }
 
 impl Server {
@@ -104,6 +107,7 @@ impl Server {
             key_orders: KeyOrders::default(),
             writers: Writers::default(),
             log: LogLimit::default(),
+            user_id_log: LogLimit::default(),
         })
     }
 

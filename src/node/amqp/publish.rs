@@ -22,6 +22,7 @@ use super::codec::methods::{BasicAck, BasicNack, BasicPublish, BasicReturn};
 use super::consumers::DIRECT_REPLY_TO;
 use super::exception::{Code, Exception};
 use super::message::{BCC, CC, Message, comparable};
+use super::user_id::sign;
 use crate::api::counters::add;
 use crate::api::exchange::publish::{self, Address, delivery_time};
 use crate::api::exchange::publisher::Target;
@@ -96,7 +97,9 @@ pub(super) async fn route(
         targets.push(publish::target(&state, queue, &message.routing_key, priority)?);
     }
     let delay_ms = if route.is_delayed { message.delay_ms() } else { 0 };
-    let record = message.into_record();
+    let signature = sign(client, &message);
+    let mut record = message.into_record();
+    record.headers.extend(signature);
     client.throttle.write(record.encoded_len() * targets.len(), Duration::MAX).await?;
     Ok(Routed::Copies(Timed { record, delay_ms, ttl_ms }, targets))
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fmt, io};
 
+use aws_lc_rs::hmac;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256, date_time_ymd,
@@ -173,6 +174,12 @@ impl NodeTls {
         self.current().client_verifier.as_ref()?.lists_expire_ms
     }
 
+    /// Returns a key for the signatures of AMQP's property `user_id` for each cluster key. There is
+    /// at least one. The node signs with the first key, and trusts all of them.
+    pub fn user_id_keys(&self) -> Arc<[hmac::Key]> {
+        self.current().user_id_keys.clone()
+    }
+
     /// Returns the side that connects to other nodes.
     pub fn to_peers(&self) -> &Tls {
         &self.to_peers
@@ -284,6 +291,7 @@ struct Certificates {
     admin: Option<NewToken>,
     client_verifier: Option<Arc<ClientVerifier>>,
     issuer: Issuer<'static, KeyPair>,
+    user_id_keys: Arc<[hmac::Key]>,
     /// The key of all certificates that the node issues to itself.
     key: KeyPair,
     /// The certificate in `tls.crt`, if there is one.
@@ -301,6 +309,7 @@ impl Certificates {
     /// Also returns the configuration for connections to other nodes.
     fn new(files: Files, allows_tls12: bool) -> Result<(Self, ClientConfig), TlsError> {
         let issuers = files.issuers()?;
+        let user_id_keys = issuers.iter().map(|issuer| user_id_key(issuer.key())).collect();
         let mut roots = RootCertStore::empty();
         for issuer in &issuers {
             let certificate = authority(issuer.key())
@@ -346,6 +355,7 @@ impl Certificates {
             client_verifier,
             files,
             issuer,
+            user_id_keys,
             key,
             expires_ms: given.as_ref().and_then(|given| expiry_ms(&given.cert)),
             given,
@@ -394,6 +404,12 @@ fn server_config(
 fn with_protocols(mut config: ServerConfig, protocols: &[&[u8]]) -> ServerConfig {
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config
+}
+
+/// Derives a key from a cluster key. Stored records depend on the result, so it must never change.
+fn user_id_key(cluster_key: &KeyPair) -> hmac::Key {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, cluster_key.serialized_der());
+    hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&secret, b"quipu amqp user_id").as_ref())
 }
 
 fn der(key: &KeyPair) -> PrivateKeyDer<'static> {
