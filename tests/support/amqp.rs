@@ -154,10 +154,18 @@ impl Client {
 
     /// Like [`Self::connect`], with TLS. `files` are those of the cluster.
     pub async fn log_in(address: SocketAddr, files: &TlsConfig, token: &Token) -> Result<Self> {
-        let stream = Box::new(crate::tls::connect_stream(address, files).await?);
-        let mut client = Self::open(stream, &handshake(token.user(), token.reveal())).await?;
+        let mut client = Self::log_in_without_confirms(address, files, token).await?;
         client.call(ConfirmSelect::default()).await?;
         Ok(client)
+    }
+
+    pub async fn log_in_without_confirms(
+        address: SocketAddr,
+        files: &TlsConfig,
+        token: &Token,
+    ) -> Result<Self> {
+        let stream = Box::new(crate::tls::connect_stream(address, files).await?);
+        Self::open(stream, &handshake(token.user(), token.reveal())).await
     }
 
     async fn open(stream: Box<dyn Stream>, handshake: &[u8]) -> Result<Self> {

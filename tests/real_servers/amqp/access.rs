@@ -3,7 +3,7 @@
 use Permission::{Group, Manage, Read, Write};
 use quipu::amqp::codec::methods::{
     BasicConsume, BasicGet, ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare,
-    QueueDelete, QueuePurge,
+    QueueDelete, QueuePurge, TxCommit, TxSelect,
 };
 use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
@@ -165,6 +165,27 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
         site.admin.call(request).await.unwrap();
         assert_eq!(admin.get("q").await.unwrap().unwrap().properties.user_id, expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_needs_the_permissions_for_its_messages() {
+    let site = Site::start().await;
+    let address = site.cluster.server(0).addresses().clients;
+    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+    admin.call(bind("x", "q", "q")).await.unwrap();
+    for (user, exchange, needed) in [("direct", "", "q"), ("routed", "x", "x")] {
+        let token = create_user(&site.admin, user, &[(Write, needed)]).await;
+        let mut client = Client::log_in_without_confirms(address, &site.tls, &token).await.unwrap();
+        client.call(TxSelect {}).await.unwrap();
+        client.send(&message(exchange, "q", Properties::default(), "late")).await.unwrap();
+        // The response shows that the node has accepted the message.
+        client.call(TxSelect {}).await.unwrap();
+        let revoke = vec![Grant { permission: Write.into(), name: needed.to_owned() }];
+        let request = AlterUserRequest { name: user.to_owned(), revoke, ..Default::default() };
+        site.admin.call(request).await.unwrap();
+        assert_eq!(client.call(TxCommit {}).await.unwrap_err().code, ACCESS_REFUSED);
+    }
+    assert!(admin.get("q").await.unwrap().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
