@@ -47,6 +47,8 @@ pub(super) enum Routed {
 /// long after its arrival.
 pub(super) struct Timed {
     pub(super) record: LogRecord,
+    /// The AMQP names of the exchange or the queues that the publisher must be allowed to write.
+    pub(super) destinations: Vec<String>,
     delay_ms: u64,
     ttl_ms: Option<u64>,
 }
@@ -73,8 +75,8 @@ pub(super) async fn route(
     let is_mandatory = publish.mandatory;
     let mut message = checked(client, publish, content, reply_queue)?;
     let ttl_ms = ttl_of(&message)?;
-    let keys = message.routing_keys();
-    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let routing_keys = message.routing_keys();
+    let keys: Vec<&str> = routing_keys.iter().map(String::as_str).collect();
     message.remove_header(BCC);
     let state = metadata(client, freshness).await?;
     check_destination(client, &state, &message.exchange, &keys).await?;
@@ -97,17 +99,19 @@ pub(super) async fn route(
         targets.push(publish::target(&state, queue, &message.routing_key, priority)?);
     }
     let delay_ms = if route.is_delayed { message.delay_ms() } else { 0 };
+    let destinations =
+        if message.exchange.is_empty() { routing_keys } else { vec![message.exchange.clone()] };
     let signature = sign(client, &message);
     let mut record = message.into_record();
     record.headers.extend(signature);
     client.throttle.write(record.encoded_len() * targets.len(), Duration::MAX).await?;
-    Ok(Routed::Copies(Timed { record, delay_ms, ttl_ms }, targets))
+    Ok(Routed::Copies(Timed { record, destinations, delay_ms, ttl_ms }, targets))
 }
 
 impl Timed {
     /// Returns the record to store now, with the headers for its times.
     pub(super) fn start(self) -> LogRecord {
-        let Self { mut record, delay_ms, ttl_ms } = self;
+        let Self { mut record, delay_ms, ttl_ms, .. } = self;
         if delay_ms > 0 {
             record.headers.push(delivery_time(delay_ms));
         }

@@ -3,9 +3,10 @@
 //! The node keeps them in memory, and commits them with one Write call. So all of them have their
 //! effect, or none, even in several queues. RabbitMQ does not promise that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::proto::v1::{AckRequest, ErrorReason, LogRecord, ProduceRequest, WriteRequest};
@@ -24,10 +25,14 @@ use crate::api::queue::length;
 use crate::api::transaction::write::write;
 use crate::peer::Backoff;
 
+const METHOD: &str = "AMQP/tx.commit";
+
 /// The messages of an open transaction. [`Deliveries`] has its acknowledgements.
 #[derive(Default)]
 pub(super) struct Transaction {
     records: Vec<Timed>,
+    /// The [destinations](Timed::destinations) of all records.
+    destinations: BTreeSet<String>,
     /// For each partition, the indexes of its records in `records`.
     copies: BTreeMap<Target, Vec<usize>>,
     returned: Vec<Message>,
@@ -38,7 +43,13 @@ pub(super) struct Transaction {
 impl Transaction {
     pub(super) fn add(&mut self, routed: Routed, mut share: Share) {
         match routed {
-            Routed::Copies(timed, targets) => {
+            Routed::Copies(mut timed, targets) => {
+                for name in std::mem::take(&mut timed.destinations) {
+                    let bytes = size_of::<String>() + name.len();
+                    if !name.is_empty() && self.destinations.insert(name) {
+                        share.set(share.bytes() + bytes);
+                    }
+                }
                 share.set(share.bytes() + timed.record.encoded_len() * targets.len());
                 for target in targets {
                     self.copies.entry(target).or_default().push(self.records.len());
@@ -62,6 +73,11 @@ impl Transaction {
         channel: u16,
         deliveries: &Deliveries,
     ) -> Result<(), Exception> {
+        // A transaction can stay open for any time, so the client can have lost a permission.
+        for name in &self.destinations {
+            let stored = client.stored(name);
+            client.may(METHOD, Permission::Write, &stored).await.map_err(Exception::lasting)?;
+        }
         let records: Vec<_> = self.records.drain(..).map(Timed::start).collect();
         self.write(client, &records, deliveries).await.map_err(exception_of)?;
         let copies: usize = self.copies.values().map(Vec::len).sum();
