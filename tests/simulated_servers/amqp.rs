@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use futures_util::future::join_all;
 use quipu::amqp::codec::methods::{
     BasicConsume, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
 };
@@ -202,6 +203,23 @@ async fn a_full_queue_drops_its_oldest_messages_or_refuses_new_ones() {
     client.get(JOBS).await.unwrap().unwrap();
     publish(&mut client, &["4"]).await;
     assert_eq!(client.drain(JOBS).await.unwrap(), ["2", "4"]);
+}
+
+#[apply(simulated)]
+async fn clients_declare_and_delete_a_queue_at_the_same_time() {
+    let cluster = &Cluster::start(3).await;
+    let clients = (0..6_u64).map(|n| async move {
+        let mut client = connect(cluster, 1 + n as usize % 3).await;
+        for round in 0..20 {
+            sleep(Duration::from_millis(n * round % 17)).await;
+            let start = Instant::now();
+            client.declare(durable(JOBS, Table::default())).await.unwrap();
+            let delete = QueueDelete { queue: JOBS.to_owned(), ..Default::default() };
+            client.call(delete).await.unwrap();
+            assert!(start.elapsed() < Duration::from_secs(25), "{:?}", start.elapsed());
+        }
+    });
+    join_all(clients).await;
 }
 
 #[apply(simulated)]
