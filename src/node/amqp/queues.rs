@@ -7,6 +7,7 @@ use quipu_engine::cluster::Rejection;
 use quipu_engine::group::{
     GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX, user_of_generated,
 };
+use quipu_engine::wait;
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
 
@@ -21,7 +22,7 @@ use super::{call, count};
 use crate::api::group::admin::{check_cluster, shown_route};
 use crate::api::group::offsets;
 use crate::api::queue::{declared, length};
-use crate::api::{Error, Freshness};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::CallError;
 
 /// The beginning of the names that clients may not choose.
@@ -70,14 +71,40 @@ pub(super) async fn declare(
     if !declare.passive {
         check_same(client, &queue, &name, declare)?;
     }
-    declared::renew(context, &queue).await?;
-    let messages =
-        if declare.no_wait { 0 } else { length::measure(context, &queue, call()).await?.waiting };
+    unless_deleted(context, &queue, declared::renew(context, &queue)).await?;
+    let messages = if declare.no_wait { 0 } else { measure(context, &queue).await?.waiting };
     Ok(QueueDeclareOk {
         queue: name,
         messages: count(messages),
         consumers: count(queue.consumers().count()),
     })
+}
+
+/// Counts the messages of a queue, [unless it is deleted](unless_deleted) meanwhile.
+async fn measure(context: &Context, queue: &Group) -> Result<length::Length, Error> {
+    unless_deleted(context, queue, Box::pin(length::measure(context, queue, call()))).await
+}
+
+/// Runs a step of a method. If another client deletes the queue meanwhile, returns a transient
+/// error, so that the channel repeats the method with the new metadata.
+async fn unless_deleted<T>(
+    context: &Context,
+    queue: &Group,
+    step: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let id = queue.id;
+    let states = context.node().watch_state();
+    let deleted = wait::for_value(states, move |state| state.groups().get(id).is_none());
+    let result = tokio::select! {
+        result = step => result,
+        // The step would wait for a leader of the deleted topic until the method is out of time.
+        () = deleted => return Err(Error::NoLeader),
+    };
+    // Another node can have seen the deletion first.
+    if result.is_err() && context.state(Freshness::Linearizable).await?.groups().get(id).is_none() {
+        return Err(Error::NoLeader);
+    }
+    result
 }
 
 /// Fails unless a declaration describes a queue as it was declared first.
@@ -212,7 +239,7 @@ pub(super) async fn purge(
 ) -> Result<QueuePurgeOk, Exception> {
     let context = client.context();
     let queue = readable_queue(client, method, &purge.queue).await?;
-    let length = length::measure(context, &queue, call()).await?;
+    let length = measure(context, &queue).await?;
     if length.waiting + length.delayed > 0 {
         let latest = api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into());
         let request = api::ResetOffsetsRequest {
@@ -261,7 +288,7 @@ pub(super) async fn delete(
             reader.name
         )));
     }
-    let length = length::measure(context, &queue, call()).await?;
+    let length = measure(context, &queue).await?;
     if delete.if_empty && length.waiting + length.delayed + length.dead > 0 {
         return Err(Code::PreconditionFailed.because(format!("{described} not empty")));
     }

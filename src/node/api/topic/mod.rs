@@ -221,6 +221,9 @@ pub(super) async fn wait_for_leaders(context: &Context, id: Id, first: u32, dead
     let count = node.state().topic(id).map_or(0, |topic| topic.partitions.len() as u32);
     for partition in first..count {
         while node.leader_of(log_of(id, partition)).is_none() && Instant::now() < end {
+            if node.state().is_deleted(id) {
+                return;
+            }
             sleep(CHECK_INTERVAL).await;
         }
     }
