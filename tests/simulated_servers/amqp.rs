@@ -12,9 +12,9 @@ use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::proto::v1::{
     AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord, PublishRequest,
-    ReceiveRequest, SubscribeRequest,
+    ReceiveRequest, SubscribeRequest, UnsubscribeRequest,
 };
-use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message};
+use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message, unbind};
 use quipu_testing::queues::{self, send_one};
 use quipu_testing::wait_for;
 use tokio::time::{sleep, timeout};
@@ -220,6 +220,29 @@ async fn clients_declare_and_delete_a_queue_at_the_same_time() {
         }
     });
     join_all(clients).await;
+}
+
+#[apply(simulated)]
+async fn a_bound_queue_keeps_its_topic_or_doctor_reports_the_queue() {
+    let (cluster, mut client) = start(1, Table::default().with("x-max-priority", 2)).await;
+    let grpc = cluster.client();
+    client.call(bind("amq.fanout", "", JOBS)).await.unwrap();
+    let leave = UnsubscribeRequest { group: JOBS.to_owned(), topic: JOBS.to_owned(), force: false };
+    for error in [
+        grpc.delete_topic(JOBS).await.unwrap_err(),
+        grpc.unsubscribe_group(leave.clone()).await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("amq.fanout"), "{error}");
+    }
+    assert_eq!(client.publish("amq.fanout", "", "last").await, Ok(Confirm::Stored));
+
+    // The queue gets a binding while it finishes the last record of its topic.
+    client.call(unbind("amq.fanout", "", JOBS)).await.unwrap();
+    grpc.unsubscribe_group(leave).await.unwrap();
+    client.call(bind("amq.fanout", "", JOBS)).await.unwrap();
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["last"]);
+    let problems = async || format!("{:?}", grpc.call(FindProblemsRequest {}).await.unwrap());
+    wait_for("a finding", async || problems().await.contains("exchange amq.fanout")).await;
 }
 
 #[apply(simulated)]
