@@ -291,7 +291,7 @@ impl Exchanges {
     }
 
     /// Returns the bindings whose destination is the queue or the exchange with this name.
-    fn bindings_to(&self, name: &str, is_to_exchange: bool) -> Vec<Binding> {
+    pub fn bindings_to(&self, name: &str, is_to_exchange: bool) -> Vec<Binding> {
         let mut found = Vec::new();
         let first = (name.to_owned(), Binding::default());
         for (destination, binding) in self.by_destination.range(first..) {

@@ -97,6 +97,29 @@ impl State {
         })
     }
 
+    /// Checks that the queue with this name, if there is one, may lose the topic of the same name.
+    ///
+    /// # Errors
+    /// The queue has a binding. Its exchange would refuse records, also for all other queues.
+    pub fn check_unbound(&self, queue: &str) -> Result<(), Rejection> {
+        let Some(binding) = self.exchanges.bindings_to(queue, false).pop() else { return Ok(()) };
+        Err(Rejection::Invalid(format!(
+            "the queue {queue:?} needs the topic of its name for the records of exchange {:?}; \
+             first delete the queue, or remove its bindings with `quipu exchange unbind`",
+            binding.source
+        )))
+    }
+
+    /// Deletes a topic, unless that would leave a bound queue without its topic.
+    pub(super) fn delete_unbound_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
+        if let Some(topic) = self.topic(id)
+            && self.queue_of_topic(&topic.name).is_none()
+        {
+            self.check_unbound(&topic.name)?;
+        }
+        self.delete_topic(id)
+    }
+
     /// Returns the declared queue that has only this topic, and cannot work without it.
     pub(super) fn queue_of_topic(&self, topic: &str) -> Option<Id> {
         let queue = self.groups.named(topic)?;

@@ -273,7 +273,7 @@ impl State {
             CommandKind::CreateTopic(create) => self.create_topic(create),
             CommandKind::AlterTopic(alter) => self.alter_topic(alter),
             CommandKind::AddPartitions(add) => self.add_partitions(add),
-            CommandKind::DeleteTopic(delete) => self.delete_topic(delete.id),
+            CommandKind::DeleteTopic(delete) => self.delete_unbound_topic(delete.id),
             CommandKind::MovePartition(r#move) => self.move_partition(r#move),
             CommandKind::ReplaceReplica(replace) => self.replace_replica(*replace),
             CommandKind::CompleteReassignment(finish) => self.finish_move(finish),

@@ -8,6 +8,7 @@ use quipu_engine::group::Group;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
 use quipu_protocol::types::text::count;
 
+use crate::api::exchange::publish::check_own_topic;
 use crate::api::group::admin::{dead_end_of, ends_in_origin};
 
 /// The offsets of a queue in its partitions.
@@ -70,6 +71,19 @@ pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Findi
     let remedy = "bind a queue for them: see `quipu exchange --help`";
     let what = format!("drops its dead letters, because {reason}");
     Some(Finding::note(&format!("group {}", queue.name), what, remedy))
+}
+
+/// Returns a problem if a binding leads to a queue that cannot get published records.
+pub(super) fn of_bindings(state: &State, queue: &Group) -> Option<Finding> {
+    if check_own_topic(state, queue).is_ok() {
+        return None;
+    }
+    let exchange = state.exchanges().bindings_to(&queue.name, false).pop()?.source;
+    let what = format!(
+        "lacks its own topic, so exchange {exchange} refuses the records that match its binding"
+    );
+    let remedy = "delete the queue, or remove its bindings: see `quipu exchange unbind --help`";
+    Some(Finding::problem(&format!("group {}", queue.name), what, remedy))
 }
 
 /// Returns the queue with the most unfinished records in a partition, their most frequent state,

@@ -112,7 +112,7 @@ pub(crate) fn target(
 
 /// Returns the topic that has the name of a queue. A record in any other topic of the queue would
 /// also reach the other readers of that topic.
-pub(super) fn check_own_topic<'a>(state: &'a State, queue: &Group) -> Result<&'a Topic, Error> {
+pub(crate) fn check_own_topic<'a>(state: &'a State, queue: &Group) -> Result<&'a Topic, Error> {
     let name = &queue.name;
     match state.topic_named(name) {
         Some(topic) if queue.mode().is_queue() && queue.topics.contains(name) => Ok(topic),

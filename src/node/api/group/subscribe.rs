@@ -171,6 +171,9 @@ async fn try_unsubscribe(
     let Some(subscription) = subscription_to_change(context, &group, &request.topic)? else {
         return Ok(());
     };
+    if request.topic == group.name {
+        state.check_unbound(&group.name)?;
+    }
     let partitions = only_through(&state, &group, &request.topic);
     if request.force || partitions.is_empty() {
         // The resets only free the memory of open records, so the call succeeds without them.
