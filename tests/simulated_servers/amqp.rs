@@ -246,6 +246,19 @@ async fn a_bound_queue_keeps_its_topic_or_doctor_reports_the_queue() {
 }
 
 #[apply(simulated)]
+async fn a_dead_letter_keeps_its_headers_without_a_value() {
+    let (cluster, mut client) = start(1, dead_letters_to("parked").with("x-message-ttl", 1)).await;
+    let grpc = cluster.client();
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    client.call(bind("amq.fanout", "", JOBS)).await.unwrap();
+    let headers = ["urgent", "type"].map(|name| Header { name: name.to_owned(), value: None });
+    let records = vec![LogRecord { headers: headers.to_vec(), ..LogRecord::default() }];
+    grpc.call(PublishRequest { exchange: "amq.fanout".to_owned(), records }).await.unwrap();
+    let letter = queues::next(&grpc, "parked").await.record.unwrap();
+    assert!(headers.iter().all(|header| letter.headers.contains(header)), "{letter:?}");
+}
+
+#[apply(simulated)]
 async fn a_purge_leaves_the_unacknowledged_messages() {
     let (_cluster, mut client) = start(1, Table::default()).await;
     publish(&mut client, &["1", "2", "3"]).await;
