@@ -8,7 +8,7 @@
 //! | body, routing key | value, key |
 //! | exchange | the header `amqp:exchange`, unless it is the default exchange |
 //! | text properties, such as `correlation_id` | headers, such as `correlation-id` |
-//! | headers that are strings | headers with the same names |
+//! | headers that are strings or have no value | headers with the same names |
 //! | all other properties and headers | the header `amqp:typed`, in the encoding of AMQP |
 
 use bytes::{Bytes, BytesMut};
@@ -99,14 +99,13 @@ impl Message {
     pub(super) fn into_record(self) -> LogRecord {
         let Self { exchange, routing_key, mut properties, body } = self;
         let mut headers = Vec::new();
-        let mut add =
-            |name: String, value: Bytes| headers.push(Header { name, value: Some(value) });
+        let mut add = |name: String, value: Option<Bytes>| headers.push(Header { name, value });
         if !exchange.is_empty() {
-            add(EXCHANGE.to_owned(), exchange.into());
+            add(EXCHANGE.to_owned(), Some(exchange.into()));
         }
         for (name, property) in TEXT_PROPERTIES {
             if let Some(text) = property(&mut properties).take() {
-                add(name.to_owned(), text.bytes().clone());
+                add(name.to_owned(), Some(text.bytes().clone()));
             }
         }
         if let Some(Table(entries)) = properties.headers.take_if(|table| !table.0.is_empty()) {
@@ -114,7 +113,14 @@ impl Message {
             for (n, (name, value)) in entries.into_iter().enumerate() {
                 match value.as_string() {
                     Some(text) if n < PLAIN_HEADERS_MAX && !is_reserved(&name) => {
-                        add(name, text.clone());
+                        add(name, Some(text.clone()));
+                    }
+                    // Without a value, a header cannot be mistaken for a property.
+                    None if n < PLAIN_HEADERS_MAX
+                        && value == Value::VOID
+                        && !is_internal(&name) =>
+                    {
+                        add(name, None);
                     }
                     _ => typed.push((name, value)),
                 }
@@ -124,7 +130,7 @@ impl Message {
         if properties != Properties::default() {
             let mut typed = BytesMut::new();
             properties.put(&mut typed);
-            add(TYPED.to_owned(), typed.freeze());
+            add(TYPED.to_owned(), Some(typed.freeze()));
         }
         LogRecord { key: Some(routing_key.into()), value: Some(body), headers, event_time_ms: None }
     }
