@@ -20,8 +20,8 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{
-    CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, PromoteLinkRequest,
-    ReceiveRequest, ResumeNodeRequest,
+    AlterGroupRequest, CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode,
+    MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
@@ -271,6 +271,45 @@ async fn a_queue_passes_aborted_records_in_one_step() {
     let request = DescribeCopyRequest { topic: TOPIC.to_owned(), partition: 0 };
     let entries = client.call(request).await.unwrap().copy.unwrap().end_index;
     assert!(entries < ABORTED + 50, "{entries} entries");
+}
+
+#[apply(simulated)]
+async fn a_queue_drops_no_record_for_aborted_records() {
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    for (queue, records) in [("long", 5), ("short", 2)] {
+        quipu_testing::queues::create_group(&client, queue, GroupMode::Queue).await;
+        let max_length = Some(MaxLength { records, reject_new: false });
+        let limit = AlterGroupRequest { group: queue.to_owned(), max_length, ..Default::default() };
+        client.alter_group(limit).await.unwrap();
+    }
+    super::store(&nodes, &batch(&["a".to_owned(), "b".to_owned()], None)).await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    for _ in 0..10 {
+        assert_eq!(producer.produce("aborted").await, 0);
+    }
+    assert_eq!(producer.end(false).await, 0);
+    super::store(&nodes, &batch(&["c".to_owned()], None)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(quipu_testing::queues::next(&client, "long").await.offset, 0);
+    assert_eq!(quipu_testing::queues::next(&client, "short").await.offset, 1);
+}
+
+#[apply(simulated)]
+async fn aborted_records_do_not_keep_a_queue_without_workers_full() {
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    quipu_testing::queues::create_group(&client, TOPIC, GroupMode::Queue).await;
+    let max_length = Some(MaxLength { records: 1, reject_new: true });
+    let limit = AlterGroupRequest { group: TOPIC.to_owned(), max_length, ..Default::default() };
+    client.alter_group(limit).await.unwrap();
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    assert_eq!(producer.produce("aborted").await, 0);
+    assert_eq!(producer.end(false).await, 0);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    quipu_testing::queues::send_one(&client, TOPIC, "key", "job", Duration::ZERO).await;
 }
 
 /// Streams and Connect read up to the end with `read_uncommitted` before they continue with the
