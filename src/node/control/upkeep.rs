@@ -25,6 +25,7 @@ use crate::api::exchange::publisher::Publisher;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::expiry::{GRACE, drop_oldest, earlier};
 use crate::api::queue::length;
+use crate::api::queue::newest::Newest;
 use crate::api::queue::receive::served_partitions;
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
@@ -57,6 +58,8 @@ pub(crate) async fn keep_up_queues(context: Context) {
                 next_step: None,
                 earliest_step: Instant::now(),
                 excess: Excess::None,
+                newest: Newest::default(),
+                log_version: [0; 4],
             };
             stop.run_until_cancelled_owned(context.runner().run(upkeep))
         });
@@ -119,6 +122,17 @@ struct Upkeep {
     /// The time before which no change causes a step.
     earliest_step: Instant,
     excess: Excess,
+    newest: Newest,
+    /// The [`log_version`] for which `newest` is valid.
+    log_version: [u64; 4],
+}
+
+/// Returns numbers that change if records can have left the middle or the end of a log: through
+/// compaction, or with a new leader if the durability is `memory`.
+fn log_version(handle: &Handle) -> [u64; 4] {
+    let compacted = handle.reader().compacted();
+    let compacted_end = handle.reader().compacted_end();
+    [handle.status().term, compacted_end, compacted.replaced_before, compacted.first_deletion]
 }
 
 /// The state of the records above the maximum length.
@@ -131,7 +145,8 @@ enum Excess {
         until: Instant,
     },
     /// The last trim has dropped nothing, with these counts and this log end. That happens if the
-    /// excess consists of ended leases, which only the next lease notices.
+    /// excess consists of offsets without records, or of ended leases, which only the next lease
+    /// notices.
     Stuck(QueueCounts, u64),
 }
 
@@ -196,7 +211,7 @@ impl Upkeep {
     ) -> Result<(), Error> {
         let start = queue.start_offset(self.key.topic, self.key.partition).unwrap_or(0);
         let counts = handle.queue_counts(QueueRef { group: queue.id, start }).await?;
-        self.trim(queue, partition, counts, handle.status().high_watermark).await?;
+        self.trim(queue, partition, counts, handle).await?;
         let dropped = drop_oldest(&self.context, queue, partition, handle, counts).await?;
         if dropped.has_changed {
             self.step_in(Duration::ZERO);
@@ -221,11 +236,12 @@ impl Upkeep {
         queue: &Group,
         partition: &GroupPartition,
         counts: QueueCounts,
-        log_end: u64,
+        handle: &Handle,
     ) -> Result<(), Error> {
         let Some(MaxLength { records, rejects_new: false }) = queue.max_length else {
             return Ok(());
         };
+        let log_end = handle.status().high_watermark;
         if counts.length(log_end) <= records {
             self.excess = Excess::None;
             return Ok(());
@@ -235,8 +251,8 @@ impl Upkeep {
             Excess::Stuck(known, known_end) if (known, known_end) == (counts, log_end) => {
                 return Ok(());
             }
-            _ if !queue.has_consumers() => u64::MAX,
-            Excess::Spared { end, until } if until <= now => end,
+            _ if !queue.has_consumers() => log_end,
+            Excess::Spared { end, until } if until <= now => end.min(log_end),
             Excess::Spared { until, .. } => {
                 self.step_in(until - now);
                 return Ok(());
@@ -248,8 +264,18 @@ impl Upkeep {
             }
         };
         let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-        let dropped = length::trim(&self.context, queue, &partition.target, end, call).await?;
-        if dropped == 0 {
+        let version = log_version(handle);
+        if version != self.log_version {
+            self.log_version = version;
+            self.newest = Newest::default();
+        }
+        let has_read_all =
+            self.newest.read(&self.context, partition, counts, records, end, call).await?;
+        let dropped = match self.newest.countable(counts, records) {
+            Some(new) => length::trim(&self.context, queue, &partition.target, new, call).await?,
+            None => 0,
+        };
+        if dropped == 0 && has_read_all {
             self.excess =
                 if end >= log_end { Excess::Stuck(counts, log_end) } else { Excess::None };
         }

@@ -84,12 +84,17 @@ pub struct TrimQueue {
     pub generation: u64,
     #[prost(uint64, tag = "4")]
     pub length_max: u64,
-    /// New records from this offset on do not count, because workers may be about to get them.
+    /// New records from this offset on do not count, because workers may be about to get them. The
+    /// sender also lowers this offset by the gaps among the records to keep.
     #[prost(uint64, tag = "5")]
     pub end: u64,
     /// True if the dropped records become dead letters, with the error [`super::TOO_LONG`].
     #[prost(bool, tag = "6")]
     pub keeps_dropped: bool,
+    /// The cursor when the sender counted the records. The command has no effect unless the cursor
+    /// is between this offset and `end`.
+    #[prost(uint64, tag = "7")]
+    pub cursor: u64,
 }
 
 /// Gives a filtered queue its next matching records, and moves its cursor past all other records.

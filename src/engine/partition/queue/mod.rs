@@ -753,6 +753,10 @@ impl Queue {
         new: Range<u64>,
         QueueContext { limit, log_time_ms }: QueueContext,
     ) -> Leased {
+        if !(command.cursor..=command.end).contains(&new.start) {
+            // DURABILITY: the length would include offsets that the sender has not checked.
+            return Leased { cursor: new.start, ..Leased::default() };
+        }
         let counts = QueueCounts { cursor: new.start, ..self.counts };
         let excess = counts.length(new.end.min(command.end)).saturating_sub(command.length_max);
         let open_excess = excess.min(counts.blocked + counts.retrying);

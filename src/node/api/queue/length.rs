@@ -4,16 +4,18 @@
 //! of each partition [trims](trim) the queue after the records are stored. In the second case, the
 //! leader [checks](check_room) the length before it appends a batch.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::log_of;
 use quipu_engine::group::{Group, MaxLength, PRIORITY_INFIX};
-use quipu_engine::partition::{Command, TrimQueue};
+use quipu_engine::partition::{Command, QueueCounts, TrimQueue};
 use quipu_engine::storage::Entry;
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::types::Id;
 
+use super::newest::Newest;
 use crate::api::commands::execute_one;
 use crate::api::counters::add;
 use crate::api::group::{lag, partitions};
@@ -49,7 +51,19 @@ pub(crate) async fn measure(
             && waiting > records
             && !queue.has_consumers()
         {
-            while trim(context, queue, &partition.target, u64::MAX, call).await? > 0 {}
+            let counts = QueueCounts {
+                cursor: found.offset.max(found.log_start_offset),
+                first_pending: found.first_unfinished,
+                blocked: found.blocked,
+                retrying: found.retrying,
+                ..QueueCounts::default()
+            };
+            // If one read does not cover the queue, `control::upkeep` drops the rest in a moment.
+            let mut newest = Newest::default();
+            newest.read(context, partition, counts, records, found.high_watermark, call).await?;
+            if let Some(new) = newest.countable(counts, records) {
+                while trim(context, queue, &partition.target, new.clone(), call).await? > 0 {}
+            }
             waiting = records;
         }
         length.waiting += waiting;
@@ -64,13 +78,13 @@ fn waiting_in(found: &GroupOffset) -> u64 {
     found.high_watermark.saturating_sub(next) + found.blocked + found.retrying
 }
 
-/// Drops some of the oldest records of a partition, if more than the maximum length wait before the
-/// offset `end`. Returns the number of dropped records.
+/// Drops some of the oldest records of a partition, if more than the maximum length wait. `new` is
+/// the result of [`Newest::countable`]. Returns the number of dropped offsets.
 pub(crate) async fn trim(
     context: &Context,
     queue: &Group,
     target: &PartitionRef,
-    end: u64,
+    new: Range<u64>,
     call: RequestContext,
 ) -> Result<u64, Error> {
     let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(0) };
@@ -79,7 +93,8 @@ pub(crate) async fn trim(
         start: queue.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
         generation: queue.first_generation(),
         length_max: records,
-        end,
+        cursor: new.start,
+        end: new.end,
         keeps_dropped: queue.dead_letter_route.is_some(),
     };
     let applied = execute_one(context, target.log, Command::TrimQueue(trim), call).await?;

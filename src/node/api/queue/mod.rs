@@ -12,7 +12,7 @@
 //! | `failed` | dead letters: ListFailedRecords, RedriveRecords and DropRecords |
 //! | `upcoming` | reads the keys and delivery times of the next records, and applies a filter |
 //! | `expiry` | decides which records are too old to deliver |
-//! | `length` | counts the waiting records, and applies the maximum length |
+//! | `length`, `newest` | counts the waiting records, and applies the maximum length |
 //! | `declared` | queues that AMQP clients declare, and their consumers |
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
@@ -26,6 +26,7 @@ mod full;
 pub(crate) mod key_order;
 mod lease;
 pub(crate) mod length;
+pub(crate) mod newest;
 pub(crate) mod open;
 pub(crate) mod receive;
 pub(crate) mod search;
