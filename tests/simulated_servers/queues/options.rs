@@ -81,6 +81,19 @@ async fn a_full_queue_confirms_the_retry_of_a_stored_record() {
     assert!(client.call(with_id("first")).await.unwrap().is_duplicate);
 }
 
+#[apply(simulated)]
+async fn a_queue_with_a_second_topic_cannot_reject_records() {
+    let (_cluster, client) = start(1, 1).await;
+    client.create_topic(NewTopic::new("work").partitions(1)).await.unwrap();
+    let queue = api::CreateGroupRequest {
+        topics: vec!["work".to_owned(), TOPIC.to_owned()],
+        max_length: Some(api::MaxLength { records: 1, reject_new: true }),
+        ..group("work", api::GroupMode::Queue, "")
+    };
+    let refused = client.create_group(queue).await.unwrap_err();
+    assert!(refused.to_string().contains("no limit"), "{refused}");
+}
+
 /// Creates a queue with a topic of its name.
 async fn create_queue(client: &Client, name: &str, partitions: u32) {
     client.create_topic(NewTopic::new(name).partitions(partitions)).await.unwrap();
