@@ -143,6 +143,9 @@ impl Group {
              without force"
         } else if max_length.rejects_new && !self.topics.contains(&self.name) {
             "only a queue with a topic of the same name can reject records"
+        } else if max_length.rejects_new && !self.topics.iter().all(|it| self.is_own_topic(it)) {
+            "a queue that rejects records can read only the topic of the same name, because other \
+             topics would have no limit"
         } else {
             return Ok(());
         };
