@@ -5,7 +5,7 @@ use std::process::Output;
 use quipu::client::ErrorReason;
 use serde_json::Value;
 
-use crate::fake::{FakeCluster, TOPIC};
+use crate::fake::{FakeCluster, Fault, TOPIC};
 
 /// Runs `quipu` against the fake cluster.
 pub(crate) async fn quipu(fake: &FakeCluster, args: &[&str], input: &str) -> Output {
@@ -74,6 +74,19 @@ async fn an_invalid_line_is_reported_with_its_number() {
     assert!(error.contains("stored before the error: 1 record\n"), "{error}");
     assert!(error.contains("line 2: the key separator"), "{error}");
     assert_eq!(fake.stored(0), ["1"]);
+}
+
+#[tokio::test]
+async fn lines_that_are_stored_after_a_refused_line_are_reported() {
+    let fake = FakeCluster::start(2).await;
+    fake.state.lock().unwrap().faults.push_back(Fault::Reject(ErrorReason::LimitReached));
+    let input = "a:1\nb:2\nc:3\nd:4\ne:5\nf:6\ng:7\nh:8\n".repeat(2);
+    let output = quipu(&fake, &["produce", TOPIC, "--key-separator", ":"], &input).await;
+    assert_eq!(output.status.code(), Some(1));
+    let error = text(&output.stderr);
+    let counts = error.lines().filter_map(|line| line.strip_prefix("stored ")?.split(' ').nth(3));
+    let reported: usize = counts.map(|count| count.parse::<usize>().unwrap()).sum();
+    assert_eq!(reported, fake.stored(0).len() + fake.stored(1).len(), "{error}");
 }
 
 #[tokio::test]
