@@ -109,7 +109,8 @@ impl Sending {
 const AFTER_HELP: &str = "\
 Each line becomes one record, without its newline. Records of one partition keep
 the order of their lines. An invalid line stops the command; the lines before it
-are stored.
+are stored. If the cluster refuses a line, later lines can have been sent
+already; the command lists those that are stored.
 
 With --input json a line is a record as `quipu consume -o json` prints it. Only
 `value` is required; null is a tombstone. `topic`, `partition`, `offset` and

@@ -56,6 +56,8 @@ pub(crate) struct Sender<'a> {
     /// Records without an acknowledgment, with the number and the length of their lines.
     deliveries: VecDeque<(DeliveryFuture, u64, usize)>,
     stored: Sent,
+    /// True if a record has failed. `deliveries` then has the records after it.
+    has_failed: bool,
     progress: ProgressBar,
 }
 
@@ -78,6 +80,7 @@ impl<'a> Sender<'a> {
             ttl: None,
             deliveries,
             stored,
+            has_failed: false,
             progress,
         }
     }
@@ -89,18 +92,47 @@ impl<'a> Sender<'a> {
     /// Sends all lines and waits until they are stored.
     ///
     /// # Errors
-    /// The first line that is invalid or not stored. The lines before it are stored.
+    /// The first line that is invalid or not stored. The lines before it are stored. Later lines
+    /// can have been sent already, so those that are stored are printed.
     pub(crate) async fn run(mut self, lines: Lines) -> anyhow::Result<Sent> {
         // Reading blocks this thread only. The producer runs on others.
         let read = self.send_lines(lines).await;
         self.producer.flush().await;
-        let stored = self.await_acks(0).await;
+        let stored = if self.has_failed { Ok(()) } else { self.await_acks(0).await };
         self.progress.finish_and_clear();
-        let done = read.and(stored);
+        // A line that was not stored comes before a line that could not be sent.
+        let done = stored.and(read);
         if done.is_err() {
             eprintln!("stored before the error: {}", count(self.stored.records, "record"));
+            self.report_later_lines().await;
         }
         done.map(|()| self.stored)
+    }
+
+    /// Waits for the lines after a failed line, and prints the numbers of those that are stored.
+    async fn report_later_lines(&mut self) {
+        let mut records = 0_u64;
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        while let Some((delivery, line, _)) = self.deliveries.pop_front() {
+            if delivery.await.is_err() {
+                // The command reports only its first error.
+                continue;
+            }
+            records += 1;
+            match ranges.last_mut() {
+                Some((_, last)) if *last + 1 == line => *last = line,
+                _ => ranges.push((line, line)),
+            }
+        }
+        if ranges.is_empty() {
+            return;
+        }
+        let mut lines = Vec::new();
+        for (first, last) in ranges {
+            lines.push(if first == last { first.to_string() } else { format!("{first}-{last}") });
+        }
+        let records = count(records, "record");
+        eprintln!("stored after the error: {records} (lines {})", lines.join(", "));
     }
 
     async fn send_lines(&mut self, mut lines: Lines) -> anyhow::Result<()> {
@@ -177,10 +209,12 @@ impl<'a> Sender<'a> {
                 None => break,
             };
             let line = *line;
+            let bytes = *bytes as u64;
+            self.deliveries.pop_front();
+            self.has_failed = outcome.is_err();
             outcome.with_context(|| format!("line {line}"))?;
             self.stored.records += 1;
-            self.stored.bytes += *bytes as u64;
-            self.deliveries.pop_front();
+            self.stored.bytes += bytes;
             if self.stored.records.is_multiple_of(RECORDS_PER_UPDATE) {
                 self.progress.set_position(self.stored.records);
             }
