@@ -109,6 +109,19 @@ fn route(from: &str, to: &str) -> api::AlterGroupRequest {
 }
 
 #[apply(simulated)]
+async fn a_route_does_not_override_a_redrive_policy() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "parked", 1).await;
+    let policy = r#"{"deadLetterTargetArn":"arn:aws:sqs:::parked","maxReceiveCount":3}"#;
+    let set = [("sqs.RedrivePolicy".to_owned(), policy.to_owned())].into();
+    let topic = api::AlterTopicRequest { name: "work".to_owned(), set, reset: Vec::new() };
+    client.call(topic).await.unwrap();
+    let refused = client.alter_group(route("work", "parked")).await.unwrap_err();
+    assert!(refused.to_string().contains("RedrivePolicy"), "{refused}");
+}
+
+#[apply(simulated)]
 async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
     let (_cluster, client) = start(1, 1).await;
     create_queue(&client, "work", 1).await;
