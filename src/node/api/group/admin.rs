@@ -11,6 +11,7 @@ use quipu_engine::group::{
     UNLIMITED_FAILURES, subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
@@ -58,6 +59,7 @@ pub(crate) async fn create(
         if state.groups().named(&group.name).is_some() {
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
+        check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
         check_topics(&state, &group)?;
         check_route(&state, group.dead_letter_route.as_ref())?;
         state.check_group_quotas(&group.name)?;
@@ -430,12 +432,13 @@ pub(crate) async fn alter(
     request: api::AlterGroupRequest,
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
-    let (_, group) = find(context, &request.group).await?;
+    let (state, group) = find(context, &request.group).await?;
     if !group.mode().is_queue() {
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
         return Err(Error::WrongGroupMode(text));
     }
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
+    check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
     let webhook = match request.webhook {
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
@@ -467,6 +470,24 @@ pub(crate) async fn alter(
     };
     context.propose(CommandKind::AlterGroup(alter)).await?;
     Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Fails if a route would take the dead letters that a dead-letter queue of SQS should show.
+fn check_redrive_policy(
+    state: &State,
+    queue: &str,
+    route: Option<&api::DeadLetterRoute>,
+) -> Result<(), Error> {
+    // An empty route removes the route.
+    let sets_route = route.is_some_and(|route| *route != api::DeadLetterRoute::default());
+    let topic = state.topic_named(queue);
+    if sets_route && topic.is_some_and(|topic| topic.settings.contains_key(REDRIVE_POLICY_KEY)) {
+        return Err(Error::Precondition(format!(
+            "queue {queue:?} has a RedrivePolicy of SQS, whose dead-letter queue would stay empty; \
+             remove the policy first"
+        )));
+    }
+    Ok(())
 }
 
 /// Describes a group without its partitions.

@@ -343,6 +343,15 @@ pub(super) async fn set_attributes(
     });
     if let Some(group) = &group {
         caller.check(group).await?;
+        let has_route =
+            caller.metadata().groups().named(name).is_some_and(|it| it.dead_letter_route.is_some());
+        if has_route && dead_letter_queue.is_some() {
+            let message = format!(
+                "the queue {name:?} has a dead-letter exchange, so a RedrivePolicy would have no \
+                 effect: see `quipu queue describe {name}`"
+            );
+            return Err(Fault::new(FaultKind::InvalidParameterValue, message));
+        }
         // `group` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is the
         // target of the new policy, or `None` if the request removes the policy.
         if dead_letter_queue != Settings(caller.metadata().topic_named(name)).dead_letter_queue() {
