@@ -8,12 +8,13 @@ use quipu::amqp::codec::methods::{
 use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, Grant, LogRecord, MaxLength, Permission, PublishRequest,
+    AlterGroupRequest, AlterUserRequest, FindProblemsRequest, Grant, LogRecord, MaxLength,
+    Permission, PublishRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
 use quipu_testing::tls::{admin_token, files};
-use quipu_testing::{Servers, queues, temp_dir};
+use quipu_testing::{Servers, queues, temp_dir, wait_for};
 
 use crate::access::create_user;
 use crate::tls::client;
@@ -92,6 +93,17 @@ impl Site {
         self.user_count += 1;
         let token = create_user(&self.admin, &format!("user-{}", self.user_count), grants).await;
         self.log_in(&token).await.unwrap()
+    }
+
+    async fn revoke(&self, user: &str, (permission, name): (Permission, &str)) {
+        let revoke = vec![Grant { permission: permission.into(), name: name.to_owned() }];
+        let request = AlterUserRequest { name: user.to_owned(), revoke, ..Default::default() };
+        self.admin.call(request).await.unwrap();
+    }
+
+    async fn wait_for_finding(&self, text: &str) {
+        let problems = async || format!("{:?}", self.admin.call(FindProblemsRequest {}).await);
+        wait_for(text, async || problems().await.contains(text)).await;
     }
 }
 
@@ -193,10 +205,64 @@ async fn a_consumer_ends_when_its_user_loses_the_permission() {
     let mut site = Site::start().await;
     let mut consumer = site.user(&[(Group, "q"), (Read, "q")]).await;
     consumer.consume("q", 1).await.unwrap();
-    let revoke = vec![Grant { permission: Read.into(), name: "q".to_owned() }];
-    let request = AlterUserRequest { name: "user-1".to_owned(), revoke, ..Default::default() };
-    site.admin.call(request).await.unwrap();
+    site.revoke("user-1", (Read, "q")).await;
     assert_eq!(consumer.delivery().await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_suspends_bindings_and_alternates_until_another_user_repeats_them() {
+    let mut site = Site::start().await;
+    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+    let mut with_alternate = exchange("z", "direct");
+    with_alternate.arguments.set("alternate-exchange", "x");
+    let needs = [(Read, "z"), (Write, "x"), (Read, "x"), (Write, "q")];
+    for lost in needs {
+        let mut user = site.user(&[&needs[..], &[(Manage, "z")][..]].concat()).await;
+        // The administrator repeats active routes, which changes nothing.
+        for client in [&mut user, &mut admin] {
+            client.call(with_alternate.clone()).await.unwrap();
+            client.call(bind("x", "", "q")).await.unwrap();
+        }
+        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Stored));
+        let name = format!("user-{}", site.user_count);
+        site.revoke(&name, lost).await;
+        user.call(with_alternate.clone()).await.unwrap();
+        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Returned), "{lost:?}");
+        site.wait_for_finding(&format!("quipu user grant {name}")).await;
+
+        admin.call(with_alternate.clone()).await.unwrap();
+        admin.call(bind("x", "", "q")).await.unwrap();
+        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Stored), "{lost:?}");
+        admin.call(unbind("x", "", "q")).await.unwrap();
+        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Returned), "{lost:?}");
+        admin.call(ExchangeDelete { exchange: "z".into(), ..Default::default() }).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_stay_while_their_route_or_their_binding_is_suspended() {
+    for lost in [(Read, "r"), (Write, "q")] {
+        let mut site = Site::start().await;
+        let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+        let needs = [(Manage, "r"), (Read, "r"), (Write, "x"), (Read, "x"), (Write, "q")];
+        let mut user = site.user(&needs).await;
+        let queue = || durable("r", Table::default().with("x-dead-letter-exchange", "x"));
+        user.declare(queue()).await.unwrap();
+        user.call(bind("x", "r", "q")).await.unwrap();
+        site.revoke("user-1", lost).await;
+        user.declare(queue()).await.unwrap();
+        admin.publish("", "r", "letter").await.unwrap();
+        let delivery = admin.get("r").await.unwrap().unwrap();
+        admin.reject(&delivery, false).await.unwrap();
+        site.wait_for_finding("quipu user grant user-1").await;
+        site.wait_for_finding("has 1 dead letter").await;
+        assert!(admin.get("q").await.unwrap().is_none(), "{lost:?}");
+
+        admin.declare(queue()).await.unwrap();
+        admin.call(bind("x", "r", "q")).await.unwrap();
+        admin.consume("q", 1).await.unwrap();
+        assert_eq!(admin.delivery().await.unwrap().body, "letter");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
