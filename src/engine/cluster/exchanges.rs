@@ -60,7 +60,8 @@ pub enum ExchangeKind {
     Headers = 3,
 }
 
-/// An exchange. As a command, creates the exchange unless an equal one exists.
+/// An exchange. As a command, creates the exchange unless one with equal settings exists, and sets
+/// its user.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Exchange {
     #[prost(string, tag = "1")]
@@ -83,6 +84,9 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
+    /// Like [`Binding::user`], for the route to the alternate exchange. Empty without that route.
+    #[prost(string, tag = "8")]
+    pub user: String,
 }
 
 /// A rule by which an exchange passes records on. The order of the fields is the sort order.
@@ -102,9 +106,14 @@ pub struct Binding {
     /// The headers for [`ExchangeKind::Headers`], and [`MATCH_ARGUMENT`].
     #[prost(btree_map = "string, string", tag = "5")]
     pub arguments: BTreeMap<String, String>,
+    /// The user on whose permissions the binding depends. Empty for none. The other fields identify
+    /// the binding, so this field must be the last one.
+    #[prost(string, tag = "6")]
+    pub user: String,
 }
 
 /// Adds or removes a binding. Succeeds if the binding is there already, or is gone already.
+/// Adding a binding again replaces its user.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetBinding {
     #[prost(message, required, tag = "1")]
@@ -139,11 +148,14 @@ pub struct Route<'a> {
     pub queues: BTreeSet<&'a str>,
     /// True if the record has passed an exchange with [`Exchange::is_delayed`].
     pub is_delayed: bool,
+    /// True if a suspended binding or alternate exchange would have passed the record on.
+    pub has_suspended: bool,
 }
 
 /// All exchanges and bindings. Clones share them.
 ///
 /// * The source and the destination of each binding exist.
+/// * No two bindings differ only in their users.
 /// * `by_destination` has the same bindings as `by_source`, and `patterns` has those with
 ///   wildcards.
 /// * `bytes` is the size of the [`Topology`].
@@ -201,6 +213,12 @@ impl Binding {
     /// Returns the lowest binding with this source and key.
     fn first(source: &str, key: &str) -> Self {
         Self { source: source.to_owned(), key: key.to_owned(), ..Self::default() }
+    }
+
+    /// Returns the fields that identify the binding.
+    #[must_use]
+    pub fn without_user(&self) -> Self {
+        Self { user: String::new(), ..self.clone() }
     }
 
     /// Returns true if the headers of a record match the arguments.
@@ -305,8 +323,14 @@ impl Exchanges {
         found
     }
 
+    /// Returns the stored binding that differs from `binding` at most in its user.
+    pub fn find_binding(&self, binding: &Binding) -> Option<&Binding> {
+        let wanted = binding.without_user();
+        self.bindings_from(wanted.clone()).next().filter(|next| next.without_user() == wanted)
+    }
+
     pub fn has_binding(&self, binding: &Binding) -> bool {
-        self.by_source.contains(binding)
+        self.find_binding(binding).is_some()
     }
 
     pub fn topology(&self) -> Topology {
@@ -319,8 +343,16 @@ impl Exchanges {
     /// Returns the queues that get a record which is published to `exchange`. A binding matches if
     /// it matches one of the routing `keys`.
     ///
-    /// Each exchange sees the record once, so bindings may form a cycle.
-    pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
+    /// Each exchange sees the record once, so bindings may form a cycle. The record passes no
+    /// binding and reaches no alternate exchange for which `is_suspended(user, source,
+    /// destination)` is true.
+    pub fn route(
+        &self,
+        exchange: &str,
+        keys: &[&str],
+        header: &HeaderLookup<'_>,
+        is_suspended: impl Fn(&str, &str, &str) -> bool,
+    ) -> Route<'_> {
         let mut route = Route::default();
         let mut visited = BTreeSet::new();
         let mut pending = vec![exchange];
@@ -331,9 +363,16 @@ impl Exchanges {
                 continue;
             }
             route.is_delayed |= exchange.is_delayed;
-            let matching = self.matching(exchange, keys, header);
+            let mut matching = self.matching(exchange, keys, header);
+            let count = matching.len();
+            matching.retain(|binding| !is_suspended(&binding.user, name, &binding.destination));
+            route.has_suspended |= matching.len() < count;
             if matching.is_empty() {
-                pending.push(&exchange.alternate);
+                if is_suspended(&exchange.user, name, &exchange.alternate) {
+                    route.has_suspended = true;
+                } else {
+                    pending.push(&exchange.alternate);
+                }
             }
             for binding in matching {
                 if binding.is_to_exchange {
@@ -394,8 +433,14 @@ impl Exchanges {
     }
 
     pub(super) fn create(&mut self, exchange: &Exchange) -> Result<CommandResult, Rejection> {
-        match self.get(&exchange.name) {
-            Some(known) => known.check_same(exchange)?,
+        match self.get(&exchange.name).map(Cow::into_owned) {
+            Some(known) => {
+                known.check_same(exchange)?;
+                if self.by_name.remove_mut(&known.name) {
+                    self.bytes -= size_of(&known);
+                    self.insert(exchange.clone());
+                }
+            }
             None => {
                 self.check_space(exchange)?;
                 self.insert(exchange.clone());
@@ -481,12 +526,11 @@ impl Exchanges {
 
     /// Returns false if there is no such binding.
     fn remove_binding(&mut self, binding: &Binding) -> bool {
-        if !self.by_source.remove_mut(binding) {
-            return false;
-        }
-        self.bytes -= size_of(binding);
-        self.patterns.remove_mut(binding);
-        self.by_destination.remove_mut(&(binding.destination.clone(), binding.clone()));
+        let Some(stored) = self.find_binding(binding).cloned() else { return false };
+        self.bytes -= size_of(&stored);
+        self.by_source.remove_mut(&stored);
+        self.patterns.remove_mut(&stored);
+        self.by_destination.remove_mut(&(stored.destination.clone(), stored));
         true
     }
 }
@@ -512,7 +556,7 @@ impl State {
         } else if self.groups.named(&binding.destination).is_none() {
             return Err(Rejection::UnknownGroup(binding.destination.clone()));
         }
-        if !self.exchanges.has_binding(binding) {
+        if !self.exchanges.remove_binding(binding) {
             self.exchanges.check_space(binding)?;
         }
         // This stores a predeclared exchange at its first binding.
@@ -601,7 +645,7 @@ mod tests {
     }
 
     fn queues<'a>(all: &'a Exchanges, exchange: &str, key: &str) -> Vec<&'a str> {
-        all.route(exchange, &[key], &|_| None).queues.into_iter().collect()
+        all.route(exchange, &[key], &|_| None, |_, _, _| false).queues.into_iter().collect()
     }
 
     /// Follows the definition of a pattern, in exponential time.

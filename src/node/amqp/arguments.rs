@@ -180,6 +180,7 @@ impl Arguments<'_> {
                 exchange,
                 routing_key,
                 virtual_host: virtual_host.to_owned(),
+                user: String::new(),
             })),
             None if routing_key.is_some() => {
                 Err(invalid("x-dead-letter-routing-key", "it needs x-dead-letter-exchange"))

@@ -94,6 +94,11 @@ impl Client {
         self.login.borrow().clone()
     }
 
+    /// See [`Caller::route_user`].
+    pub(super) fn route_user(&self) -> String {
+        Caller::route_user(self.caller().as_deref())
+    }
+
     /// Returns the user or IP address whose call limit applies.
     pub(super) fn holder(&self) -> Holder {
         self.caller().map_or(Holder::Address(self.peer.address), |caller| caller.holder())

@@ -22,6 +22,7 @@ use super::user_id::signature_of;
 use crate::api::counters::add;
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
 use crate::api::exchange::publisher::{Publisher, Target};
+use crate::api::exchange::suspension;
 use crate::api::group::admin::ends_in_origin;
 use crate::api::group::partitions::GroupPartition;
 use crate::api::queue::failed;
@@ -79,6 +80,11 @@ impl DeadLetterRouter {
                         here with `quipu link promote`";
             return Err(Error::Precondition(text.to_owned()));
         }
+        if let Some(denial) = suspension::of_dead_letters(&state, queue, to) {
+            let text = format!("the dead-letter route is suspended, because {denial}");
+            return Err(Error::Precondition(text));
+        }
+        let mut result = Ok(true);
         let mut finished = Vec::new();
         let mut storing = Vec::new();
         for (letter, content) in letters {
@@ -89,7 +95,14 @@ impl DeadLetterRouter {
             };
             let record = LogRecord::decode(content.record);
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-            let (record, targets) = copies_of(&state, queue, to, &letter, record)?;
+            let (record, targets) = match copies_of(&state, queue, to, &letter, record) {
+                Ok(copies) => copies,
+                Err(error) => {
+                    // The other letters must be finished, or each attempt would copy them again.
+                    result = Err(error);
+                    continue;
+                }
+            };
             if targets.is_empty() {
                 add(&context.counters().dead_letters_unroutable, 1);
                 finished.push(letter);
@@ -103,7 +116,6 @@ impl DeadLetterRouter {
             }
             storing.push((letter, copies));
         }
-        let mut result = Ok(true);
         for (letter, copies) in storing {
             let mut is_complete = true;
             for (target, copy) in copies {
@@ -159,6 +171,11 @@ fn copies_of(
     };
     let mut targets = Vec::new();
     let routed = route(state, &address, &|name| message.header(name).map(comparable));
+    if routed.queues.is_empty() && routed.has_suspended {
+        // DURABILITY: a revocation must not delete the letter.
+        let text = "a dead letter needs a binding or an alternate exchange that is suspended";
+        return Err(Error::Precondition(text.to_owned()));
+    }
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
     // copies of its own dead letters, and each further copy would cause another one.

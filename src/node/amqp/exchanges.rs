@@ -17,6 +17,7 @@ use super::codec::{Method, Table, Value};
 use super::exception::{Code, Exception};
 use super::message::comparable;
 use super::queues::RESERVED_PREFIX;
+use crate::api::exchange::suspension;
 use crate::api::{Error, Freshness, exchange};
 
 /// The fields that the four methods for bindings have in common.
@@ -52,17 +53,23 @@ pub(super) async fn declare(
     let request =
         api::CreateExchangeRequest { exchange: Some(exchange_of(client, &stored, declare)?) };
     if let Some(present) = present {
-        if let Err(error) = present.check_same(&exchange::exchange_of(request.exchange)?) {
+        if let Err(error) = present.check_same(&exchange::exchange_of(request.exchange.clone())?) {
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
-        return Ok(ExchangeDeclareOk {});
-    }
-    if name.starts_with(RESERVED_PREFIX) {
+        // A client that could create the exchange takes over a suspended route to its alternate.
+        let takes_over = suspension::of_alternate(&state, &present).is_some()
+            && client.has(Permission::Manage, &stored)
+            && client.has(Permission::Read, &stored)
+            && client.has(Permission::Write, &present.alternate);
+        if !takes_over {
+            return Ok(ExchangeDeclareOk {});
+        }
+    } else if name.starts_with(RESERVED_PREFIX) {
         return Err(Code::AccessRefused
             .because(format!("exchange name '{name}' contains reserved prefix 'amq.*'")));
     }
     client.check(method, &request).await?;
-    let creating = exchange::create(client.context(), request.clone(), call());
+    let creating = exchange::create(client.context(), request.clone(), client.route_user(), call());
     client.change(method, &request, true, creating).await?;
     Ok(ExchangeDeclareOk {})
 }
@@ -212,7 +219,7 @@ impl BindingChange<'_> {
         let queue =
             if self.is_to_exchange { None } else { client.find_queue(&state, self.destination)? };
         let stored = exchange::binding_of(binding.clone())?;
-        if state.exchanges().has_binding(&stored) != self.is_removed {
+        if exchange::is_set(&state, &stored, self.is_removed) {
             return Ok(());
         }
         let is_audited = !queue.as_ref().is_some_and(|queue| queue.is_temporary());
@@ -230,7 +237,7 @@ impl BindingChange<'_> {
         if !self.is_to_exchange && queue.is_none() {
             return Err(client.missing("queue", self.destination));
         }
-        let binding = exchange::bind(context, request.clone(), call());
+        let binding = exchange::bind(context, request.clone(), client.route_user(), call());
         Ok(client.change(method, &request, is_audited, binding).await.map(drop)?)
     }
 }

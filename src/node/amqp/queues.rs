@@ -3,7 +3,7 @@
 //! Applications declare their queues at each start, and some do so before each message. So a
 //! declaration of an existing queue only reads the metadata.
 
-use quipu_engine::cluster::Rejection;
+use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
     GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX, user_of_generated,
 };
@@ -19,6 +19,7 @@ use super::codec::methods::{
 use super::consumers::{DIRECT_REPLY_TO, readable_queue};
 use super::exception::{Code, Exception};
 use super::{call, count};
+use crate::api::exchange::suspension;
 use crate::api::group::admin::{check_cluster, shown_route};
 use crate::api::group::offsets;
 use crate::api::queue::{declared, length};
@@ -70,6 +71,7 @@ pub(super) async fn declare(
     };
     if !declare.passive {
         check_same(client, &queue, &name, declare)?;
+        take_over_route(client, method, &state, &queue, &name, declare).await?;
     }
     unless_deleted(context, &queue, declared::renew(context, &queue)).await?;
     let messages = if declare.no_wait { 0 } else { measure(context, &queue).await?.waiting };
@@ -131,6 +133,41 @@ fn check_same(
     )))
 }
 
+/// Makes the client the user of a suspended dead-letter route, if the client declares the same
+/// route and could create the queue with it.
+async fn take_over_route(
+    client: &Client,
+    method: &'static str,
+    state: &State,
+    queue: &Group,
+    name: &str,
+    declare: &QueueDeclare,
+) -> Result<(), Exception> {
+    let Some(present) = &queue.dead_letter_route else { return Ok(()) };
+    if suspension::of_dead_letters(state, queue, present).is_none() {
+        return Ok(());
+    }
+    let wanted = queue_of(&client.agreement.virtual_host, name, declare)?.dead_letter_route;
+    if wanted.as_ref().map(shown_route) != Some(shown_route(present)) {
+        // The route was changed after the first declaration, so this client does not know it.
+        return Ok(());
+    }
+    let mut route = present.clone();
+    route.user = client.route_user();
+    let may_create =
+        client.has(Permission::Manage, &queue.name) || client.has(Permission::Create, &queue.name);
+    if !may_create || suspension::of_dead_letters(state, queue, &route).is_some() {
+        return Ok(());
+    }
+    let request = api::AlterGroupRequest {
+        group: queue.name.clone(),
+        dead_letter_route: Some(shown_route(&route)),
+        ..api::AlterGroupRequest::default()
+    };
+    let altering = declared::set_route(client.context(), queue.id, route);
+    Ok(client.change(method, &request, !queue.is_temporary(), altering).await?)
+}
+
 /// Creates the queue `name` with the flags and the arguments of `declare`.
 pub(super) async fn create(
     client: &Client,
@@ -139,7 +176,10 @@ pub(super) async fn create(
     declare: &QueueDeclare,
 ) -> Result<(), Exception> {
     let context = client.context();
-    let queue = queue_of(&client.agreement.virtual_host, name, declare)?;
+    let mut queue = queue_of(&client.agreement.virtual_host, name, declare)?;
+    if let Some(route) = &mut queue.dead_letter_route {
+        route.user = client.route_user();
+    }
     check_may_create(client, method, &queue).await?;
     let owner = declare.exclusive.then(|| client.member(client.id, QueueRole::Owner, ""));
     let request = api::CreateGroupRequest {
@@ -194,14 +234,7 @@ async fn check_may_create(
     // The cluster reads and publishes the dead letters on behalf of this client.
     let Some(route) = &queue.dead_letter_route else { return Ok(()) };
     client.may(method, Permission::Read, &queue.name).await?;
-    let destination = match shown_route(route) {
-        api::DeadLetterRoute { exchange, .. } if !exchange.is_empty() => exchange,
-        api::DeadLetterRoute { routing_key: Some(queue), .. } => queue,
-        // The routing key of each message then names a queue, which can be any.
-        _ if route.virtual_host.is_empty() => "*".to_owned(),
-        _ => format!("{}.*", route.virtual_host),
-    };
-    client.may(method, Permission::Write, &destination).await
+    client.may(method, Permission::Write, &suspension::destination_of(route)).await
 }
 
 /// Returns the exception for a queue whose name another group or a topic has.

@@ -189,6 +189,16 @@ macro_rules! list {
     };
 }
 
+/// Calls a function of [`crate::api`] that can make a route: see [`Caller::route_user`].
+macro_rules! with_route_user {
+    ($call:ident, $function:path) => {
+        $call.unary(async |call, request| {
+            let user = Caller::route_user(call.caller.as_deref());
+            $function(&call.state, request, user, call.context).await
+        })
+    };
+}
+
 /// Calls the function that serves a call.
 fn dispatch(call: Call) -> Answering {
     match call.method {
@@ -256,10 +266,10 @@ fn dispatch(call: Call) -> Answering {
         }),
         Method::ListOffsets => unary!(call, offsets::list_offsets),
         Method::InitProducer => unary!(call, init_producer::init_producer),
-        Method::CreateGroup => unary!(call, group::admin::create),
+        Method::CreateGroup => with_route_user!(call, group::admin::create),
         Method::DescribeGroup => unary!(call, group::admin::describe),
         Method::ListGroups => list!(call, group::admin::list),
-        Method::AlterGroup => unary!(call, group::admin::alter),
+        Method::AlterGroup => with_route_user!(call, group::admin::alter),
         Method::Subscribe => call.unary(async |call, request| {
             group::subscribe::subscribe(&call.state, call.caller.as_deref(), request, call.context)
                 .await
@@ -290,10 +300,10 @@ fn dispatch(call: Call) -> Answering {
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),
-        Method::CreateExchange => unary!(call, exchange::create),
+        Method::CreateExchange => with_route_user!(call, exchange::create),
         Method::ListExchanges => list!(call, exchange::list),
         Method::DeleteExchange => unary!(call, exchange::delete),
-        Method::Bind => unary!(call, exchange::bind),
+        Method::Bind => with_route_user!(call, exchange::bind),
         Method::Unbind => unary!(call, exchange::unbind),
         Method::ListBindings => list!(call, exchange::list_bindings),
         Method::Publish => call.unary(async |call, request| {

@@ -258,6 +258,13 @@ impl Caller {
         caller.and_then(Self::user).map(|user| user.name().to_owned()).unwrap_or_default()
     }
 
+    /// Returns the user on whose permissions the new routes of a client depend. The name is empty
+    /// for a client that may do everything: an administrator, or any client unless TLS is required.
+    pub(crate) fn route_user(caller: Option<&Self>) -> String {
+        let everything = Need::new(Permission::Admin, Object::Name, "");
+        Self::user_name(caller.filter(|caller| !caller.may(&everything)))
+    }
+
     /// Returns the user or IP address whose call limit applies.
     pub(crate) fn holder(&self) -> Holder {
         self.user.as_ref().map_or(Holder::Address(self.address), Principal::holder)

@@ -155,7 +155,7 @@ impl View {
     fn has(&self, kind: &str, name: &str) -> bool {
         let Some(view) = &self.0 else { return true };
         match kind {
-            "topic" => self.has_topic(name),
+            "topic" | "exchange" => self.has_topic(name),
             "group" => view.state.groups().named(name).is_some_and(|group| self.has_group(group)),
             "user" | "client" => self.has_user(name),
             "link" | "backup" => false,

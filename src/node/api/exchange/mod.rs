@@ -7,10 +7,12 @@
 //! | `names` | the names that queues and exchanges of AMQP clients have in the cluster |
 //! | `publish` | finds the queues for a record, and serves Publish |
 //! | `publisher` | stores the copies of records, in order and without duplicates |
+//! | `suspension` | suspends the routes whose users have lost a permission |
 
 pub(crate) mod names;
 pub(crate) mod publish;
 pub(crate) mod publisher;
+pub(crate) mod suspension;
 
 use std::sync::Arc;
 
@@ -31,17 +33,24 @@ use crate::peer::RequestContext;
 /// Maximum size of the arguments of a binding. Every node keeps them in memory.
 const ARGUMENTS_BYTES_MAX: usize = 4 << 10;
 
-/// Serves a CreateExchange request.
+/// Serves a CreateExchange request. `user` is the user of the route to the alternate exchange.
 pub(crate) async fn create(
     context: &Context,
     request: api::CreateExchangeRequest,
+    user: String,
     call: RequestContext,
 ) -> Result<api::CreateExchangeResponse, Error> {
-    let exchange = exchange_of(request.exchange)?;
+    let mut exchange = exchange_of(request.exchange)?;
+    if !exchange.alternate.is_empty() {
+        exchange.user = user;
+    }
     let state = context.state(Freshness::Linearizable).await?;
+    let mut is_active = false;
     if let Some(known) = state.exchanges().get(&exchange.name) {
         known.check_same(&exchange)?;
-    } else {
+        is_active = suspension::of_alternate(&state, &known).is_none();
+    }
+    if !is_active {
         let exists =
             |state: &State| state.exchanges().get(&exchange.name).as_deref() == Some(&exchange);
         let create = CommandKind::CreateExchange(exchange.clone());
@@ -71,13 +80,14 @@ pub(crate) async fn delete(
     Ok(api::DeleteExchangeResponse {})
 }
 
-/// Serves a Bind request.
+/// Serves a Bind request. `user` becomes the user of a new or a suspended binding.
 pub(crate) async fn bind(
     context: &Context,
     request: api::BindRequest,
+    user: String,
     call: RequestContext,
 ) -> Result<api::BindResponse, Error> {
-    let binding = binding_of(request.binding)?;
+    let binding = Binding { user, ..binding_of(request.binding)? };
     let state = context.state(Freshness::Linearizable).await?;
     if !binding.is_to_exchange
         && let Some(queue) = state.groups().named(&binding.destination)
@@ -107,12 +117,20 @@ async fn set_binding(
     set: SetBinding,
     call: RequestContext,
 ) -> Result<bool, Error> {
-    let is_done = |state: &State| state.exchanges().has_binding(&set.binding) != set.is_removed;
+    let is_done = |state: &State| is_set(state, &set.binding, set.is_removed);
     if is_done(&state) {
         return Ok(false);
     }
     context.propose_until(call.deadline, CommandKind::SetBinding(set.clone()), is_done).await?;
     Ok(true)
+}
+
+/// Returns true if a binding to add is active already, or a binding to remove is gone already.
+pub(crate) fn is_set(state: &State, binding: &Binding, is_removed: bool) -> bool {
+    match state.exchanges().find_binding(binding) {
+        Some(stored) => !is_removed && suspension::of_binding(state, stored).is_none(),
+        None => is_removed,
+    }
 }
 
 /// Serves a ListExchanges request: returns a page of the exchanges that the user may see, by name.
@@ -154,8 +172,8 @@ pub(crate) async fn list_bindings(
             && (view.has_topic(&binding.source) || view.has_topic(&binding.destination))
     });
     let mut response = api::ListBindingsResponse::default();
-    let (bindings, next) =
-        Page::beside(&response).take(found.cloned(), page_size(request.page_size));
+    let (bindings, next) = Page::beside(&response)
+        .take(found.map(Binding::without_user), page_size(request.page_size));
     response.bindings = bindings.into_iter().map(shown_binding).collect();
     if let Some(next) = next {
         response.next_page_token = BASE64_URL_SAFE_NO_PAD.encode(next.encode_to_vec());
@@ -185,6 +203,7 @@ pub(crate) fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Erro
         is_internal: given.internal,
         is_auto_deleted: given.auto_delete,
         is_transient: given.transient,
+        user: String::new(),
     })
 }
 
@@ -210,6 +229,7 @@ pub(crate) fn binding_of(given: Option<api::Binding>) -> Result<Binding, Error> 
         destination: given.destination,
         is_to_exchange: given.to_exchange,
         arguments: given.arguments.into_iter().collect(),
+        user: String::new(),
     })
 }
 

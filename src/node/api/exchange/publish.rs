@@ -18,6 +18,7 @@ use tokio::time::timeout_at;
 
 use super::names::stored_name;
 use super::publisher::{Publisher, Target};
+use super::suspension;
 use crate::api::counters::add;
 use crate::api::limits::quota::Throttle;
 use crate::api::{Context, Error, Freshness, convert};
@@ -49,6 +50,8 @@ pub(crate) struct Routed<'a> {
     pub(crate) queues: Vec<&'a Arc<Group>>,
     /// True if the header [`DELAY`] has its effect.
     pub(crate) is_delayed: bool,
+    /// True if a suspended binding or alternate exchange would have passed the record on.
+    pub(crate) has_suspended: bool,
 }
 
 /// Fails unless a client may publish to the exchange with this name in the cluster.
@@ -79,9 +82,12 @@ pub(crate) fn route<'a>(
         return routed;
     }
     let exchange = stored_name(address.virtual_host, address.exchange);
-    let route = state.exchanges().route(&exchange, address.keys, header);
+    let route = state.exchanges().route(&exchange, address.keys, header, |user, from, to| {
+        suspension::of(state, user, from, to).is_some()
+    });
     routed.queues.extend(route.queues.iter().filter_map(|name| state.groups().named(name)));
     routed.is_delayed = route.is_delayed;
+    routed.has_suspended = route.has_suspended;
     routed
 }
 

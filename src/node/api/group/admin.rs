@@ -40,14 +40,18 @@ const ATTEMPTS_MAX: u32 = 1_000;
 
 /// Serves a CreateGroup request: validates the group, resolves its start to an offset in each
 /// existing partition, and stores the group in the metadata. With `validate_only`, returns the
-/// group without storing it.
+/// group without storing it. `user` becomes the user of the dead-letter route.
 pub(crate) async fn create(
     context: &Context,
     request: api::CreateGroupRequest,
+    user: String,
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
     let mut group = group_of(&request, start.clone())?;
+    if let Some(route) = &mut group.dead_letter_route {
+        route.user = user;
+    }
     if let Some(webhook) = request.webhook {
         // A new group has no earlier webhook, hence `None`.
         group.webhook = Some(webhook::checked(context, webhook, None).await?);
@@ -225,7 +229,7 @@ fn route_of(given: Option<api::DeadLetterRoute>) -> Result<Option<DeadLetterRout
         Some(queue) => convert::check_name(queue)?,
         None => {}
     }
-    Ok(Some(DeadLetterRoute { exchange, routing_key, virtual_host: String::new() }))
+    Ok(Some(DeadLetterRoute { exchange, routing_key, ..DeadLetterRoute::default() }))
 }
 
 /// DURABILITY: with a mistake in the name of an exchange, a queue would drop its dead letters.
@@ -426,10 +430,12 @@ pub(crate) async fn list(
 }
 
 /// Serves an AlterGroup request: changes the settings of a queue that the request has set, and
-/// leaves the others. Fails for a group that is not a queue.
+/// leaves the others. Fails for a group that is not a queue. `user` becomes the user of a
+/// dead-letter route in the request.
 pub(crate) async fn alter(
     context: &Context,
     request: api::AlterGroupRequest,
+    user: String,
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
     let (state, group) = find(context, &request.group).await?;
@@ -452,7 +458,13 @@ pub(crate) async fn alter(
         // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
         breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
     }
-    let dead_letter_route = route_of(request.dead_letter_route)?;
+    let mut dead_letter_route = route_of(request.dead_letter_route)?;
+    // The empty route removes the present route, and must stay empty.
+    if let Some(route) = &mut dead_letter_route
+        && *route != DeadLetterRoute::default()
+    {
+        route.user = user;
+    }
     if dead_letter_route.is_some() {
         check_route(&*context.state(Freshness::Linearizable).await?, dead_letter_route.as_ref())?;
     }
