@@ -295,7 +295,15 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             one(&[Manage], &api::DeleteExchangeRequest { name: t(), force: false })
         }
         Method::Bind => one(&[Read, Write], &api::BindRequest { binding: binding() }),
-        Method::Unbind => one(&[Read, Write], &api::UnbindRequest { binding: binding() }),
+        Method::Unbind => {
+            let destination = "foreign".to_owned();
+            let foreign = Some(api::Binding { source: t(), destination, ..Default::default() });
+            [
+                one(&[Read, Write], &api::UnbindRequest { binding: binding() }),
+                one(&[Manage], &api::UnbindRequest { binding: foreign }),
+            ]
+            .concat()
+        }
         Method::ListBindings => one(&[], &api::ListBindingsRequest::default()),
         Method::Publish => one(&[Write], &api::PublishRequest { exchange: t(), records: vec![] }),
         Method::CreateLink => one(&[Admin], &api::CreateLinkRequest::default()),
@@ -630,7 +638,11 @@ async fn every_call_needs_exactly_its_permissions() {
                 );
             }
             for missing in needs.iter().filter(|need| **need != DESCRIBE) {
-                let others: Vec<_> = all.into_iter().filter(|other| other != missing).collect();
+                let mut others: Vec<_> = all.into_iter().filter(|other| other != missing).collect();
+                if *method == Method::Unbind {
+                    // This permission replaces the others.
+                    others.retain(|other| *other != Manage);
+                }
                 for token in [users.with(&[]).await, users.with(&others).await] {
                     let tokens = [token.reveal()];
                     let refused = call(&channels[1], *method, request.clone(), &tokens).await;

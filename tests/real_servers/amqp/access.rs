@@ -53,6 +53,7 @@ fn rows() -> Vec<Row> {
         row(QueueDelete { queue: "new".into(), ..Default::default() }.into(), &[(Manage, "new")]),
         row(bind("x", "", "q").into(), &[(Read, "x"), (Write, "q")]),
         row(unbind("x", "", "q").into(), &[(Read, "x"), (Write, "q")]),
+        row(unbind("x", "", "q").into(), &[(Manage, "x")]),
         row(QueuePurge { queue: queue(), ..Default::default() }.into(), &to_read),
         row(BasicGet { queue: queue(), ..Default::default() }.into(), &to_read),
         row(BasicConsume { queue: queue(), ..Default::default() }.into(), &to_read),
