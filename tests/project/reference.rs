@@ -183,8 +183,9 @@ fn describe_call(method: &MethodDescriptor) -> String {
     let access =
         options.get_extension(&DESCRIPTORS.get_extension_by_name("quipu.v1.access").unwrap());
     let permissions =
-        access.as_message().unwrap().fields().filter_map(|(field, _)| match field.name() {
+        access.as_message().unwrap().fields().filter_map(|(field, value)| match field.name() {
             "admin_for" => None,
+            _ if value.as_str().is_some_and(|fields| fields.starts_with("sufficient(")) => None,
             "any" => Some("none".to_owned()),
             name => Some(format!("`--{name}`")),
         });

@@ -213,7 +213,11 @@ impl BindingChange<'_> {
                 .collect(),
         });
         let request = api::BindRequest { binding: binding.clone() };
-        client.check(method, &request).await?;
+        if self.is_removed {
+            client.check(method, &api::UnbindRequest { binding: binding.clone() }).await?;
+        } else {
+            client.check(method, &request).await?;
+        }
         let context = client.context();
         let state = context.state(Freshness::Linearizable).await?;
         let queue =

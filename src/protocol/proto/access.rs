@@ -37,6 +37,8 @@ pub enum Object {
     Described,
     /// The name of a topic that the request creates. The permission to create it is enough.
     NewTopic,
+    /// A name for which the permission is optional. A user with that permission needs no other one.
+    Sufficient,
     /// The name of a group, which stands for all its topics.
     TopicsOfGroup,
     /// The id of a topic.
@@ -105,6 +107,10 @@ pub(super) mod kinds {
 
     pub(crate) fn new_topic(permission: Permission, name: &str, visit: Visit<'_>) {
         visit(Need::new(permission, Object::NewTopic, name));
+    }
+
+    pub(crate) fn sufficient(permission: Permission, name: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::Sufficient, name));
     }
 
     /// A position can be that of another group.

@@ -22,8 +22,12 @@ pub(super) fn check(
     is_newest: bool,
 ) -> Result<(), AccessError> {
     let mut result = Ok(());
+    let mut has_sufficient = false;
     request.needs(&mut |need| {
-        if result.is_ok()
+        if need.object == Object::Sufficient {
+            // `User::may` would take the empty name for "any topic".
+            has_sufficient |= !need.name.is_empty() && user.may(need.permission, &need.name);
+        } else if result.is_ok()
             && let Some(name) = find_denied(state, user, &need, is_newest)
         {
             result = Err(AccessError::Denied {
@@ -33,7 +37,7 @@ pub(super) fn check(
             });
         }
     });
-    result
+    if has_sufficient { Ok(()) } else { result }
 }
 
 /// Returns the name of an object for which a user lacks the permission of `need`. The empty name
@@ -159,9 +163,11 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
 /// request has an id, a receipt or a policy that is malformed or refers to nothing in `state`.
 fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
     match need.object {
-        Object::Name | Object::NewTopic | Object::Described | Object::TopicsOfGroup => {
-            Some((&*need.name).into())
-        }
+        Object::Name
+        | Object::NewTopic
+        | Object::Sufficient
+        | Object::Described
+        | Object::TopicsOfGroup => Some((&*need.name).into()),
         Object::TopicId => {
             let id = Uuid::try_parse(&need.name).ok()?;
             let topic = state.topic(id.into())?;
