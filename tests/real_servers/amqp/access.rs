@@ -8,8 +8,8 @@ use quipu::amqp::codec::methods::{
 use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, FindProblemsRequest, Grant, LogRecord, MaxLength,
-    Permission, PublishRequest,
+    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, FindProblemsRequest, Grant, LogRecord,
+    MaxLength, Permission, PublishRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
@@ -230,6 +230,8 @@ async fn a_revocation_suspends_bindings_and_alternates_until_another_user_repeat
         user.call(with_alternate.clone()).await.unwrap();
         assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Returned), "{lost:?}");
         site.wait_for_finding(&format!("quipu user grant {name}")).await;
+        let refused = site.admin.call(DeleteUserRequest { name }).await.unwrap_err();
+        assert!(refused.to_string().contains("suspended"), "{refused}");
 
         admin.call(with_alternate.clone()).await.unwrap();
         admin.call(bind("x", "", "q")).await.unwrap();

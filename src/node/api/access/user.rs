@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{AccessError, View};
 use crate::api::convert::{check_group_name, check_name};
+use crate::api::exchange::suspension::has_suspended_route;
 use crate::api::limits::quota::RATE_MIN;
 use crate::api::page::Page;
 use crate::api::{Context, Error, Freshness};
@@ -137,6 +138,12 @@ pub(crate) async fn delete(
     call: RequestContext,
 ) -> Result<api::DeleteUserResponse, Error> {
     let name = request.name;
+    if has_suspended_route(&*context.state(Freshness::Linearizable).await?, &name) {
+        return Err(Error::Precondition(format!(
+            "deleting the user {name} would resume its suspended routes; first remove the routes \
+             that `quipu doctor` names, or lock the user out with `quipu user revoke`"
+        )));
+    }
     let delete = |known: Option<User>| match known {
         // For `change`, the result `None` means that the user is deleted.
         Some(_) => Ok(None),

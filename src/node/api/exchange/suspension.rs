@@ -60,6 +60,20 @@ pub(crate) fn of_dead_letters(
     })
 }
 
+/// Returns true if a route of this user is suspended.
+pub(crate) fn has_suspended_route(state: &State, user: &str) -> bool {
+    for queue in state.groups().iter() {
+        let Some(route) = &queue.dead_letter_route else { continue };
+        if route.user == user && of_dead_letters(state, queue, route).is_some() {
+            return true;
+        }
+    }
+    let mut bindings = state.exchanges().bindings_from(Binding::default());
+    let mut exchanges = state.exchanges().named_from("");
+    bindings.any(|it| it.user == user && of_binding(state, it).is_some())
+        || exchanges.any(|it| it.user == user && of_alternate(state, it).is_some())
+}
+
 /// Returns the name or the pattern for which a dead-letter route needs the permission to write.
 pub(crate) fn destination_of(route: &DeadLetterRoute) -> String {
     let shown = shown_route(route);
