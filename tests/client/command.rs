@@ -39,6 +39,18 @@ pub(crate) fn json(output: &Output) -> Value {
 }
 
 #[tokio::test]
+async fn the_end_includes_the_records_behind_an_open_transaction() {
+    let fake = FakeCluster::start(1).await;
+    out(&quipu(&fake, &["produce", TOPIC], "a\nb\nc").await);
+    fake.state().partitions[0].transaction_start = Some(1);
+    for (option, expected) in [("--until-end", "a\nb\nc\n"), ("--last=1", "a\n")] {
+        let read = quipu(&fake, &["consume", TOPIC, option], "").await;
+        assert_eq!(out(&read), expected);
+        assert!(text(&read.stderr).contains("open transaction"), "{read:?}");
+    }
+}
+
+#[tokio::test]
 async fn lines_are_produced_and_consumed() {
     let fake = FakeCluster::start(1).await;
     let input = "k1:first\nk2:second\nk3:third";

@@ -57,6 +57,8 @@ pub(crate) struct Partition {
     pub(crate) batches: Vec<api::StoredBatch>,
     pub(crate) next_offset: u64,
     pub(crate) log_start_offset: u64,
+    /// The start of a transaction that is open for `ListOffsets`, and committed for readers.
+    pub(crate) transaction_start: Option<u64>,
     producers: HashMap<u64, Producer>,
 }
 
@@ -449,9 +451,10 @@ impl LogService for Node {
         let place = request.spec.and_then(|spec| spec.spec);
         let offsets = (0..).zip(&state.partitions).map(|(partition, log)| api::PartitionOffset {
             partition,
-            offset: subscribe::resolve(log, place.as_ref()),
+            offset: subscribe::resolve(log, place.as_ref())
+                .min(log.transaction_start.unwrap_or(u64::MAX)),
             log_start_offset: log.log_start_offset,
-            high_watermark: log.next_offset,
+            high_watermark: log.transaction_start.unwrap_or(log.next_offset),
             leader_epoch: 1,
             acknowledged_end: log.next_offset,
         });
