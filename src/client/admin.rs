@@ -126,7 +126,8 @@ impl Client {
     /// Looks up the offset that `at` specifies in each partition. If `partitions` is empty, looks
     /// it up in all partitions of the topic.
     ///
-    /// For [`OffsetSpec::Latest`], the offset is above all records acknowledged before the call.
+    /// For [`OffsetSpec::Latest`], the offset is the high watermark, which an open transaction
+    /// holds back. `acknowledged_end` is above all records acknowledged before the call.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::Unavailable`].

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use quipu_client::{
-    Assigned, Client, Commit, Error, GroupConsumer, GroupConsumerConfig, GroupEvent, TopicPartition,
+    Assigned, Client, Commit, Error, GroupConsumer, GroupConsumerConfig, GroupEvent, OffsetSpec,
+    TopicPartition,
 };
 use quipu_engine::telemetry::is_hangup_ignored;
-use quipu_protocol::proto::v1::{ErrorReason, GroupMode, GroupPartition};
+use quipu_protocol::proto::v1::{ErrorReason, Group, GroupMode, GroupPartition};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::{END_CHECK_INTERVAL, Printer, announce_gap, queue};
+use super::{END_CHECK_INTERVAL, Printer, announce_gap, announce_held_back, queue};
 use crate::connection::{usage_error, with_group_hint};
 use crate::output::Output;
 
@@ -52,9 +53,18 @@ pub(super) async fn consume(
     printer: Printer,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let mode = check_topics(client, named).await?;
+    let group = check_topics(client, named).await?;
+    if args.until_end {
+        let topics: BTreeSet<_> = group.partitions.iter().map(|at| at.topic.as_str()).collect();
+        for topic in topics {
+            // The offsets serve only for a warning, so an error does not stop the command.
+            if let Ok(ends) = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await {
+                announce_held_back(topic, &ends);
+            }
+        }
+    }
     let (stop, mut end) = interruptions()?;
-    if matches!(mode, GroupMode::Queue | GroupMode::KeyedQueue) {
+    if matches!(group.mode(), GroupMode::Queue | GroupMode::KeyedQueue) {
         return queue::work(args, named.group, client, &printer, output, stop, end).await;
     }
     tokio::select! {
@@ -93,9 +103,8 @@ async fn consume_until(
     read.and(committed).and(closed.context("leaving the group"))
 }
 
-/// Returns the mode of the group, or an error if it has a webhook or does not read one of the
-/// topics.
-async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<GroupMode> {
+/// Returns the group, or an error if it has a webhook or does not read one of the topics.
+async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group> {
     let call = client.describe_group(named.group);
     let group = with_group_hint(client, named.group, call).await?;
     if group.webhook.is_some() {
@@ -117,7 +126,7 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
             bail!("group {} does not read topic {topic}: it reads {topics}", named.group);
         }
     }
-    Ok(group.mode())
+    Ok(group)
 }
 
 /// Handles SIGINT, SIGTERM and SIGHUP: after the first one, the first receiver has the value true.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::proto::v1::PartitionOffset;
 
-use super::{Args, Filter, Printer, Reader};
+use super::{Args, Filter, Printer, Reader, announce_held_back};
 use crate::connection::with_topic_hint;
 use crate::output::Output;
 
@@ -20,6 +20,7 @@ pub(super) async fn print(
 ) -> anyhow::Result<()> {
     let call = client.list_offsets(topic, args.partitions.clone(), OffsetSpec::Latest);
     let ends = with_topic_hint(client, topic, call).await?;
+    announce_held_back(topic, &ends);
     let first = |end: &PartitionOffset| {
         let first = end.offset.saturating_sub(count.into()).max(end.log_start_offset);
         (end.partition, OffsetSpec::Offset(first))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
 use quipu_protocol::batch::split_schema_id;
+use quipu_protocol::proto::v1::PartitionOffset;
 
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
@@ -181,11 +182,7 @@ async fn consume(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let ends: Option<BTreeMap<u32, u64>> = match args.end() {
-        Some(end) => {
-            let call = client.list_offsets(topic, args.partitions.clone(), end);
-            let ends = with_topic_hint(client, topic, call).await?.into_iter();
-            Some(ends.map(|end| (end.partition, end.offset)).collect())
-        }
+        Some(end) => Some(find_ends(client, topic, args.partitions.clone(), end).await?),
         None => None,
     };
     let mut consumer = client.consumer(args.config(topic));
@@ -220,6 +217,38 @@ async fn consume(
     }
     progress.finish_and_clear();
     Ok(())
+}
+
+/// Returns the offset at which reading ends in each partition. The latest end includes all
+/// acknowledged records, so the reader may have to wait for an open transaction.
+pub(super) async fn find_ends(
+    client: &Client,
+    topic: &str,
+    partitions: Vec<u32>,
+    end: OffsetSpec,
+) -> anyhow::Result<BTreeMap<u32, u64>> {
+    let found = with_topic_hint(client, topic, client.list_offsets(topic, partitions, end)).await?;
+    let end_of = |at: &PartitionOffset| match end {
+        OffsetSpec::Latest => at.offset.max(at.acknowledged_end),
+        _ => at.offset,
+    };
+    if found.iter().any(|at| at.high_watermark < end_of(at)) {
+        eprintln!(
+            "an open transaction holds back records of {topic}, and this command waits for them; \
+             see `quipu transaction list`"
+        );
+    }
+    Ok(found.iter().map(|at| (at.partition, end_of(at))).collect())
+}
+
+/// Warns of records behind an open transaction, for a command that does not wait for them.
+fn announce_held_back(topic: &str, ends: &[PartitionOffset]) {
+    if ends.iter().any(|end| end.high_watermark < end.acknowledged_end) {
+        eprintln!(
+            "warning: an open transaction holds back records of {topic}, and this command may end \
+             without them; see `quipu transaction list`"
+        );
+    }
 }
 
 /// Returns a progress bar if the end is known and the records do not go to a terminal.

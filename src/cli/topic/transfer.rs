@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::completions;
 use crate::connection::with_topic_hint;
-use crate::consume::{Filter, Reader};
+use crate::consume::{Filter, Reader, find_ends};
 use crate::output::{Format, Output, count};
 use crate::produce::{LineFormat, Lines, Placement, Sender};
 use crate::progress;
@@ -58,8 +58,7 @@ pub(super) async fn export(
     if file.exists() {
         bail!("{} exists: remove it, or use another name", file.display());
     }
-    let call = client.list_offsets(&args.name, Vec::new(), OffsetSpec::Latest);
-    let ends = with_topic_hint(client, &args.name, call).await?;
+    let ends = find_ends(client, &args.name, Vec::new(), OffsetSpec::Latest).await?;
     // The file gets its name when it is complete.
     let mut partial = file.clone().into_os_string();
     partial.push(".partial");
@@ -67,7 +66,6 @@ pub(super) async fn export(
     let disk = OsFs::new();
     let created = disk.open(&partial, OpenMode::Create);
     let created = created.with_context(|| format!("cannot create {}", partial.display()))?;
-    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();
     let consumer = client.consumer(ConsumerConfig::new(&args.name, OffsetSpec::Earliest));
     let filter = Filter::default();
     let reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };
