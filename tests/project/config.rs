@@ -88,6 +88,11 @@ fn problems_are_printed_to_standard_error_with_exit_code_2() {
 #[test]
 fn the_sample_is_valid() {
     let (sample, _) = output(quipu(&["config", "example"]), 0);
+    let (json, _) = output(quipu(&["config", "example", "-o", "json"]), 0);
+    assert_eq!(
+        serde_json::from_str::<serde_json::Value>(&json).unwrap()["toml"],
+        sample.trim_end()
+    );
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), sample).unwrap();
     let path = file.path().to_str().unwrap();

@@ -29,6 +29,9 @@ async fn the_commands_manage_a_group() {
         producer.send_to(n % 4, &record).await.unwrap().await.unwrap();
     }
     quipu(&["group", "create", GROUP, "--topic", SOURCE, "--from", "earliest"]).await;
+    let altered = quipu(&["group", "alter", GROUP, "--filter", "", "-o", "json"]).await;
+    let altered: serde_json::Value = serde_json::from_str(&altered).unwrap();
+    assert_eq!(altered["partitions"].as_array().unwrap().len(), 4, "{altered}");
     let read = quipu(&["consume", "--group", GROUP, "--until-end"]).await;
     assert_eq!(read.lines().count(), 40, "{read}");
     let lag = quipu(&["group", "describe", GROUP, "-o", "json"]).await;
