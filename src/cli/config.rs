@@ -2,6 +2,7 @@
 
 use quipu_node::config::{self, KEYS, Key, Setting, Value, ValueSource};
 use serde::Serialize;
+use serde_json::json;
 
 use super::ExitStatus;
 use super::output::{Format, Output, Table};
@@ -17,7 +18,7 @@ pub(super) struct Args {
 enum Subcommand {
     /// Check and print the configuration; takes the options of `quipu serve`
     Show(Box<ShowArgs>),
-    /// Print an example file with every key
+    /// Print an example file with every key; in JSON as {toml}
     Example,
 }
 
@@ -53,7 +54,11 @@ struct Row<'a> {
 pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus> {
     match &args.command {
         Subcommand::Show(args) => show(args, output)?,
-        Subcommand::Example => output.line(config::sample().trim_end())?,
+        Subcommand::Example => {
+            let sample = config::sample();
+            let text = sample.trim_end();
+            output.result(&json!({"toml": text}), text)?;
+        }
     }
     Ok(ExitStatus::Good)
 }

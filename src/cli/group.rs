@@ -247,7 +247,7 @@ impl Describe {
 impl Alter {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
-        let mut group = with_group_hint(client, name, client.describe_group(name)).await?;
+        let group = with_group_hint(client, name, client.describe_group(name)).await?;
         let topics = match &self.topic {
             Some(topic) if group.topics.contains(topic) => vec![topic.clone()],
             Some(topic) => anyhow::bail!(
@@ -263,8 +263,10 @@ impl Alter {
                 filter: self.filter.clone(),
                 ..SubscribeRequest::default()
             };
-            group = client.subscribe_group(request).await?;
+            client.subscribe_group(request).await?;
         }
+        // The response of a subscription has no partitions.
+        let group = client.describe_group(name).await?;
         print::changed(&group, None, &format!("changed the filter of {name}"), output)
     }
 }

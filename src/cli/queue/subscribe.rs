@@ -75,7 +75,9 @@ impl Subscribe {
             start: self.from.clone().map(|from| self.consent.apply_to_group(from).into()),
             ..SubscribeRequest::default()
         };
-        let queue = with_topic_hint(client, topic, client.subscribe_group(request)).await?;
+        with_topic_hint(client, topic, client.subscribe_group(request)).await?;
+        // The response of a subscription has no partitions.
+        let queue = client.describe_group(name).await?;
         print::changed(&queue, None, &format!("subscribed {name} to {topic}"), output)
     }
 }
@@ -97,7 +99,8 @@ impl Unsubscribe {
         }
         let request =
             UnsubscribeRequest { group: name.clone(), topic: topic.clone(), force: *force };
-        let queue = client.unsubscribe_group(request).await?;
+        client.unsubscribe_group(request).await?;
+        let queue = client.describe_group(name).await?;
         let mut text = format!("unsubscribed {name} from {topic}");
         if queue.topics.contains(topic) {
             text += "; its earlier records are still delivered";
