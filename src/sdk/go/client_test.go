@@ -575,6 +575,24 @@ func TestATransformDividesResultsThatExceedOneRequest(t *testing.T) {
 	f.equal(f.progress().NextOffset, uint64(2000))
 }
 
+func TestNoKeyIsMisplacedInATopicThatIsCreatedAgain(t *testing.T) {
+	f := setUp(t)
+	record, topics := quipu.Record{Key: []byte("1")}, pb.NewTopicServiceClient(f.client)
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, record)))
+	for _, countChanges := range []bool{true, false} {
+		f.must(errorOf(topics.DeleteTopic(f.ctx, &pb.DeleteTopicRequest{Name: f.topic})))
+		f.must(f.client.CreateTopic(f.ctx, quipu.TopicConfig{Name: f.topic, Partitions: 5}))
+		position, err := f.client.Send(f.ctx, f.topic, record)
+		// There is no error if the producer has learned of the new topic in time.
+		if countChanges && err != nil {
+			f.fails(err, quipu.ErrNotFound, "another number of partitions")
+			position, err = f.client.Send(f.ctx, f.topic, record)
+		}
+		f.must(err)
+		f.equal(position, quipu.Position{Partition: 4})
+	}
+}
+
 func TestATransformContinuesInATopicThatIsCreatedAgain(t *testing.T) {
 	f := setUp(t)
 	f.must(errorOf(f.client.Send(f.ctx, f.topic, text("old"))))

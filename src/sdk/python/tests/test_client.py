@@ -148,6 +148,20 @@ class ProducerTest(ClusterTest):
         positions = self.client.call(ProduceRequest(topic=topic, batch=batch)).positions
         self.assertEqual([hash_key(key) % 7 for key in keys], [at.partition for at in positions])
 
+    @mock.patch("quipu._producer._REFRESH_AFTER", 3600)
+    def test_no_key_is_misplaced_in_a_topic_that_is_created_again(self) -> None:
+        def create_again() -> None:
+            self.client.call(DeleteTopicRequest(name=self.topic))
+            self.client.create_topic(self.topic, partitions=5)
+
+        self.client.send(self.topic, "old", key="1")
+        create_again()
+        with self.assertRaisesRegex(quipu.NotFoundError, "another number of partitions"):
+            self.client.send(self.topic, "refused", key="1")
+        self.assertEqual(self.client.send(self.topic, "again", key="1").partition, 4)
+        create_again()
+        self.assertEqual(self.client.send(self.topic, "same", key="1"), quipu.Position(4, 0))
+
     def test_an_idle_producer_learns_of_new_partitions(self) -> None:
         self.client.send(self.topic, "before", key="1")
         self.client.call(AddPartitionsRequest(name=self.topic, partition_count=5))
