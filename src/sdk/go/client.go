@@ -367,18 +367,29 @@ func (c *Client) start(group *sync.WaitGroup, run func()) error {
 }
 
 func (c *Client) partitionCount(ctx context.Context, topic string) (int, error) {
+	found, err := c.findLayout(ctx, topic)
+	return found.count, err
+}
+
+// layout is the id of a topic, and its number of partitions.
+type layout struct {
+	topicID string
+	count   int
+}
+
+func (c *Client) findLayout(ctx context.Context, topic string) (layout, error) {
 	topology, err := pb.NewClusterServiceClient(c).GetTopology(ctx, &pb.GetTopologyRequest{
 		Topics: []string{topic},
 	})
 	if err != nil {
-		return 0, err
+		return layout{}, err
 	}
 	if len(topology.Topics) == 0 {
 		missing := newError(ErrNotFound, "topic %q does not exist: create it with CreateTopic", topic)
 		missing.Reason = "UNKNOWN_TOPIC"
-		return 0, missing
+		return layout{}, missing
 	}
-	return len(topology.Topics[0].Partitions), nil
+	return layout{topology.Topics[0].Id, len(topology.Topics[0].Partitions)}, nil
 }
 
 // retries has the pauses between the attempts of one operation.

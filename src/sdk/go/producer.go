@@ -63,7 +63,7 @@ type Producer struct {
 
 	mu        sync.Mutex
 	lanes     map[int]*lane
-	count     int
+	layout    layout
 	countedAt time.Time
 	// keyless is the partition for records without a key.
 	keyless   int
@@ -89,8 +89,11 @@ type lane struct {
 
 type batch struct {
 	partition int
-	openUntil time.Time
-	deadline  time.Time
+	// layout is the topic for which the records were placed.
+	layout        layout
+	isPlacedByKey bool
+	openUntil     time.Time
+	deadline      time.Time
 	// encoded has the records as a RecordBatch. Record i is encoded[starts[i]:starts[i+1]].
 	encoded []byte
 	starts  []int
@@ -124,7 +127,7 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 		return nil, newError(ErrInvalidArgument,
 			"DeliveryTimeout must be 0 to 4m, not %v", config.DeliveryTimeout)
 	}
-	count, err := c.partitionCount(ctx, config.Topic)
+	found, err := c.findLayout(ctx, config.Topic)
 	if err != nil {
 		return nil, err
 	}
@@ -137,9 +140,9 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 		config:     config,
 		id:         begun.ProducerId,
 		lanes:      map[int]*lane{},
-		count:      count,
+		layout:     found,
 		countedAt:  time.Now(),
-		keyless:    rand.N(count),
+		keyless:    rand.N(found.count),
 		freeBytes:  config.BufferBytes,
 		freed:      make(chan struct{}),
 		unfinished: map[*batch]struct{}{},
@@ -258,11 +261,13 @@ func (p *Producer) send(ctx context.Context, partition int, record *Record) (Del
 	if p.isClosed {
 		return Delivery{}, newError(ErrClosed, "the producer or its client is closed")
 	}
+	isPlacedByKey := partition == byKey && record.Key != nil
 	if partition == byKey {
 		partition = p.place(record.Key)
 	}
 	now := time.Now()
 	b := p.openBatch(partition, size+recordOverhead, now)
+	b.isPlacedByKey = b.isPlacedByKey || isPlacedByKey
 	b.deadline = now.Add(p.config.DeliveryTimeout)
 	encoded := protowire.AppendTag(b.encoded, recordsField, protowire.BytesType)
 	encoded = protowire.AppendVarint(encoded, uint64(size))
@@ -276,12 +281,12 @@ func (p *Producer) send(ctx context.Context, partition int, record *Record) (Del
 
 func (p *Producer) place(key []byte) int {
 	if key != nil {
-		return hashKey(key) % p.count
+		return hashKey(key) % p.layout.count
 	}
 	// Records without a key fill one batch, and then move on to the next partition.
 	l := p.lanes[p.keyless]
 	if l == nil || len(l.waiting) == 0 || l.waiting[len(l.waiting)-1].bytes >= batchBytesMax/2 {
-		p.keyless = (p.keyless + 1) % p.count
+		p.keyless = (p.keyless + 1) % p.layout.count
 	}
 	return p.keyless
 }
@@ -294,11 +299,12 @@ func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
 		p.lanes[partition] = l
 	}
 	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax &&
-		now.Before(l.waiting[n-1].openUntil) {
+		now.Before(l.waiting[n-1].openUntil) && l.waiting[n-1].layout == p.layout {
 		return l.waiting[n-1]
 	}
 	b := &batch{
 		partition: partition,
+		layout:    p.layout,
 		openUntil: now.Add(batchOpenFor),
 		encoded:   *buffers.Get().(*[]byte),
 		starts:    []int{0},
@@ -392,11 +398,41 @@ func (p *Producer) refreshCount() {
 	ctx, cancel := context.WithTimeout(p.client.running, time.Second)
 	defer cancel()
 	// If the cause of an error lasts, the batches fail, too, and report it.
-	if count, err := p.client.partitionCount(ctx, p.config.Topic); err == nil {
+	_, _ = p.refreshLayout(ctx)
+}
+
+func (p *Producer) refreshLayout(ctx context.Context) (layout, error) {
+	found, err := p.client.findLayout(ctx, p.config.Topic)
+	if err == nil {
 		p.mu.Lock()
-		p.count = count
+		p.layout = found
 		p.mu.Unlock()
 	}
+	return found, err
+}
+
+// moveToNewTopic directs a batch to a topic that was created again, unless that would misplace
+// keys.
+func (p *Producer) moveToNewTopic(b *batch) error {
+	ctx, cancel := context.WithDeadline(context.Background(), b.deadline)
+	defer cancel()
+	found, err := p.refreshLayout(ctx)
+	switch {
+	case err != nil:
+		return err
+	case found.topicID == b.layout.topicID:
+		// The node does not know the new topic yet.
+		sleep(ctx, 100*time.Millisecond)
+	case b.isPlacedByKey && found.count != b.layout.count:
+		failure := newError(ErrNotFound,
+			"topic %q was created again with another number of partitions: send the record again",
+			p.config.Topic)
+		failure.Reason = "UNKNOWN_TOPIC_ID"
+		return failure
+	default:
+		b.layout = found
+	}
+	return nil
 }
 
 // storeOrSplit stores the records of a batch from first to end.
@@ -432,12 +468,19 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 				return 0, err
 			}
 		}
+		request.TopicId = b.layout.topicID
 		request.Producer = l.sequence
 		var stored pb.ProduceResponse
 		settings := call{what: "sending", timeout: time.Until(b.deadline), isRepeatable: true}
 		err := p.client.invoke(
 			context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored,
 		)
+		if reasonOf(err) == "UNKNOWN_TOPIC_ID" {
+			if err := p.moveToNewTopic(b); err != nil {
+				return 0, err
+			}
+			continue
+		}
 		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
 			// The partition has forgotten an idle producer. It would know the producer if an
 			// earlier attempt had stored this batch.

@@ -12,6 +12,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from ._connection import Connection, log
@@ -47,9 +48,20 @@ _REASONS_TO_SPLIT = {"BATCH_TOO_LARGE", "KEY_REQUIRED", "RECORD_TOO_LARGE"}
 _hash_short_key = functools.lru_cache(maxsize=16_384)(hash_key)
 
 
+@dataclass(frozen=True)
+class _Layout:
+    """The id of a topic, and its number of partitions."""
+
+    topic_id: str
+    count: int
+
+
 class _Batch:
-    def __init__(self, partition: int, now: float) -> None:
+    def __init__(self, partition: int, layout: _Layout, now: float) -> None:
         self.partition = partition
+        self.layout = layout
+        """The topic for which the records were placed."""
+        self.is_placed_by_key = False
         self.open_until = now + _BATCH_OPEN_FOR
         self.last_added_at = now
         self.records: list[LogRecord] = []
@@ -143,11 +155,11 @@ class Sender:
         self._compress = _compressor(compression)
         self._free_bytes = buffer_bytes
         self._delivery_timeout = delivery_timeout
-        self._count = partition_count(connection, topic)
+        self._layout = _find_layout(connection, topic)
         self._counted_at = time.monotonic()
         self._producer_id = connection.call(InitProducerRequest()).producer_id
         self._partitions: dict[int, _Partition] = {}
-        self._keyless = random.randrange(self._count)
+        self._keyless = random.randrange(self._layout.count)
         self._unfinished: set[_Batch] = set()
         # The records that have failed without the application's knowledge.
         self._unreported = 0
@@ -164,14 +176,21 @@ class Sender:
                 raise ClosedError("the producer is closed")
             if self._free_bytes <= 0:
                 return None
+            is_placed_by_key = partition is None and record.HasField("key")
             partition = self._place(record, partition)
             state = self._partitions.get(partition)
             if state is None:
                 state = self._partitions[partition] = _Partition(self._producer_id)
             now = time.monotonic()
             batch = state.waiting[-1] if state.waiting else None
-            if batch is None or batch.bytes + size > _BATCH_BYTES or now > batch.open_until:
-                batch = self._begin_batch(_Batch(partition, now), state)
+            if (
+                batch is None
+                or batch.bytes + size > _BATCH_BYTES
+                or now > batch.open_until
+                or batch.layout is not self._layout
+            ):
+                batch = self._begin_batch(_Batch(partition, self._layout, now), state)
+            batch.is_placed_by_key |= is_placed_by_key
             batch.last_added_at = now
             batch.records.append(record)
             batch.bytes += size
@@ -185,11 +204,11 @@ class Sender:
             return partition
         if record.HasField("key"):
             key = record.key
-            return (_hash_short_key(key) if len(key) <= 100 else hash_key(key)) % self._count
+            return (_hash_short_key(key) if len(key) <= 100 else hash_key(key)) % self._layout.count
         # Records without a key fill one batch, and then move on to the next partition.
         state = self._partitions.get(self._keyless)
         if not state or not state.waiting or state.waiting[-1].bytes >= _BATCH_BYTES // 2:
-            self._keyless = (self._keyless + 1) % self._count
+            self._keyless = (self._keyless + 1) % self._layout.count
         return self._keyless
 
     def _begin_batch(self, batch: _Batch, state: _Partition) -> _Batch:
@@ -245,10 +264,28 @@ class Sender:
                 return
             self._counted_at = time.monotonic()
         try:
-            self._count = partition_count(self._connection, self._topic, timeout=1)
+            self._refresh_layout(timeout=1)
         except Exception as error:
             # If the cause lasts, the batches fail, too, and report it.
             log.debug("cannot count the partitions of %s: %s", self._topic, error)
+
+    def _refresh_layout(self, timeout: float) -> _Layout:
+        layout = _find_layout(self._connection, self._topic, timeout)
+        with self.monitor.lock:
+            self._layout = layout
+        return layout
+
+    def _move_to_new_topic(self, batch: _Batch) -> None:
+        """Directs a batch to a topic that was created again, unless that would misplace keys."""
+        time_left = batch.last_added_at + self._delivery_timeout - time.monotonic()
+        layout = self._refresh_layout(max(time_left, 0.1))
+        if layout.topic_id == batch.layout.topic_id:
+            time.sleep(0.1)  # The node does not know the new topic yet.
+        elif batch.is_placed_by_key and layout.count != batch.layout.count:
+            text = f"topic {self._topic!r} was created again with another number of partitions"
+            raise NotFoundError(f"{text}: send the record again", "UNKNOWN_TOPIC_ID")
+        else:
+            batch.layout = layout
 
     def _store_or_split(
         self, state: _Partition, batch: _Batch, records: list[LogRecord]
@@ -281,10 +318,14 @@ class Sender:
                 raise UnavailableError(text)
             if state.needs_fence:
                 self._fence(state, batch)
+            request.topic_id = batch.layout.topic_id
             request.producer.CopyFrom(state.sequence)
             try:
                 stored = self._call(request, batch)
             except QuipuError as error:
+                if error.reason == "UNKNOWN_TOPIC_ID":
+                    self._move_to_new_topic(batch)
+                    continue
                 if error.reason != "UNKNOWN_PRODUCER_ID":
                     raise
                 # The partition has forgotten an idle producer. It would know the producer if an
@@ -340,13 +381,17 @@ class Sender:
             self.monitor.notify()
 
 
-def partition_count(connection: Connection, topic: str, timeout: float | None = None) -> int:
+def partition_count(connection: Connection, topic: str) -> int:
     """Returns the number of partitions of a topic."""
+    return _find_layout(connection, topic).count
+
+
+def _find_layout(connection: Connection, topic: str, timeout: float | None = None) -> _Layout:
     topics = connection.call(GetTopologyRequest(topics=[topic]), timeout=timeout).topics
     if not topics:
         text = f"topic {topic!r} does not exist: create it with create_topic"
         raise NotFoundError(text, "UNKNOWN_TOPIC")
-    return len(topics[0].partitions)
+    return _Layout(topics[0].id, len(topics[0].partitions))
 
 
 def _records(count: int) -> str:

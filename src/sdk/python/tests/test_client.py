@@ -166,7 +166,7 @@ class ProducerTest(ClusterTest):
         self.client.send(self.topic, "before", key="1")
         self.client.call(AddPartitionsRequest(name=self.topic, partition_count=5))
         with mock.patch("quipu._producer._REFRESH_AFTER", 0):
-            wait_until(lambda: self.client._session.find_sender(self.topic)._count == 5)
+            wait_until(lambda: self.client._session.find_sender(self.topic)._layout.count == 5)
         self.assertEqual(self.client.send(self.topic, "after", key="1").partition, 4)
 
     def test_an_invalid_record_fails_alone_and_close_reports_it(self) -> None:
