@@ -399,14 +399,15 @@ async fn a_restore_into_the_same_cluster_brings_no_deleted_user_back() {
     let site = Site::start(1).await;
     let engine = site.cluster.nodes[0].engine();
     let user = User { name: "shop".to_owned(), ..User::default() };
-    let create = SetUser { name: user.name.clone(), before: None, after: Some(user.clone()) };
+    let create =
+        SetUser { name: user.name.clone(), after: Some(user.clone()), ..SetUser::default() };
     engine.propose(CommandKind::SetUser(create).into()).await;
     sleep(Duration::from_secs(5)).await;
     let time_ms = wait_for_backup(&site.client).await;
     site.client.delete_topic(TOPIC).await.unwrap();
     site.client.call(SetBucketRequest { is_paused: true, ..Default::default() }).await.unwrap();
     sleep(Duration::from_secs(5)).await;
-    let delete = SetUser { name: user.name.clone(), before: Some(user), after: None };
+    let delete = SetUser { name: user.name.clone(), before: Some(user), ..SetUser::default() };
     engine.propose(CommandKind::SetUser(delete).into()).await;
 
     restore(&site.client, RestoreRequest { time_ms, ..whole() }).await;
