@@ -138,12 +138,6 @@ pub(crate) async fn delete(
     call: RequestContext,
 ) -> Result<api::DeleteUserResponse, Error> {
     let name = request.name;
-    if has_suspended_route(&*context.state(Freshness::Linearizable).await?, &name) {
-        return Err(Error::Precondition(format!(
-            "deleting the user {name} would resume its suspended routes; first remove the routes \
-             that `quipu doctor` names, or lock the user out with `quipu user revoke`"
-        )));
-    }
     let delete = |known: Option<User>| match known {
         // For `change`, the result `None` means that the user is deleted.
         Some(_) => Ok(None),
@@ -190,6 +184,12 @@ async fn change(
         let state = context.state(Freshness::Linearizable).await?;
         let before = state.user(name).cloned();
         let after = change(before.clone())?;
+        if after.is_none() && has_suspended_route(&state, name) {
+            return Err(Error::Precondition(format!(
+                "deleting the user {name} would resume its suspended routes; first remove the \
+                 routes that `quipu doctor` names"
+            )));
+        }
         let new_identities = match &after {
             Some(user) => new_identities_of(&state, user)?,
             None => Vec::new(),
