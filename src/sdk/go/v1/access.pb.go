@@ -119,7 +119,9 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 //   - `topics_of`, which stands for all topics of the named group.
 //   - `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy`
 //     names.
+//   - `sufficient`, whose permission is not needed, but replaces all others.
 //   - `if_named`, which needs no permission if the field is empty.
+//   - `with_alternate`, which stands for an Exchange if it has an alternate exchange.
 //   - `route`, which stands for the exchange or the queue that a DeadLetterRoute names.
 //   - `routed_topics`, which is like `topics_of` if its second field has a DeadLetterRoute.
 //   - `rejecting_topic`, which needs no permission unless its second field has `reject_new`.

@@ -1766,7 +1766,8 @@ type ConnectedClient struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node that has the connection.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The protocol of the first request: `grpc`, `kafka` or `http`. SQS and SNS count as `http`.
+	// The protocol of the first request: `grpc`, `kafka`, `amqp` or `http`. SQS and SNS count as
+	// `http`.
 	Protocol string `protobuf:"bytes,2,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The IP address and the port of the client, or of its proxy.
 	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`

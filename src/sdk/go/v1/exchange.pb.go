@@ -622,7 +622,7 @@ func (x *BindRequest) GetBinding() *Binding {
 // Response of Bind.
 type BindResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False if the binding was there already.
+	// False if the binding was there already, and was not suspended.
 	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1055,16 +1055,17 @@ const file_quipu_v1_exchange_proto_rawDesc = "" +
 	"\x14EXCHANGE_TYPE_DIRECT\x10\x01\x12\x18\n" +
 	"\x14EXCHANGE_TYPE_FANOUT\x10\x02\x12\x17\n" +
 	"\x13EXCHANGE_TYPE_TOPIC\x10\x03\x12\x19\n" +
-	"\x15EXCHANGE_TYPE_HEADERS\x10\x042\xd5\x05\n" +
-	"\x0fExchangeService\x12\x89\x01\n" +
-	"\x0eCreateExchange\x12\x1f.quipu.v1.CreateExchangeRequest\x1a .quipu.v1.CreateExchangeResponse\"4\x9a\xb7\x18-\x12\x1cif_named(exchange.alternate)\x1a\rexchange.name\x90\x02\x02\x12[\n" +
+	"\x15EXCHANGE_TYPE_HEADERS\x10\x042\x8c\x06\n" +
+	"\x0fExchangeService\x12\xa3\x01\n" +
+	"\x0eCreateExchange\x12\x1f.quipu.v1.CreateExchangeRequest\x1a .quipu.v1.CreateExchangeResponse\"N\x9a\xb7\x18G\n" +
+	"\x18with_alternate(exchange)\x12\x1cif_named(exchange.alternate)\x1a\rexchange.name\x90\x02\x02\x12[\n" +
 	"\rListExchanges\x12\x1e.quipu.v1.ListExchangesRequest\x1a\x1f.quipu.v1.ListExchangesResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12_\n" +
 	"\x0eDeleteExchange\x12\x1f.quipu.v1.DeleteExchangeRequest\x1a .quipu.v1.DeleteExchangeResponse\"\n" +
 	"\x9a\xb7\x18\x06\x1a\x04name\x12c\n" +
 	"\x04Bind\x12\x15.quipu.v1.BindRequest\x1a\x16.quipu.v1.BindResponse\",\x9a\xb7\x18%\n" +
-	"\x0ebinding.source\x12\x13binding.destination\x90\x02\x02\x12i\n" +
-	"\x06Unbind\x12\x17.quipu.v1.UnbindRequest\x1a\x18.quipu.v1.UnbindResponse\",\x9a\xb7\x18%\n" +
-	"\x0ebinding.source\x12\x13binding.destination\x90\x02\x02\x12X\n" +
+	"\x0ebinding.source\x12\x13binding.destination\x90\x02\x02\x12\x85\x01\n" +
+	"\x06Unbind\x12\x17.quipu.v1.UnbindRequest\x1a\x18.quipu.v1.UnbindResponse\"H\x9a\xb7\x18A\n" +
+	"\x0ebinding.source\x12\x13binding.destination\x1a\x1asufficient(binding.source)\x90\x02\x02\x12X\n" +
 	"\fListBindings\x12\x1d.quipu.v1.ListBindingsRequest\x1a\x1e.quipu.v1.ListBindingsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12N\n" +
 	"\aPublish\x12\x18.quipu.v1.PublishRequest\x1a\x19.quipu.v1.PublishResponse\"\x0e\x9a\xb7\x18\n" +
 	"\x12\bexchangeB!\n" +

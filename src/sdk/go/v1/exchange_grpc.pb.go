@@ -49,7 +49,8 @@ type ExchangeServiceClient interface {
 	DeleteExchange(ctx context.Context, in *DeleteExchangeRequest, opts ...grpc.CallOption) (*DeleteExchangeResponse, error)
 	// Adds a binding. It applies on all nodes to the records that are published after the call.
 	Bind(ctx context.Context, in *BindRequest, opts ...grpc.CallOption) (*BindResponse, error)
-	// Removes the binding with exactly these fields, if there is one.
+	// Removes the binding with exactly these fields, if there is one. A user who may manage the
+	// source needs no other permission.
 	Unbind(ctx context.Context, in *UnbindRequest, opts ...grpc.CallOption) (*UnbindResponse, error)
 	// Lists bindings in the order of their exchanges and keys.
 	ListBindings(ctx context.Context, in *ListBindingsRequest, opts ...grpc.CallOption) (*ListBindingsResponse, error)
@@ -155,7 +156,8 @@ type ExchangeServiceServer interface {
 	DeleteExchange(context.Context, *DeleteExchangeRequest) (*DeleteExchangeResponse, error)
 	// Adds a binding. It applies on all nodes to the records that are published after the call.
 	Bind(context.Context, *BindRequest) (*BindResponse, error)
-	// Removes the binding with exactly these fields, if there is one.
+	// Removes the binding with exactly these fields, if there is one. A user who may manage the
+	// source needs no other permission.
 	Unbind(context.Context, *UnbindRequest) (*UnbindResponse, error)
 	// Lists bindings in the order of their exchanges and keys.
 	ListBindings(context.Context, *ListBindingsRequest) (*ListBindingsResponse, error)

@@ -1243,7 +1243,9 @@ type DeleteRecordsRequest struct {
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The first offset that stays.
-	BeforeOffset  uint64 `protobuf:"varint,3,opt,name=before_offset,json=beforeOffset,proto3" json:"before_offset,omitempty"`
+	BeforeOffset uint64 `protobuf:"varint,3,opt,name=before_offset,json=beforeOffset,proto3" json:"before_offset,omitempty"`
+	// The id of the topic, a UUID. Optional: a topic with another id keeps its records.
+	TopicId       string `protobuf:"bytes,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1297,6 +1299,13 @@ func (x *DeleteRecordsRequest) GetBeforeOffset() uint64 {
 		return x.BeforeOffset
 	}
 	return 0
+}
+
+func (x *DeleteRecordsRequest) GetTopicId() string {
+	if x != nil {
+		return x.TopicId
+	}
+	return ""
 }
 
 // Response of DeleteRecords.
@@ -1993,11 +2002,12 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\"%\n" +
 	"\x13DeleteTopicResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"m\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\x88\x01\n" +
 	"\x14DeleteRecordsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12#\n" +
-	"\rbefore_offset\x18\x03 \x01(\x04R\fbeforeOffset\"A\n" +
+	"\rbefore_offset\x18\x03 \x01(\x04R\fbeforeOffset\x12\x19\n" +
+	"\btopic_id\x18\x04 \x01(\tR\atopicId\"A\n" +
 	"\x15DeleteRecordsResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\"-\n" +
 	"\x17DeleteAllRecordsRequest\x12\x12\n" +

@@ -56,7 +56,8 @@ type TopicServiceClient interface {
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(ctx context.Context, in *DeleteRecordsRequest, opts ...grpc.CallOption) (*DeleteRecordsResponse, error)
 	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
-	// groups stay.
+	// groups stay. The call waits for open transactions. If a transaction stays open, the call fails
+	// with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(ctx context.Context, in *DeleteAllRecordsRequest, opts ...grpc.CallOption) (*DeleteAllRecordsResponse, error)
 	// Describes the copy of a partition on the node that answers. The node reads the copy to check
 	// it.
@@ -197,7 +198,8 @@ type TopicServiceServer interface {
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(context.Context, *DeleteRecordsRequest) (*DeleteRecordsResponse, error)
 	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
-	// groups stay.
+	// groups stay. The call waits for open transactions. If a transaction stays open, the call fails
+	// with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(context.Context, *DeleteAllRecordsRequest) (*DeleteAllRecordsResponse, error)
 	// Describes the copy of a partition on the node that answers. The node reads the copy to check
 	// it.

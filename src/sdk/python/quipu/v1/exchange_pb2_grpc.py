@@ -115,7 +115,8 @@ class ExchangeServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Unbind(self, request, context):
-        """Removes the binding with exactly these fields, if there is one.
+        """Removes the binding with exactly these fields, if there is one. A user who may manage the
+        source needs no other permission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -144,7 +144,8 @@ class TopicServiceServicer(object):
 
     def DeleteAllRecords(self, request, context):
         """Deletes all records that a topic has when the call arrives. The topic, its settings and its
-        groups stay.
+        groups stay. The call waits for open transactions. If a transaction stays open, the call fails
+        with TRANSACTION_OPEN, and deletes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
