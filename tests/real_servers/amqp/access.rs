@@ -7,9 +7,10 @@ use quipu::amqp::codec::methods::{
 };
 use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
+use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     AlterGroupRequest, AlterUserRequest, DeleteUserRequest, FindProblemsRequest, Grant, LogRecord,
-    MaxLength, Permission, PublishRequest,
+    MaxLength, OffsetSpec, Permission, PublishRequest, SubscribeRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
@@ -152,6 +153,26 @@ async fn a_generated_queue_belongs_to_its_user() {
     assert_eq!(responder.publish("", &name, "reply").await, Ok(Confirm::Stored));
     assert_eq!(responder.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
     assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
+    site.revoke("user-1", (Read, "x")).await;
+    assert_eq!(owner.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generated_queue_needs_the_permission_for_its_further_topics() {
+    let mut site = Site::start().await;
+    let mut owner = site.user(&[(Read, "x"), (Read, "q")]).await;
+    let name = owner.declare(QueueDeclare::default()).await.unwrap().queue;
+    let start = Some(OffsetSpec { spec: Some(Spec::Offset(0)), allow_future_time: false });
+    let request = SubscribeRequest {
+        group: name.clone(),
+        topic: "q".to_owned(),
+        start,
+        ..Default::default()
+    };
+    site.admin.call(request).await.unwrap();
+    assert!(owner.get(&name).await.unwrap().is_none());
+    site.revoke("user-1", (Read, "q")).await;
+    assert_eq!(owner.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
