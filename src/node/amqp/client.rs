@@ -57,7 +57,7 @@ pub(super) struct ExclusiveQueue {
     pub(super) is_deleted: bool,
 }
 
-/// The permissions that a method needs, apart from those for the client's own generated queues.
+/// The permissions that a method needs. The client's own generated queues need fewer of them.
 struct Needed<'a> {
     user: &'a str,
     all: &'a dyn Guarded,
@@ -118,7 +118,7 @@ impl Client {
         )
     }
 
-    /// Returns a new name for a queue that the client may use without a permission.
+    /// Returns a new name for a queue that the client may use: see [`Object::OwnQueue`].
     pub(super) fn generate_name(&self, prefix: &str) -> String {
         let random = Uuid::new_v4().simple();
         match Caller::user_name(self.caller().as_deref()) {
@@ -323,7 +323,11 @@ impl Guarded for Needed<'_> {
         self.all.needs(&mut |need| {
             if user_of_generated(&need.name) != Some(self.user) {
                 visit(need);
+                return;
             }
+            let is_read = need.object == Object::TopicsOfGroup;
+            let permission = if is_read { Permission::Read } else { Permission::Group };
+            visit(Need { permission, object: Object::OwnQueue, name: need.name });
         });
     }
 }

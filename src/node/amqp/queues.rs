@@ -4,9 +4,7 @@
 //! declaration of an existing queue only reads the metadata.
 
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::{
-    GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX, user_of_generated,
-};
+use quipu_engine::group::{GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX};
 use quipu_engine::wait;
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
@@ -224,12 +222,6 @@ async fn check_may_create(
     if queue.name.starts_with(LINK_GROUP_PREFIX) {
         // Another cluster can need this name for its group, and could then copy no topic.
         client.may(method, Permission::Group, &queue.name).await?;
-    }
-    // A generated name needs no permission of its own. But a user that may neither publish nor
-    // consume anything has no use for such a queue.
-    let is_generated = user_of_generated(&queue.name).is_some();
-    if is_generated && !client.has(Permission::Write, "") && !client.has(Permission::Read, "") {
-        client.may(method, Permission::Group, "").await?;
     }
     // The cluster reads and publishes the dead letters on behalf of this client.
     let Some(route) = &queue.dead_letter_route else { return Ok(()) };

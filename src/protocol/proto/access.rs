@@ -41,6 +41,9 @@ pub enum Object {
     Sufficient,
     /// The name of a group, which stands for all its topics.
     TopicsOfGroup,
+    /// The name that the server has generated for a queue of this user. Any permission to publish
+    /// or to consume is enough, except to read further topics to which the queue has subscribed.
+    OwnQueue,
     /// The id of a topic.
     TopicId,
     /// A receipt of a queue.

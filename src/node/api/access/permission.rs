@@ -68,6 +68,19 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             // serve its topics.
             None => Some(String::new()),
         },
+        Object::OwnQueue => {
+            let uses = [Permission::Read, Permission::Write, Permission::Group];
+            if !uses.into_iter().any(|permission| user.may(permission, "")) {
+                return Some(String::new());
+            }
+            if need.permission != Permission::Read {
+                return None;
+            }
+            // This node has found the queue before the check, so a missing queue was deleted.
+            let queue = state.groups().named(&need.name)?;
+            let mut further = queue.topics.iter().filter(|topic| !queue.is_own_topic(topic));
+            further.find(|topic| !user.may(Permission::Read, topic)).cloned()
+        }
         _ => match name_of(state, need) {
             Some(name) if user.may(need.permission, &name) => None,
             Some(name) => Some(name.into_owned()),
@@ -166,6 +179,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
         Object::Name
         | Object::NewTopic
         | Object::Sufficient
+        | Object::OwnQueue
         | Object::Described
         | Object::TopicsOfGroup => Some((&*need.name).into()),
         Object::TopicId => {
