@@ -7,6 +7,8 @@ use quipu::amqp::codec::methods::{
 };
 use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
 use quipu::client::{ClientConfig, Token};
+use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest};
+use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     AlterGroupRequest, AlterUserRequest, DeleteUserRequest, FindProblemsRequest, Grant, LogRecord,
@@ -15,7 +17,7 @@ use quipu::proto::v1::{
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
 use quipu_testing::tls::{admin_token, files};
-use quipu_testing::{Servers, queues, temp_dir, wait_for};
+use quipu_testing::{Servers, kafka, queues, temp_dir, wait_for};
 
 use crate::access::create_user;
 use crate::tls::client;
@@ -308,4 +310,24 @@ async fn a_service_cannot_take_the_name_that_stands_for_another_cluster() {
     let mut service = site.user(&[(Manage, "*"), (Group, "*")]).await;
     let refused = service.declare(durable("link.1", Table::default())).await.unwrap_err();
     assert_eq!(refused.code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_the_last_acls_of_a_user_suspends_its_bindings() {
+    let mut site = Site::start().await;
+    site.user(&[(Read, "x"), (Write, "q")]).await.call(bind("x", "", "q")).await.unwrap();
+    let mut alter = AlterUserRequest { name: "user-1".to_owned(), ..Default::default() };
+    let user = site.admin.call(alter.clone()).await.unwrap().user.unwrap();
+    alter.revoke_tokens.push(user.tokens[0].id.clone());
+    site.admin.call(alter).await.unwrap();
+
+    let address = site.cluster.server(0).addresses().clients;
+    let mut tool = kafka::Client::connect_with_tls(address, &site.tls).await;
+    tool.log_in(&admin_token(&site.tls)).await;
+    let principal = Some("User:user-1".to_owned());
+    let filter = DescribeAclsRequest { pattern_type: 1, principal, ..Default::default() };
+    let request = DeleteAclsRequest { filters: vec![filter] };
+    let done: DeleteAclsResponse = tool.call(Api::DeleteAcls, 2, &request).await.unwrap();
+    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+    assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Returned), "{done:?}");
 }
