@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{AccessError, View};
 use crate::api::convert::{check_group_name, check_name};
-use crate::api::exchange::suspension::has_suspended_route;
+use crate::api::exchange::suspension::{has_route, has_suspended_route};
 use crate::api::limits::quota::RATE_MIN;
 use crate::api::page::Page;
 use crate::api::{Context, Error, Freshness};
@@ -148,7 +148,8 @@ pub(crate) async fn delete(
 }
 
 /// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
-/// this function creates a missing user, and deletes a user without grants, logins and quota.
+/// this function creates a missing user, and deletes a user without grants, logins, quota and
+/// routes.
 pub(crate) async fn edit(
     context: &Context,
     name: &str,
@@ -165,7 +166,9 @@ pub(crate) async fn edit(
         let mut user = known.unwrap_or_else(|| empty.clone());
         edit(&mut user)?;
         check_counts(&user)?;
-        if user == empty { Ok(None) } else { Ok(Some(user)) }
+        // The routes of a deleted user would pass records in spite of the revocation.
+        let is_unused = user == empty && !has_route(&context.node().state(), name);
+        if is_unused { Ok(None) } else { Ok(Some(user)) }
     };
     change(context, name, call, edited).await.map(drop)
 }
@@ -187,7 +190,8 @@ async fn change(
         if after.is_none() && has_suspended_route(&state, name) {
             return Err(Error::Precondition(format!(
                 "deleting the user {name} would resume its suspended routes; first remove the \
-                 routes that `quipu doctor` names"
+                 routes that `quipu doctor` names. The user can still log in: see `quipu user \
+                 revoke --help`"
             )));
         }
         let new_identities = match &after {

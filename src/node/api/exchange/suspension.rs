@@ -60,6 +60,16 @@ pub(crate) fn of_dead_letters(
     })
 }
 
+/// Returns true if a route depends on this user.
+pub(crate) fn has_route(state: &State, user: &str) -> bool {
+    let mut routes = state.groups().iter().filter_map(|queue| queue.dead_letter_route.as_ref());
+    let mut bindings = state.exchanges().bindings_from(Binding::default());
+    let mut exchanges = state.exchanges().named_from("");
+    routes.any(|it| it.user == user)
+        || bindings.any(|it| it.user == user)
+        || exchanges.any(|it| it.user == user)
+}
+
 /// Returns true if a route of this user is suspended.
 pub(crate) fn has_suspended_route(state: &State, user: &str) -> bool {
     for queue in state.groups().iter() {
