@@ -784,6 +784,14 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     let users: Value = serde_json::from_str(&as_admin(&["-o", "json", "user", "list"])).unwrap();
     assert_eq!(users[0]["grants"][1]["permission"], "PERMISSION_MANAGE");
     let id = users[0]["tokens"][0]["id"].as_str().unwrap();
+    as_admin(&["exchange", "create", "orders.x"]);
+    as_admin(&["user", "grant", "shop", "--write", "orders.x"]);
+    let bind = ["exchange", "bind", "orders.x", "--exchange", "orders.x", &ca, &shop];
+    assert_eq!(quipu(&node, &bind).0, Some(0));
+    let (_, _, warned) =
+        quipu(&node, &["user", "revoke", "shop", "--write", "orders.x", &ca, &admin]);
+    assert!(warned.contains("suspended"), "{warned}");
+    as_admin(&["exchange", "unbind", "orders.x", "--exchange", "orders.x"]);
     as_admin(&["user", "revoke", "shop", "--token-id", id]);
     let (code, _, refused) = quipu(&node, &["topic", "list", &ca, &shop]);
     assert!(code == Some(5) && refused.contains("the token is not valid"), "{refused}");
