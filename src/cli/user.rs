@@ -391,7 +391,15 @@ async fn alter(
     if request == of(&request.name) {
         connection::usage_error("name at least one permission: see `quipu user --help`");
     }
-    let user = client.call(request).await?.user.unwrap_or_default();
+    let response = client.call(request).await?;
+    let user = response.user.unwrap_or_default();
+    if response.has_suspended_routes {
+        eprintln!(
+            "warning: bindings or other routes that {} has made are suspended, so queues can miss \
+             records: see `quipu doctor`",
+            user.name
+        );
+    }
     let text = format!("{}: {}", user.name, options(&user));
     output.result(&ApiMessage::of(&user), &text)
 }

@@ -128,7 +128,10 @@ pub(crate) async fn alter(
         Ok(Some(user))
     };
     let altered = change(context, &name, call, alter).await?;
-    Ok(api::AlterUserResponse { user: altered.as_ref().map(shown) })
+    // The user has changed, so an error in the search for its routes must not fail the call.
+    context.try_catch_up().await;
+    let has_suspended_routes = has_suspended_route(&context.node().state(), &name);
+    Ok(api::AlterUserResponse { user: altered.as_ref().map(shown), has_suspended_routes })
 }
 
 /// Serves a DeleteUser request: removes the user from the metadata. Fails if the user is unknown.
