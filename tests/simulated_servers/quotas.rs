@@ -294,6 +294,14 @@ async fn each_priority_of_a_queue_counts_as_a_partition() {
     client.declare(queue()).await.unwrap();
     let refused = client.declare(queue()).await.unwrap_err();
     assert!(refused.text.contains("quota"), "{refused:?}");
+
+    let grant = vec![Grant { permission: Permission::Manage.into(), name: "a*".to_owned() }];
+    shop.admin.call(AlterUserRequest { grant, ..change(Quota::default()) }).await.unwrap();
+    // The second name looks like that of another user's generated queue.
+    for name in ["audit", "amq.gen-1.other"] {
+        let refused = shop.admin.create_topic(NewTopic::new(name).partitions(3)).await.unwrap_err();
+        assert!(refused.to_string().contains("quota"), "{refused}");
+    }
 }
 
 #[apply(simulated)]
