@@ -11,7 +11,7 @@ use quipu_protocol::types::NAME_BYTES_MAX;
 use super::error::Rejection;
 use super::state::{CommandResult, State};
 use crate::group::subscription::{is_pattern, matches};
-use crate::group::{CreateGroup, Group, PRIORITY_INFIX, user_of_generated};
+use crate::group::{CreateGroup, PRIORITY_INFIX, user_of_generated};
 
 /// Maximum number of users.
 const USERS_MAX: usize = 1_000;
@@ -217,9 +217,9 @@ impl User {
         if name.starts_with(INTERNAL_PREFIX) {
             return false;
         }
-        if let Some(user) = user_of_generated(name) {
+        if user_of_generated(name) == Some(self.name.as_str()) {
             // A user needs no permission for its own queues with generated names.
-            return user == self.name;
+            return true;
         }
         for grant in &self.grants {
             let granted = grant.permission();
@@ -291,10 +291,10 @@ impl State {
     pub fn check_partition_quotas(&self, topic: &str, added: usize) -> Result<(), Rejection> {
         for user in self.users() {
             let max = user.quota.unwrap_or_default().partitions;
-            if max == 0 || !user.owns(Permission::Manage, topic) {
+            if max == 0 || !self.counts_for(user, topic) {
                 continue;
             }
-            let owned = self.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
+            let owned = self.topics().filter(|topic| self.counts_for(user, &topic.name));
             let partitions: usize = owned.map(|topic| topic.partitions.len()).sum();
             if partitions + added > max as usize {
                 return Err(above_quota(user, max, "partitions"));
@@ -312,32 +312,6 @@ impl State {
         let Some((name, _)) = topic.rsplit_once(PRIORITY_INFIX) else { return false };
         let is_priority = self.groups.named(name).is_some_and(|queue| queue.is_own_topic(topic));
         is_priority && user.owns(Permission::Manage, name)
-    }
-
-    /// Fails if a declared queue with all its priorities would exceed the quota of a user.
-    ///
-    /// Only the proposer calls this function, because the commands in existing logs must keep their
-    /// effect. So queues that are declared at the same time can exceed a quota by their priorities.
-    ///
-    /// # Errors
-    /// [`Rejection::AboveQuota`].
-    pub fn check_queue_quotas(&self, queue: &Group) -> Result<(), Rejection> {
-        if self.groups.named(&queue.name).is_some() {
-            // Another client has just declared the queue, so no partition is added.
-            return Ok(());
-        }
-        for user in self.users() {
-            let max = user.quota.unwrap_or_default().partitions;
-            if max == 0 || !user.owns(Permission::Manage, &queue.name) {
-                continue;
-            }
-            let owned = self.topics().filter(|topic| self.counts_for(user, &topic.name));
-            let partitions: usize = owned.map(|topic| topic.partitions.len()).sum();
-            if partitions + queue.topics.len() > max as usize {
-                return Err(above_quota(user, max, "partitions"));
-            }
-        }
-        Ok(())
     }
 
     /// Fails if a new group with this name would exceed the quota of a user.

@@ -90,7 +90,6 @@ pub(crate) async fn create(
 /// Chooses the ids and the nodes for the topics of a new queue.
 fn place_topics(context: &Context, queue: &Group) -> Result<Vec<CreateTopic>, Error> {
     let state = context.local_state()?;
-    state.check_queue_quotas(queue)?;
     // DURABILITY: the defaults of the server do not apply. A limit of size would delete messages
     // that no consumer has seen.
     let config = TopicConfig {
