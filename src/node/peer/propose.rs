@@ -183,7 +183,7 @@ impl Proposer {
 }
 
 /// Returns the error of a lost request. A read changes nothing, so it can always be repeated.
-fn unless_read(command: Option<&Command>) -> ProposeError {
+pub(super) fn unless_read(command: Option<&Command>) -> ProposeError {
     if command.is_some() { ProposeError::Unknown } else { ProposeError::NoLeader }
 }
 

@@ -32,7 +32,7 @@ use super::Unencrypted;
 use super::bootstrap::Bootstrap;
 use super::client::copied_entry;
 use super::error::OTHER_CLUSTER;
-use super::propose::{ProposeError, Proposer, response};
+use super::propose::{ProposeError, Proposer, response, unless_read};
 use super::transport::{
     ADDRESS_HEADER, CLUSTER_HEADER, EXCHANGE, IDENTITY_HEADER, OUTDATED_DIRECTORY,
     OUTDATED_METADATA, POOL_HEADER, PoolKind,
@@ -363,9 +363,16 @@ impl PeerServer {
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();
         let hops = request.hops.saturating_add(1);
-        tokio::spawn(async move { server.follow(&node, command, hops).await })
-            .await
-            .map_err(|error| Status::internal(error.to_string()))
+        let lost = unless_read(command.as_ref());
+        let following = async move {
+            tokio::select! {
+                response = server.follow(&node, command, hops) => response,
+                // A closing node gets no more Raft messages, so it would never have an outcome.
+                // The caller would wait until its deadline, instead of asking the next leader.
+                () = node.closing() => response(Err(lost)),
+            }
+        };
+        tokio::spawn(following).await.map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Records that another node is alive, with the reports about that node and its replicas.
