@@ -331,3 +331,24 @@ async fn deleting_the_last_acls_of_a_user_suspends_its_bindings() {
     let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
     assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Returned), "{done:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_cannot_add_a_topic_to_the_dead_letter_route_of_another_user() {
+    let site = Site::start().await;
+    let grants = [(Manage, "*"), (Read, "*"), (Write, "*"), (Group, "*")];
+    let token = create_user(&site.admin, "team", &grants).await;
+    let config = ClientConfig { token: Some(token.clone()), ..site.admin.config().clone() };
+    let team = quipu::client::Client::new(config).unwrap();
+    for (queue, creator) in [("own", token), ("foreign", admin_token(&site.tls))] {
+        let route = Table::default().with("x-dead-letter-exchange", "x");
+        site.log_in(&creator).await.unwrap().declare(durable(queue, route)).await.unwrap();
+        let request = SubscribeRequest {
+            group: queue.to_owned(),
+            topic: "q".to_owned(),
+            start: Some(OffsetSpec { spec: Some(Spec::Offset(0)), allow_future_time: false }),
+            ..Default::default()
+        };
+        let result = team.call(request).await;
+        assert_eq!(result.is_ok(), queue == "own", "{result:?}");
+    }
+}
