@@ -140,6 +140,21 @@ async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
 }
 
 #[apply(simulated)]
+async fn a_letter_that_a_worker_produces_again_is_no_cycle() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "wait", 1).await;
+    let wait = api::AlterGroupRequest { ttl_ms: Some(1_000), ..route("wait", "work") };
+    client.alter_group(wait).await.unwrap();
+    let mut request = produce("wait", b"k");
+    client.call(request.clone()).await.unwrap();
+    let records = vec![next(&client, "work").await.record.unwrap()];
+    request.batch = api::RecordBatch { records, ..Default::default() }.encode_to_vec().into();
+    client.call(request).await.unwrap();
+    assert_eq!(next(&client, "work").await.offset, 1);
+}
+
+#[apply(simulated)]
 async fn a_queue_that_reads_its_own_dead_letters_does_not_multiply_them() {
     let (_cluster, client) = start(1, 1).await;
     create_queue(&client, "orders-parked", 1).await;
