@@ -95,7 +95,9 @@ impl DeadLetterRouter {
             };
             let record = LogRecord::decode(content.record);
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-            let (record, targets) = match copies_of(&state, queue, to, &letter, record) {
+            let reason = reason_of(queue, &letter);
+            let passed = passed_queues(&record, &partition.topic, &queue.name, reason);
+            let (record, targets) = match copies_of(&state, queue, to, &letter, &passed, record) {
                 Ok(copies) => copies,
                 Err(error) => {
                     // The other letters must be finished, or each attempt would copy them again.
@@ -111,7 +113,10 @@ impl DeadLetterRouter {
             let mut copies = Vec::new();
             for target in targets {
                 if !self.stored.contains(&(id_of(&letter), target)) {
-                    copies.push((target, self.publisher.send(context, record.clone(), &[target])));
+                    let topic = state.topic(target.topic).expect("the target is in this state");
+                    let mut copy = record.clone();
+                    copy.headers.extend(passed_header(&topic.name, &passed));
+                    copies.push((target, self.publisher.send(context, copy, &[target])));
                 }
             }
             storing.push((letter, copies));
@@ -147,6 +152,7 @@ fn copies_of(
     queue: &Group,
     to: &DeadLetterRoute,
     letter: &OpenRecord,
+    passed: &[String],
     original: LogRecord,
 ) -> Result<(LogRecord, Vec<Target>), Error> {
     let mut message = Message::of(original.clone(), name_of(queue));
@@ -155,7 +161,6 @@ fn copies_of(
     message.remove_header(BCC);
     let reason = reason_of(queue, letter);
     note_death(&mut message, name_of(queue), reason, letter.failed_ms);
-    let passed = passed_queues(&original, &queue.name, reason);
     message.exchange.clone_from(&to.exchange);
     if let Some(key) = &to.routing_key {
         message.routing_key.clone_from(key);
@@ -189,10 +194,6 @@ fn copies_of(
     // A message cannot express all records of other clients, such as those with a binary key.
     let mut record = message.into_record();
     record.headers.extend(signature_of(&original));
-    if !passed.is_empty() {
-        let value = Some(passed.join(",").into());
-        record.headers.push(Header { name: PASSED.to_owned(), value });
-    }
     if delay_ms > 0 {
         record.headers.push(delivery_time(delay_ms));
     }
@@ -262,20 +263,35 @@ fn note_death(message: &mut Message, queue: &str, reason: &str, time_ms: i64) {
 }
 
 /// Returns the queues to which a record that has died in `queue` must not return, because the
-/// record would circle forever. `queue` is the first one.
+/// record would circle forever. `queue` is the first one. The record is stored in `topic`.
 ///
 /// The header `x-death` cannot tell that: to retry a message, applications publish it again with
 /// all its headers.
-fn passed_queues(record: &LogRecord, queue: &str, reason: &str) -> Vec<String> {
+fn passed_queues(record: &LogRecord, topic: &str, queue: &str, reason: &str) -> Vec<String> {
     if matches!(reason, REJECTED | DELIVERY_LIMIT) {
         // A consumer takes part in the loop, and can end it.
         return Vec::new();
     }
     let mut passed = vec![queue.to_owned()];
     if let Some(header) = record.headers.iter().find(|header| header.name == PASSED) {
-        passed.extend(String::from_utf8_lossy(header.value()).split(',').map(str::to_owned));
+        let value = String::from_utf8_lossy(header.value());
+        let mut names = value.split(',');
+        // DURABILITY: if the header names another topic, a client has produced the letter again,
+        // for example to retry it. That is no cycle, so the letter must not be dropped.
+        if names.next() == Some(topic) {
+            passed.extend(names.map(str::to_owned));
+        }
     }
     passed
+}
+
+/// Returns the header [`PASSED`] for the copy of a letter in `topic`.
+fn passed_header(topic: &str, passed: &[String]) -> Option<Header> {
+    if passed.is_empty() {
+        return None;
+    }
+    let value = format!("{topic},{}", passed.join(","));
+    Some(Header { name: PASSED.to_owned(), value: Some(value.into()) })
 }
 
 fn text<'a>(death: &'a Table, name: &str) -> &'a str {
@@ -288,10 +304,10 @@ mod tests {
 
     #[test]
     fn a_loop_continues_only_with_a_rejection() {
-        let headers = vec![Header { name: PASSED.to_owned(), value: Some("b,a".into()) }];
+        let headers = vec![Header { name: PASSED.to_owned(), value: Some("t,b,a".into()) }];
         let record = LogRecord { headers, ..LogRecord::default() };
-        assert_eq!(passed_queues(&record, "c", EXPIRED), ["c", "b", "a"]);
-        assert!(passed_queues(&record, "c", REJECTED).is_empty());
+        assert_eq!(passed_queues(&record, "t", "c", EXPIRED), ["c", "b", "a"]);
+        assert!(passed_queues(&record, "t", "c", REJECTED).is_empty());
     }
 
     #[test]

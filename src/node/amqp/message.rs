@@ -23,7 +23,8 @@ use crate::api::exchange::publish::{DELAY, EXCHANGE, KEY_BYTES_MAX};
 pub(super) const CC: &str = "CC";
 pub(super) const BCC: &str = "BCC";
 /// The header of a record with the queues that have passed the message on as a dead letter since a
-/// client has last published or rejected it. Commas separate their names in the cluster.
+/// client has last published or rejected it. Commas separate their names in the cluster. The list
+/// begins with the topic of the record, and has no effect in another topic.
 pub(super) const PASSED: &str = "amqp:passed";
 /// The header of a record that proves its property `user_id`: see [`super::user_id`].
 pub(super) const SIGNATURE: &str = "amqp:signature";
