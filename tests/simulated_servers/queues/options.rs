@@ -198,3 +198,30 @@ async fn a_dead_letter_with_a_binary_key_reaches_the_partition_of_its_key() {
         assert_eq!(next(&client, "parked").await.partition, produced.partition);
     }
 }
+
+#[apply(simulated)]
+async fn an_open_breaker_probes_with_new_keys_although_returned_records_come_first() {
+    let (_cluster, client) = start(1, 1).await;
+    create_group(&client, "keyed", api::GroupMode::KeyedQueue).await;
+    let settings = api::AlterGroupRequest {
+        returned_first: Some(true),
+        breaker_failures: Some(2),
+        ..alter("keyed")
+    };
+    client.alter_group(settings).await.unwrap();
+    for key in 0..3 {
+        client.call(produce(TOPIC, &[key])).await.unwrap();
+    }
+    let at_once = |job| api::NackRequest { retry_after_ms: Some(0), ..nack(job) };
+    for job in [next(&client, "keyed").await, next(&client, "keyed").await] {
+        client.call(at_once(job)).await.unwrap();
+    }
+    for _ in 0..6 {
+        let job = next(&client, "keyed").await;
+        if job.offset == 2 {
+            return;
+        }
+        client.call(at_once(job)).await.unwrap();
+    }
+    panic!("a bad record holds up the third key");
+}
