@@ -727,6 +727,13 @@ impl StateMachine for Replica {
                     // breaker. If these records are bad, the breaker would never close.
                     lease.returns_first = false;
                 }
+                if let Command::SettleRecords(settle) = &mut command
+                    && settle.returns_first
+                    && self.state.groups().is_breaker_open(&settle.group)
+                {
+                    // Otherwise, a failed probe would keep its place before all other keys.
+                    settle.returns_first = false;
+                }
                 let mut entry = proposal(Kind::Control, command.to_payload());
                 if let Command::EndTransaction(end) = &command {
                     end.mark(&mut entry.header);
