@@ -5,8 +5,10 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu::client::{Client, NewTopic};
 use quipu::proto::v1 as api;
-use quipu_testing::queues::{QUEUE, TOPIC, create_group, next, receive, reject_one, send};
-use quipu_testing::subscriptions::{group, total};
+use quipu_testing::queues::{
+    QUEUE, TOPIC, create_group, next, receive, receive_now, reject_one, send,
+};
+use quipu_testing::subscriptions::{group, total, wait_for_lag};
 
 use super::start;
 
@@ -224,4 +226,21 @@ async fn an_open_breaker_probes_with_new_keys_although_returned_records_come_fir
         client.call(at_once(job)).await.unwrap();
     }
     panic!("a bad record holds up the third key");
+}
+
+#[apply(simulated)]
+async fn the_maximum_length_holds_for_many_records_that_wait_for_their_key() {
+    let (_cluster, client) = start(1, 1).await;
+    create_group(&client, "keyed", api::GroupMode::KeyedQueue).await;
+    let record = api::LogRecord { key: Some("k".into()), ..Default::default() };
+    let batch = api::RecordBatch { records: vec![record; 1_000], ..Default::default() };
+    for _ in 0..12 {
+        let batch = batch.encode_to_vec().into();
+        client.call(api::ProduceRequest { batch, ..produce(TOPIC, b"k") }).await.unwrap();
+        let _first = receive_now(&client, "keyed").await;
+    }
+    let max_length = Some(api::MaxLength { records: 11_000, reject_new: false });
+    client.alter_group(api::AlterGroupRequest { max_length, ..alter("keyed") }).await.unwrap();
+    // The leased record does not count.
+    wait_for_lag(&client, "keyed", 11_001).await;
 }
