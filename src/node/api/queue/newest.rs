@@ -18,7 +18,8 @@ use crate::peer::RequestContext;
 
 /// Maximum number of fetches in one [`Newest::read`].
 const FETCHES_MAX: usize = 8;
-/// Maximum number of offsets before the cursor that are read to check the open records.
+/// Maximum number of offsets before the cursor that are read to check the open records, in
+/// addition to the number of open records that wait.
 const OPEN_OFFSETS_MAX: u64 = 10_000;
 
 /// The newest records that reads have found in a partition, from the cursor of a queue on.
@@ -52,7 +53,8 @@ impl Newest {
             *self = Self::default();
         }
         self.cursor = counts.cursor;
-        self.skip_to(counts.first_pending.max(self.cursor.saturating_sub(OPEN_OFFSETS_MAX)));
+        let checked_max = OPEN_OFFSETS_MAX + counts.blocked + counts.retrying;
+        self.skip_to(counts.first_pending.max(self.cursor.saturating_sub(checked_max)));
         let end = end.max(self.cursor);
         for _ in 0..FETCHES_MAX {
             if self.end >= end {
