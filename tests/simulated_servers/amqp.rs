@@ -515,6 +515,26 @@ async fn a_message_that_is_rejected_just_before_the_end_of_its_queue_is_publishe
 }
 
 #[apply(simulated)]
+async fn a_dead_letter_that_a_grpc_worker_sends_back_with_its_headers_is_no_cycle() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    client
+        .declare(durable("wait", dead_letters_to(JOBS).with("x-message-ttl", 100)))
+        .await
+        .unwrap();
+    client.call(exchange("retries", "fanout")).await.unwrap();
+    client.call(bind("retries", "", "wait")).await.unwrap();
+    let headers = vec![Header { name: "amqp:passed".to_owned(), value: Some("wait".into()) }];
+    let records = vec![LogRecord { headers, value: Some("retry".into()), ..LogRecord::default() }];
+    cluster
+        .client()
+        .call(PublishRequest { exchange: "retries".to_owned(), records })
+        .await
+        .unwrap();
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["retry"]);
+}
+
+#[apply(simulated)]
 async fn a_message_that_is_published_again_with_its_history_is_no_cycle() {
     let (_cluster, mut client) = start(1, Table::default()).await;
     for (queue, next) in [("first", "second"), ("second", JOBS)] {
