@@ -259,6 +259,31 @@ async fn a_dead_letter_keeps_its_headers_without_a_value() {
 }
 
 #[apply(simulated)]
+async fn a_client_that_polls_a_queue_learns_of_its_deletion_at_once() {
+    let cluster = &Cluster::start(3).await;
+    let mut owner = connect(cluster, 1).await;
+    for round in 0..10 {
+        owner.declare(durable(JOBS, Table::default())).await.unwrap();
+        let polling = (1..=3).map(|node| async move {
+            let mut client = connect(cluster, node).await;
+            loop {
+                match client.get(JOBS).await {
+                    Ok(_) => sleep(Duration::from_millis(1)).await,
+                    Err(closed) => return closed.code,
+                }
+            }
+        });
+        let deleting = async {
+            sleep(Duration::from_millis(100 + round)).await;
+            owner.call(QueueDelete { queue: JOBS.to_owned(), ..Default::default() }).await.unwrap();
+        };
+        let (codes, ()) =
+            tokio::join!(timeout(Duration::from_secs(25), join_all(polling)), deleting);
+        assert_eq!(codes.unwrap(), [404; 3]);
+    }
+}
+
+#[apply(simulated)]
 async fn a_purge_leaves_the_unacknowledged_messages() {
     let (_cluster, mut client) = start(1, Table::default()).await;
     publish(&mut client, &["1", "2", "3"]).await;
