@@ -30,7 +30,6 @@ use super::exception::{Code, Exception};
 use super::prefetch::Prefetch;
 use super::{call, count, queues};
 use crate::api::queue::declared::{self, Membership};
-use crate::api::queue::length;
 use crate::api::queue::receive::Found;
 use crate::api::{Error, Freshness};
 
@@ -133,7 +132,7 @@ impl Consumers {
         let queue = readable_queue(&client, method, &name).await?;
         if queue.max_length.is_some() {
             // This trims the queue, so that the consumer gets no message above the maximum length.
-            length::measure(client.context(), &queue, call()).await?;
+            queues::measure(client.context(), &queue).await?;
         }
         let role =
             if consume.exclusive { QueueRole::ExclusiveConsumer } else { QueueRole::Consumer };
@@ -289,7 +288,7 @@ impl Consumers {
         for wait in GET_WAITS {
             // Only this count proves that the queue is empty: a search also finds nothing while the
             // partition has no leader.
-            let waiting = length::measure(context, &queue, call()).await?.waiting;
+            let waiting = queues::measure(context, &queue).await?.waiting;
             if waiting == 0 {
                 break;
             }

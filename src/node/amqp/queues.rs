@@ -81,7 +81,7 @@ pub(super) async fn declare(
 }
 
 /// Counts the messages of a queue, [unless it is deleted](unless_deleted) meanwhile.
-async fn measure(context: &Context, queue: &Group) -> Result<length::Length, Error> {
+pub(super) async fn measure(context: &Context, queue: &Group) -> Result<length::Length, Error> {
     unless_deleted(context, queue, Box::pin(length::measure(context, queue, call()))).await
 }
 
