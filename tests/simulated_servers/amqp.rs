@@ -514,6 +514,18 @@ async fn a_queue_does_not_expire_while_its_dead_letter_is_refused() {
 }
 
 #[apply(simulated)]
+async fn a_queue_counts_as_empty_right_after_the_rejection_of_its_last_message() {
+    let (_cluster, mut client) = start(3, dead_letters_to("parked")).await;
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    publish(&mut client, &["last"]).await;
+    let delivery = client.get(JOBS).await.unwrap().expect("the message waits");
+    client.reject(&delivery, false).await.unwrap();
+    let delete = QueueDelete { queue: JOBS.to_owned(), if_empty: true, ..Default::default() };
+    client.call(delete).await.unwrap();
+    assert_eq!(client.drain("parked").await.unwrap(), ["last"]);
+}
+
+#[apply(simulated)]
 async fn a_message_that_is_rejected_just_before_the_end_of_its_queue_is_published() {
     let (cluster, mut reader) = start(3, Table::default()).await;
     for name in ["auto-delete", "exclusive", "deleted"] {
