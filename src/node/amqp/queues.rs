@@ -313,6 +313,7 @@ pub(super) async fn delete(
             reader.name
         )));
     }
+    declared::wait_for_dead_letters(context, vec![queue.id], call()).await;
     let length = measure(context, &queue).await?;
     if delete.if_empty && length.waiting + length.delayed + length.dead > 0 {
         return Err(Code::PreconditionFailed.because(format!("{described} not empty")));

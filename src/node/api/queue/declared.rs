@@ -128,7 +128,7 @@ pub(crate) fn has_own_topics(state: &State, queue: &Group) -> bool {
 }
 
 /// Deletes a queue with its bindings, and with its topics if they are [its own](has_own_topics).
-/// Succeeds if the queue is gone already.
+/// Succeeds if the queue is gone already. Call [`wait_for_dead_letters`] first.
 ///
 /// # Errors
 /// [`Rejection::GroupNotEmpty`] if the queue has consumers, unless `force` is true.
@@ -138,7 +138,6 @@ pub(crate) async fn delete(
     force: bool,
     call: RequestContext,
 ) -> Result<(), Error> {
-    wait_for_dead_letters(context, vec![queue.id], call).await;
     let with_topics = has_own_topics(&*context.local_state()?, queue);
     let delete = DeleteGroup { id: queue.id, force, generation: None, with_topics };
     let is_deleted = |state: &State| state.groups().get(queue.id).is_none();
@@ -266,7 +265,11 @@ pub(crate) async fn leave(
 ///
 /// DURABILITY: a consumer can reject a message and end its queue at once, but the leader of the
 /// partition publishes the message a moment later.
-async fn wait_for_dead_letters(context: &Context, queues: Vec<Id>, call: RequestContext) {
+pub(crate) async fn wait_for_dead_letters(
+    context: &Context,
+    queues: Vec<Id>,
+    call: RequestContext,
+) {
     let deadline = call.deadline.min(Instant::now() + LAST_LETTERS_TIME);
     let call = RequestContext { deadline, ..call };
     let start_ms = now_ms();
