@@ -482,8 +482,9 @@ async fn a_dead_letter_stays_in_its_virtual_host() {
 #[apply(simulated)]
 async fn a_queue_expires_only_after_its_expired_messages_are_published() {
     let (mut cluster, mut client) = start(3, Table::default()).await;
-    let names = ["delay-1", "delay-2", "delay-3", "delay-4", "delay-5", "delay-6"];
-    for name in names {
+    // With many queues, some replicas are still behind when the coordinator reads them.
+    let names: Vec<String> = (10..58).map(|n| format!("delay-{n}")).collect();
+    for name in &names {
         let arguments =
             dead_letters_to(JOBS).with("x-message-ttl", 8_000).with("x-expires", 16_000);
         client.declare(durable(name, arguments)).await.unwrap();
