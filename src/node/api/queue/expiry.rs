@@ -194,8 +194,15 @@ pub(crate) async fn has_letters_to_publish(
             continue;
         }
         let next =
-            upcoming::read(context, queue, partition, Listing::UntilDue, unread, call).await?;
-        if !next.expired.is_empty() {
+            upcoming::read(context, queue, partition, Listing::Matches(None), unread, call).await?;
+        // DURABILITY: after a restart, the replica can be behind, and the time can be unknown. The
+        // read then finds no expired record, although there can be one.
+        if next.end <= next.start || clock::read(context.node()).is_err() {
+            return Ok(true);
+        }
+        let first_due = next.records.iter().find(|record| record.deliver_at_ms == 0);
+        let first_due = first_due.map_or(next.end, |record| record.offset);
+        if next.expired.iter().any(|offset| *offset < first_due) {
             return Ok(true);
         }
     }
