@@ -561,7 +561,7 @@ async fn a_dead_letter_that_a_grpc_worker_sends_back_with_its_headers_is_no_cycl
         .unwrap();
     client.call(exchange("retries", "fanout")).await.unwrap();
     client.call(bind("retries", "", "wait")).await.unwrap();
-    let headers = vec![Header { name: "amqp:passed".to_owned(), value: Some("wait".into()) }];
+    let headers = vec![Header { name: "amqp:passed".to_owned(), value: Some("jobs,wait".into()) }];
     let records = vec![LogRecord { headers, value: Some("retry".into()), ..LogRecord::default() }];
     cluster
         .client()
