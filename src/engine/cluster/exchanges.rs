@@ -60,8 +60,8 @@ pub enum ExchangeKind {
     Headers = 3,
 }
 
-/// An exchange. As a command, creates the exchange unless one with equal settings exists, and sets
-/// its user.
+/// An exchange. As a command, creates the exchange unless one with equal settings exists, and adds
+/// its users.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Exchange {
     #[prost(string, tag = "1")]
@@ -84,9 +84,9 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
-    /// Like [`Binding::user`], for the route to the alternate exchange. Empty without that route.
-    #[prost(string, tag = "8")]
-    pub user: String,
+    /// Like [`Binding::users`], for the route to the alternate exchange. Empty without that route.
+    #[prost(string, repeated, tag = "8")]
+    pub users: Vec<String>,
 }
 
 /// A rule by which an exchange passes records on. The order of the fields is the sort order.
@@ -106,14 +106,14 @@ pub struct Binding {
     /// The headers for [`ExchangeKind::Headers`], and [`MATCH_ARGUMENT`].
     #[prost(btree_map = "string, string", tag = "5")]
     pub arguments: BTreeMap<String, String>,
-    /// The user on whose permissions the binding depends. Empty for none. The other fields identify
-    /// the binding, so this field must be the last one.
-    #[prost(string, tag = "6")]
-    pub user: String,
+    /// The users who have declared the binding. It needs the permissions of one of them, unless the
+    /// list is empty. The other fields identify the binding, so this field must be the last one.
+    #[prost(string, repeated, tag = "6")]
+    pub users: Vec<String>,
 }
 
 /// Adds or removes a binding. Succeeds if the binding is there already, or is gone already.
-/// Adding a binding again replaces its user.
+/// Adding a binding again adds its users.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetBinding {
     #[prost(message, required, tag = "1")]
@@ -217,8 +217,8 @@ impl Binding {
 
     /// Returns the fields that identify the binding.
     #[must_use]
-    pub fn without_user(&self) -> Self {
-        Self { user: String::new(), ..self.clone() }
+    pub fn without_users(&self) -> Self {
+        Self { users: Vec::new(), ..self.clone() }
     }
 
     /// Returns true if the headers of a record match the arguments.
@@ -323,10 +323,10 @@ impl Exchanges {
         found
     }
 
-    /// Returns the stored binding that differs from `binding` at most in its user.
+    /// Returns the stored binding that differs from `binding` at most in its users.
     pub fn find_binding(&self, binding: &Binding) -> Option<&Binding> {
-        let wanted = binding.without_user();
-        self.bindings_from(wanted.clone()).next().filter(|next| next.without_user() == wanted)
+        let wanted = binding.without_users();
+        self.bindings_from(wanted.clone()).next().filter(|next| next.without_users() == wanted)
     }
 
     pub fn has_binding(&self, binding: &Binding) -> bool {
@@ -344,14 +344,14 @@ impl Exchanges {
     /// it matches one of the routing `keys`.
     ///
     /// Each exchange sees the record once, so bindings may form a cycle. The record passes no
-    /// binding and reaches no alternate exchange for which `is_suspended(user, source,
+    /// binding and reaches no alternate exchange for which `is_suspended(users, source,
     /// destination)` is true.
     pub fn route(
         &self,
         exchange: &str,
         keys: &[&str],
         header: &HeaderLookup<'_>,
-        is_suspended: impl Fn(&str, &str, &str) -> bool,
+        is_suspended: impl Fn(&[String], &str, &str) -> bool,
     ) -> Route<'_> {
         let mut route = Route::default();
         let mut visited = BTreeSet::new();
@@ -365,10 +365,10 @@ impl Exchanges {
             route.is_delayed |= exchange.is_delayed;
             let mut matching = self.matching(exchange, keys, header);
             let count = matching.len();
-            matching.retain(|binding| !is_suspended(&binding.user, name, &binding.destination));
+            matching.retain(|binding| !is_suspended(&binding.users, name, &binding.destination));
             route.has_suspended |= matching.len() < count;
             if matching.is_empty() {
-                if is_suspended(&exchange.user, name, &exchange.alternate) {
+                if is_suspended(&exchange.users, name, &exchange.alternate) {
                     route.has_suspended = true;
                 } else {
                     pending.push(&exchange.alternate);
@@ -436,9 +436,12 @@ impl Exchanges {
         match self.get(&exchange.name).map(Cow::into_owned) {
             Some(known) => {
                 known.check_same(exchange)?;
-                if self.by_name.remove_mut(&known.name) {
+                let users = joined_users(&known.users, &exchange.users);
+                if users != known.users {
+                    self.check_space(exchange)?;
+                    self.by_name.remove_mut(&known.name);
                     self.bytes -= size_of(&known);
-                    self.insert(exchange.clone());
+                    self.insert(Exchange { users, ..known });
                 }
             }
             None => {
@@ -556,14 +559,20 @@ impl State {
         } else if self.groups.named(&binding.destination).is_none() {
             return Err(Rejection::UnknownGroup(binding.destination.clone()));
         }
-        if !self.exchanges.remove_binding(binding) {
-            self.exchanges.check_space(binding)?;
+        let mut joined = binding.clone();
+        if let Some(known) = self.exchanges.find_binding(binding) {
+            joined.users = joined_users(&known.users, &binding.users);
+            if joined == *known {
+                return Ok(0);
+            }
         }
+        self.exchanges.check_space(binding)?;
+        self.exchanges.remove_binding(binding);
         // This stores a predeclared exchange at its first binding.
         for exchange in exchanges {
             self.exchanges.insert(exchange);
         }
-        self.exchanges.insert_binding(binding.clone());
+        self.exchanges.insert_binding(joined);
         Ok(0)
     }
 
@@ -621,6 +630,19 @@ fn matches_words(pattern: &str, key: &str) -> bool {
         parts = later_parts.clone();
         words = later_words.clone();
     }
+}
+
+/// Returns the users of a route that is declared again.
+///
+/// DURABILITY: a route remembers all its users. Otherwise, a service that has moved to a new user
+/// would miss records as soon as the former user loses its permissions.
+fn joined_users(known: &[String], added: &[String]) -> Vec<String> {
+    if known.is_empty() || added.is_empty() {
+        // An administrator has declared the route, so it depends on no permission.
+        return Vec::new();
+    }
+    let all: BTreeSet<&String> = known.iter().chain(added).collect();
+    all.into_iter().cloned().collect()
 }
 
 #[cfg(test)]

@@ -53,15 +53,17 @@ pub(super) async fn declare(
     let request =
         api::CreateExchangeRequest { exchange: Some(exchange_of(client, &stored, declare)?) };
     if let Some(present) = present {
-        if let Err(error) = present.check_same(&exchange::exchange_of(request.exchange.clone())?) {
+        let mut declared = exchange::exchange_of(request.exchange.clone())?;
+        declared.users = suspension::users_of(client.route_user());
+        if let Err(error) = present.check_same(&declared) {
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
-        // A client that could create the exchange takes over a suspended route to its alternate.
-        let takes_over = suspension::of_alternate(&state, &present).is_some()
+        // A client that could create the exchange becomes a user of the route to its alternate.
+        let is_new_user = !exchange::is_created(&state, &declared)
             && client.has(Permission::Manage, &stored)
             && client.has(Permission::Read, &stored)
             && client.has(Permission::Write, &present.alternate);
-        if !takes_over {
+        if !is_new_user {
             return Ok(ExchangeDeclareOk {});
         }
     } else if name.starts_with(RESERVED_PREFIX) {
@@ -222,7 +224,8 @@ impl BindingChange<'_> {
         let state = context.state(Freshness::Linearizable).await?;
         let queue =
             if self.is_to_exchange { None } else { client.find_queue(&state, self.destination)? };
-        let stored = exchange::binding_of(binding.clone())?;
+        let mut stored = exchange::binding_of(binding.clone())?;
+        stored.users = suspension::users_of(client.route_user());
         if exchange::is_set(&state, &stored, self.is_removed) {
             return Ok(());
         }

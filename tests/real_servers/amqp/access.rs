@@ -352,3 +352,20 @@ async fn a_user_cannot_add_a_topic_to_the_dead_letter_route_of_another_user() {
         assert_eq!(result.is_ok(), queue == "own", "{result:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_stays_active_while_one_of_its_users_has_the_permissions() {
+    let mut site = Site::start().await;
+    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
+    let mut with_alternate = exchange("z", "direct");
+    with_alternate.arguments.set("alternate-exchange", "x");
+    for _ in 0..2 {
+        let mut user = site.user(&[(Manage, "*"), (Read, "*"), (Write, "*")]).await;
+        user.call(with_alternate.clone()).await.unwrap();
+        user.call(bind("x", "", "q")).await.unwrap();
+    }
+    for (user, expected) in [("user-1", Confirm::Stored), ("user-2", Confirm::Returned)] {
+        site.revoke(user, (Read, "*")).await;
+        assert_eq!(admin.publish("z", "", "").await, Ok(expected));
+    }
+}

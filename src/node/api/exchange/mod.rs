@@ -42,21 +42,26 @@ pub(crate) async fn create(
 ) -> Result<api::CreateExchangeResponse, Error> {
     let mut exchange = exchange_of(request.exchange)?;
     if !exchange.alternate.is_empty() {
-        exchange.user = user;
+        exchange.users = suspension::users_of(user);
     }
     let state = context.state(Freshness::Linearizable).await?;
-    let mut is_active = false;
     if let Some(known) = state.exchanges().get(&exchange.name) {
         known.check_same(&exchange)?;
-        is_active = suspension::of_alternate(&state, &known).is_none();
     }
-    if !is_active {
-        let exists =
-            |state: &State| state.exchanges().get(&exchange.name).as_deref() == Some(&exchange);
+    let exists = |state: &State| is_created(state, &exchange);
+    if !exists(&state) {
         let create = CommandKind::CreateExchange(exchange.clone());
         context.propose_until(call.deadline, create, exists).await?;
     }
     Ok(api::CreateExchangeResponse { exchange: Some(shown(&exchange)) })
+}
+
+/// Returns true if an equal exchange exists, whose route is active and has the same users already.
+pub(crate) fn is_created(state: &State, exchange: &Exchange) -> bool {
+    let Some(known) = state.exchanges().get(&exchange.name) else { return false };
+    known.check_same(exchange).is_ok()
+        && suspension::has_users(&known.users, &exchange.users)
+        && suspension::of_alternate(state, &known).is_none()
 }
 
 /// Serves a DeleteExchange request.
@@ -80,14 +85,14 @@ pub(crate) async fn delete(
     Ok(api::DeleteExchangeResponse {})
 }
 
-/// Serves a Bind request. `user` becomes the user of a new or a suspended binding.
+/// Serves a Bind request. `user` becomes a user of the binding.
 pub(crate) async fn bind(
     context: &Context,
     request: api::BindRequest,
     user: String,
     call: RequestContext,
 ) -> Result<api::BindResponse, Error> {
-    let binding = Binding { user, ..binding_of(request.binding)? };
+    let binding = Binding { users: suspension::users_of(user), ..binding_of(request.binding)? };
     let state = context.state(Freshness::Linearizable).await?;
     if !binding.is_to_exchange
         && let Some(queue) = state.groups().named(&binding.destination)
@@ -125,10 +130,14 @@ async fn set_binding(
     Ok(true)
 }
 
-/// Returns true if a binding to add is active already, or a binding to remove is gone already.
+/// Returns true if a binding to add is active and has its users, or a binding to remove is gone.
 pub(crate) fn is_set(state: &State, binding: &Binding, is_removed: bool) -> bool {
     match state.exchanges().find_binding(binding) {
-        Some(stored) => !is_removed && suspension::of_binding(state, stored).is_none(),
+        Some(stored) => {
+            !is_removed
+                && suspension::has_users(&stored.users, &binding.users)
+                && suspension::of_binding(state, stored).is_none()
+        }
         None => is_removed,
     }
 }
@@ -173,7 +182,7 @@ pub(crate) async fn list_bindings(
     });
     let mut response = api::ListBindingsResponse::default();
     let (bindings, next) = Page::beside(&response)
-        .take(found.map(Binding::without_user), page_size(request.page_size));
+        .take(found.map(Binding::without_users), page_size(request.page_size));
     response.bindings = bindings.into_iter().map(shown_binding).collect();
     if let Some(next) = next {
         response.next_page_token = BASE64_URL_SAFE_NO_PAD.encode(next.encode_to_vec());
@@ -203,7 +212,7 @@ pub(crate) fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Erro
         is_internal: given.internal,
         is_auto_deleted: given.auto_delete,
         is_transient: given.transient,
-        user: String::new(),
+        users: Vec::new(),
     })
 }
 
@@ -229,7 +238,7 @@ pub(crate) fn binding_of(given: Option<api::Binding>) -> Result<Binding, Error> 
         destination: given.destination,
         is_to_exchange: given.to_exchange,
         arguments: given.arguments.into_iter().collect(),
-        user: String::new(),
+        users: Vec::new(),
     })
 }
 

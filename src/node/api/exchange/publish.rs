@@ -82,8 +82,8 @@ pub(crate) fn route<'a>(
         return routed;
     }
     let exchange = stored_name(address.virtual_host, address.exchange);
-    let route = state.exchanges().route(&exchange, address.keys, header, |user, from, to| {
-        suspension::of(state, user, from, to).is_some()
+    let route = state.exchanges().route(&exchange, address.keys, header, |users, from, to| {
+        suspension::of(state, users, from, to).is_some()
     });
     routed.queues.extend(route.queues.iter().filter_map(|name| state.groups().named(name)));
     routed.is_delayed = route.is_delayed;

@@ -1,31 +1,48 @@
 //! Suspends the routes whose users have lost a permission. No I/O.
 //!
 //! A *route* is a binding, an alternate exchange, or the dead-letter route of a queue. It reads and
-//! writes records long after the request that has made it. So each route stores the name of its
-//! user, and passes no records while that user may not read the source or write the destination.
+//! writes records long after the request that has made it. So each route stores the names of its
+//! users, and passes no records while none of them may read the source and write the destination.
 //!
-//! DURABILITY: the routes of an unknown user stay active. Otherwise, queues would miss records
+//! DURABILITY: a route without a known user stays active. Otherwise, queues would miss records
 //! after the deletion of a person's account, or after a move to a cluster with other users.
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Binding, Exchange};
+use quipu_engine::cluster::command::{Binding, Exchange, User};
 use quipu_engine::group::{DeadLetterRoute, Group, user_of_generated};
 use quipu_protocol::proto::access::Permission;
 
 use crate::api::access::AccessError;
 use crate::api::group::admin::shown_route;
 
-/// Returns the missing permission that suspends a route of `user`, or `None` for an active route.
+/// Returns the missing permission that suspends a route of `users`, or `None` for an active route.
 pub(super) fn of(
     state: &State,
-    user: &str,
+    users: &[String],
     source: &str,
     destination: &str,
 ) -> Option<AccessError> {
-    if user.is_empty() {
-        return None;
+    let mut denial = None;
+    for user in users.iter().filter_map(|name| state.user(name)) {
+        denial = denial_of(user, source, destination);
+        if denial.is_none() {
+            break;
+        }
     }
-    let user = state.user(user)?;
+    denial
+}
+
+/// Returns true if a route of the `known` users need not remember the `added` ones.
+pub(super) fn has_users(known: &[String], added: &[String]) -> bool {
+    known.is_empty() || added.iter().all(|user| known.contains(user))
+}
+
+/// Returns the users of a new route. `user` is empty for a client that may do everything.
+pub(crate) fn users_of(user: String) -> Vec<String> {
+    if user.is_empty() { Vec::new() } else { vec![user] }
+}
+
+fn denial_of(user: &User, source: &str, destination: &str) -> Option<AccessError> {
     for (permission, name) in [(Permission::Read, source), (Permission::Write, destination)] {
         // A user needs no permission for its own queues with generated names.
         if !user.may(permission, name) && user_of_generated(name) != Some(user.name.as_str()) {
@@ -38,12 +55,12 @@ pub(super) fn of(
 
 /// Returns the missing permission that suspends a binding.
 pub(crate) fn of_binding(state: &State, binding: &Binding) -> Option<AccessError> {
-    of(state, &binding.user, &binding.source, &binding.destination)
+    of(state, &binding.users, &binding.source, &binding.destination)
 }
 
 /// Returns the missing permission that suspends the route to the alternate of an exchange.
 pub(crate) fn of_alternate(state: &State, exchange: &Exchange) -> Option<AccessError> {
-    of(state, &exchange.user, &exchange.name, &exchange.alternate)
+    of(state, &exchange.users, &exchange.name, &exchange.alternate)
 }
 
 /// Returns the missing permission that suspends a route for the dead letters of a queue.
@@ -52,22 +69,24 @@ pub(crate) fn of_dead_letters(
     queue: &Group,
     route: &DeadLetterRoute,
 ) -> Option<AccessError> {
+    let user = state.user(&route.user)?;
     let destination = destination_of(route);
     queue.topics.iter().find_map(|topic| {
         // The topics for the priorities of a queue count as the queue.
         let source = if queue.is_own_topic(topic) { &queue.name } else { topic };
-        of(state, &route.user, source, &destination)
+        denial_of(user, source, &destination)
     })
 }
 
 /// Returns true if a route depends on this user.
 pub(crate) fn has_route(state: &State, user: &str) -> bool {
     let mut routes = state.groups().iter().filter_map(|queue| queue.dead_letter_route.as_ref());
+    let has_user = |users: &[String]| users.iter().any(|name| name == user);
     let mut bindings = state.exchanges().bindings_from(Binding::default());
     let mut exchanges = state.exchanges().named_from("");
     routes.any(|it| it.user == user)
-        || bindings.any(|it| it.user == user)
-        || exchanges.any(|it| it.user == user)
+        || bindings.any(|it| has_user(&it.users))
+        || exchanges.any(|it| has_user(&it.users))
 }
 
 /// Returns true if a route of this user is suspended.
@@ -78,10 +97,11 @@ pub(crate) fn has_suspended_route(state: &State, user: &str) -> bool {
             return true;
         }
     }
+    let has_user = |users: &[String]| users.iter().any(|name| name == user);
     let mut bindings = state.exchanges().bindings_from(Binding::default());
     let mut exchanges = state.exchanges().named_from("");
-    bindings.any(|it| it.user == user && of_binding(state, it).is_some())
-        || exchanges.any(|it| it.user == user && of_alternate(state, it).is_some())
+    bindings.any(|it| has_user(&it.users) && of_binding(state, it).is_some())
+        || exchanges.any(|it| has_user(&it.users) && of_alternate(state, it).is_some())
 }
 
 /// Returns the name or the pattern for which a dead-letter route needs the permission to write.
