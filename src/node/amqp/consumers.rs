@@ -29,6 +29,7 @@ use super::dispatcher::{Consumer, Registration};
 use super::exception::{Code, Exception};
 use super::prefetch::Prefetch;
 use super::{call, count, queues};
+use crate::api::group::admin::check_cluster;
 use crate::api::queue::declared::{self, Membership};
 use crate::api::queue::receive::Found;
 use crate::api::{Error, Freshness};
@@ -390,6 +391,7 @@ pub(super) async fn readable_queue(
     client.may(method, Permission::Group, &client.stored(name)).await?;
     let queue = client.queue(&*client.context().state(Freshness::Linearizable).await?, name)?;
     client.check(method, &&needs_to_read(&queue)[..]).await?;
+    check_cluster(client.context(), &queue)?;
     declared::renew(client.context(), &queue).await?;
     Ok(queue)
 }
