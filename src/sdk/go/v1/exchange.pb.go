@@ -622,7 +622,7 @@ func (x *BindRequest) GetBinding() *Binding {
 // Response of Bind.
 type BindResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False if the binding was there already, and was not suspended.
+	// False if the binding was there already, was active, and has gained no user.
 	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

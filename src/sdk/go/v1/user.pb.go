@@ -752,9 +752,12 @@ func (x *AlterUserRequest) GetQuota() *Quota {
 type AlterUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The changed user.
-	User          *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	// True if a binding, an alternate exchange or a dead-letter route passes no records, because this
+	// user has made it and now lacks a permission for it.
+	HasSuspendedRoutes bool `protobuf:"varint,2,opt,name=has_suspended_routes,json=hasSuspendedRoutes,proto3" json:"has_suspended_routes,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *AlterUserResponse) Reset() {
@@ -792,6 +795,13 @@ func (x *AlterUserResponse) GetUser() *User {
 		return x.User
 	}
 	return nil
+}
+
+func (x *AlterUserResponse) GetHasSuspendedRoutes() bool {
+	if x != nil {
+		return x.HasSuspendedRoutes
+	}
+	return false
 }
 
 // Request of DeleteUser.
@@ -950,9 +960,10 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"\rrevoke_tokens\x18\x05 \x03(\tR\frevokeTokens\x12%\n" +
 	"\x0eadd_identities\x18\x06 \x03(\tR\raddIdentities\x12+\n" +
 	"\x11revoke_identities\x18\a \x03(\tR\x10revokeIdentities\x12%\n" +
-	"\x05quota\x18\b \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\"7\n" +
+	"\x05quota\x18\b \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\"i\n" +
 	"\x11AlterUserResponse\x12\"\n" +
-	"\x04user\x18\x01 \x01(\v2\x0e.quipu.v1.UserR\x04user\"'\n" +
+	"\x04user\x18\x01 \x01(\v2\x0e.quipu.v1.UserR\x04user\x120\n" +
+	"\x14has_suspended_routes\x18\x02 \x01(\bR\x12hasSuspendedRoutes\"'\n" +
 	"\x11DeleteUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x14\n" +
 	"\x12DeleteUserResponse2\xd1\x02\n" +

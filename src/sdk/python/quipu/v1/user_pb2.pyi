@@ -125,10 +125,12 @@ class AlterUserRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., grant: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., add_tokens: _Optional[_Iterable[_Union[NewToken, _Mapping]]] = ..., revoke_tokens: _Optional[_Iterable[str]] = ..., add_identities: _Optional[_Iterable[str]] = ..., revoke_identities: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ...) -> None: ...
 
 class AlterUserResponse(_message.Message):
-    __slots__ = ("user",)
+    __slots__ = ("user", "has_suspended_routes")
     USER_FIELD_NUMBER: _ClassVar[int]
+    HAS_SUSPENDED_ROUTES_FIELD_NUMBER: _ClassVar[int]
     user: User
-    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ...) -> None: ...
+    has_suspended_routes: bool
+    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ..., has_suspended_routes: bool = ...) -> None: ...
 
 class DeleteUserRequest(_message.Message):
     __slots__ = ("name",)
