@@ -7,8 +7,8 @@ use quipu_testing::tls::{authorities, files};
 use quipu_testing::{Servers, temp_dir};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
-    DnType, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair, NameConstraints, RevokedCertParams,
-    SanType, SerialNumber, date_time_ymd,
+    DnType, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, NameConstraints,
+    RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 use tempfile::TempDir;
 
@@ -166,4 +166,45 @@ async fn an_authority_with_a_new_key_has_a_list_for_each_key() {
         assert_eq!(site.user_of(&[&own]).await.as_deref(), Some("ops"));
     }
     assert_eq!(site.user_of(&[&revoked]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_with_a_malformed_certificate_is_refused() {
+    let root = Certificate::authority("company", None);
+    let own = root.issue("ops.example.org", Vec::new());
+    let mut malformed = Certificate::authority("team", Some(&root));
+    "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n".clone_into(&mut malformed.pem);
+    let site = Site::start(&[&root], &[]).await;
+    assert_eq!(site.user_of(&[&own]).await.as_deref(), Some("ops"));
+    assert_eq!(site.user_of(&[&own, &malformed]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_further_certificate_in_the_chain_hides_no_revocation() {
+    let root = Certificate::authority("company", None);
+    let [kept, revoked] = [(); 2].map(|()| root.issue("ops.example.org", Vec::new()));
+    let future =
+        Certificate::new("company", None, |params| params.not_before = date_time_ymd(3000, 1, 1));
+    let site = Site::start(&[&root], &[root.revoke(&[&revoked])]).await;
+    assert_eq!(site.user_of(&[&kept, &future]).await.as_deref(), Some("ops"));
+    assert_eq!(site.user_of(&[&revoked, &future]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_counts_although_no_trusted_authority_may_sign_it() {
+    let [root, absent] = ["company", "absent"].map(|name| Certificate::authority(name, None));
+    let bad = Certificate::authority("bad", Some(&absent));
+    let mut team = Certificate::new("team", Some(&root), |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    });
+    // The certificate keeps its usage. With that usage, rcgen would sign no list.
+    team.params.key_usages.clear();
+    let [kept, revoked, below_bad] =
+        [&team, &team, &bad].map(|issuer| issuer.issue("ops.example.org", Vec::new()));
+    let lists = [team.revoke(&[&revoked]), absent.revoke(&[&bad])];
+    let site = Site::start(&[&root, &team, &bad], &lists).await;
+    assert_eq!(site.user_of(&[&kept]).await.as_deref(), Some("ops"));
+    assert_eq!(site.user_of(&[&revoked]).await, None);
+    assert_eq!(site.user_of(&[&below_bad]).await, None);
 }
