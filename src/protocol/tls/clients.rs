@@ -1,14 +1,14 @@
 //! Verifies client certificates with `clients.crt` and `clients.crl`.
 //!
-//! The TLS library does the checks. Used plainly, it would accept two usual kinds of files and then
-//! ignore revocations:
+//! The TLS library checks the chains, but this module looks up the revocations. The library uses
+//! only the first list with the name of an issuer. It also reports only one error for all possible
+//! chains, so a client could hide a revocation behind the error of a further certificate.
 //!
-//! * It uses only the first list with the name of an issuer. A newer list, or the list of an
-//!   authority's new key, can follow. So each list gets a verifier of its own.
-//! * It trusts each certificate in `clients.crt` without looking at a list. So an authority whose
-//!   issuer is in that file, too, is only offered as a part of chains.
+//! The signatures of the lists are not checked: the operator provides the lists, and they can only
+//! take access away. An authority whose issuer is in `clients.crt`, too, is only offered as a part
+//! of chains, so that the revocation of that issuer counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -33,8 +33,7 @@ use super::{TlsError, provider};
 pub(super) struct ClientVerifier {
     /// Checks all but the revocations.
     chains: Arc<dyn ClientCertVerifier>,
-    /// One verifier for each revocation list.
-    lists: Vec<Arc<dyn ClientCertVerifier>>,
+    revocations: Revocations,
     /// All certificates in `clients.crt`, their names, and those that are not trusted by
     /// themselves.
     authorities: Vec<CertificateDer<'static>>,
@@ -45,45 +44,59 @@ pub(super) struct ClientVerifier {
     pub(super) lists_expire_ms: Option<i64>,
 }
 
+/// The serial numbers of the revoked certificates, by the encoded name of their issuer.
+#[derive(Debug, Default)]
+struct Revocations(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+
 /// The names of a revoked certificate, for the audit log.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate for {0:?}, or one of its authorities, is revoked")]
 struct Revoked(Vec<String>);
 
 impl ClientVerifier {
-    /// Returns `None` without `clients.crt`.
+    /// Returns `None` without `clients.crt`, or if all of its authorities are revoked.
     pub(super) fn new(files: &Files) -> Result<Option<Self>, TlsError> {
         let Some(pem) = &files.client_authorities else { return Ok(None) };
         let subjects = roots(pem).map_err(invalid(CLIENT_AUTHORITIES))?.subjects();
         let authorities: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let authorities = authorities.map_err(invalid(CLIENT_AUTHORITIES))?;
+        let lists = read_lists(files)?;
+        let revocations = Revocations::new(&lists)?;
+        let mut has_revoked_anchor = false;
         let mut anchors = RootCertStore::empty();
         let mut intermediates = Vec::new();
         for authority in &authorities {
             if has_issuer_among(authority, &authorities) {
                 intermediates.push(authority.clone());
+            } else if revocations.contains(authority) && !is_root(authority) {
+                has_revoked_anchor = true;
             } else {
                 anchors.add(authority.clone()).map_err(invalid(CLIENT_AUTHORITIES))?;
             }
         }
+        if has_revoked_anchor && anchors.is_empty() {
+            // After an error, a running node would continue to trust the revoked authority.
+            return Ok(None);
+        }
         let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(anchors), provider());
         let chains = builder.clone().build().map_err(invalid(CLIENT_AUTHORITIES))?;
 
-        let revocation_lists = read_lists(files)?;
-        let mut lists = Vec::new();
-        for list in &revocation_lists {
-            // A list says nothing about the certificates of other authorities.
-            let verifier =
-                builder.clone().with_crls([list.clone()]).allow_unknown_revocation_status();
-            lists.push(verifier.build().map_err(|error| {
-                TlsError(format!(
-                    "{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with \
-                     a CRL number"
-                ))
-            })?);
-        }
-        let lists_expire_ms = first_expiry_ms(&revocation_lists);
-        Ok(Some(Self { chains, lists, authorities, subjects, intermediates, lists_expire_ms }))
+        let lists_expire_ms = first_expiry_ms(&lists);
+        // The library refuses the lists whose entries have another meaning, such as indirect lists.
+        builder.with_crls(lists).build().map_err(|error| {
+            TlsError(format!(
+                "{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with a CRL \
+                 number"
+            ))
+        })?;
+        Ok(Some(Self {
+            chains,
+            revocations,
+            authorities,
+            subjects,
+            intermediates,
+            lists_expire_ms,
+        }))
     }
 
     /// Returns the names that count in the first certificate of a chain.
@@ -125,17 +138,21 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if parse(own).is_none() || others.iter().any(|other| parse(other).is_none()) {
+            // The library has another parser. If it accepted this chain, this module could miss a
+            // revocation or a name constraint.
+            return Err(CertificateError::BadEncoding.into());
+        }
         let others: Vec<_> = others.iter().chain(&self.intermediates).cloned().collect();
         let verified = self.chains.verify_client_cert(own, &others, now)?;
-        for list in &self.lists {
-            // The chain is valid, so another error means that the list is from another key with the
-            // issuer's name.
-            if let Err(Error::InvalidCertificate(CertificateError::Revoked)) =
-                list.verify_client_cert(own, &others, now)
-            {
-                let revoked = OtherError(Arc::new(Revoked(self.names_of(own, &others))));
-                return Err(CertificateError::Other(revoked).into());
-            }
+        // An authority can have a new certificate beside a revoked one, so one chain is enough.
+        let mut unrevoked = others.clone();
+        unrevoked.retain(|other| !self.revocations.contains(other));
+        let has_chain = unrevoked.len() == others.len()
+            || self.chains.verify_client_cert(own, &unrevoked, now).is_ok();
+        if !has_chain || self.revocations.contains(own) {
+            let revoked = OtherError(Arc::new(Revoked(self.names_of(own, &others))));
+            return Err(CertificateError::Other(revoked).into());
         }
         Ok(verified)
     }
@@ -163,6 +180,26 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
+impl Revocations {
+    fn new(lists: &[CertificateRevocationListDer<'_>]) -> Result<Self, TlsError> {
+        let mut revocations = Self::default();
+        for list in lists {
+            let (_, list) = parse_x509_crl(list).map_err(invalid(REVOCATION_LISTS))?;
+            let serials = revocations.0.entry(list.issuer().as_raw().to_vec()).or_default();
+            for entry in list.iter_revoked_certificates() {
+                serials.insert(entry.raw_serial().to_vec());
+            }
+        }
+        Ok(revocations)
+    }
+
+    fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        let Some(certificate) = parse(certificate) else { return false };
+        let serials = self.0.get(certificate.issuer().as_raw());
+        serials.is_some_and(|serials| serials.contains(certificate.raw_serial()))
+    }
+}
+
 /// Describes why a client certificate is refused.
 pub(super) fn describe(cause: &CertificateError) -> String {
     match cause {
@@ -175,6 +212,12 @@ pub(super) fn describe(cause: &CertificateError) -> String {
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     Some(parse_x509_certificate(certificate).ok()?.1)
+}
+
+/// Returns true if an authority is its own issuer. Its serial number may be that of a certificate
+/// which it has issued, so its own list does not revoke it.
+fn is_root(authority: &CertificateDer<'_>) -> bool {
+    parse(authority).is_some_and(|it| it.issuer().as_raw() == it.subject().as_raw())
 }
 
 fn has_issuer_among(authority: &CertificateDer<'_>, all: &[CertificateDer<'_>]) -> bool {

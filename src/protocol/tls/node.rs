@@ -145,7 +145,7 @@ impl NodeTls {
         certificate: &ClientCertificate,
     ) -> Result<Arc<[String]>, TlsError> {
         let Some(verifier) = self.current().client_verifier.clone() else {
-            return Err(TlsError(format!("{CLIENT_AUTHORITIES} was removed")));
+            return Err(TlsError(format!("{CLIENT_AUTHORITIES} was removed, or is revoked")));
         };
         let current = Arc::downgrade(&verifier);
         let mut accepted = certificate.accepted.lock().expect("no thread panics with the lock");
