@@ -11,8 +11,8 @@ use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, Descri
 use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, FindProblemsRequest, Grant, LogRecord,
-    MaxLength, OffsetSpec, Permission, PublishRequest, SubscribeRequest,
+    AlterGroupRequest, AlterUserRequest, CreateUserRequest, DeleteUserRequest, FindProblemsRequest,
+    Grant, LogRecord, MaxLength, OffsetSpec, Permission, PublishRequest, SubscribeRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
@@ -157,6 +157,23 @@ async fn a_generated_queue_belongs_to_its_user() {
     assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
     site.revoke("user-1", (Read, "x")).await;
     assert_eq!(owner.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_needs_the_permissions_for_the_queues_and_routes_of_its_name() {
+    let mut site = Site::start().await;
+    let to_bind = [(Read, "x"), (Write, "q")];
+    site.user(&to_bind).await.call(bind("x", "", "q")).await.unwrap();
+    site.user(&to_bind).await.declare(QueueDeclare::default()).await.unwrap();
+    let to_consume = [(Read, "amq.gen-*"), (Group, "amq.gen-*")];
+    for (name, text, needs) in [("user-1", "suspend", to_bind), ("user-2", "amq.gen-", to_consume)]
+    {
+        site.admin.call(DeleteUserRequest { name: name.to_owned() }).await.unwrap();
+        let request = CreateUserRequest { name: name.to_owned(), ..Default::default() };
+        let refused = site.admin.call(request).await.unwrap_err();
+        assert!(refused.to_string().contains(text), "{refused}");
+        create_user(&site.admin, name, &needs).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
