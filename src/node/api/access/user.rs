@@ -2,6 +2,7 @@
 
 use quipu_engine::cluster::command::{CommandKind, Grant, Quota, SetUser, User, UserToken};
 use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::user_of_generated;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::{ADMIN, Scram, token_id};
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{AccessError, View};
 use crate::api::convert::{check_group_name, check_name};
-use crate::api::exchange::suspension::{has_route, has_suspended_route};
+use crate::api::exchange::suspension::{has_route, has_suspended_route, suspended_by_new};
 use crate::api::limits::quota::RATE_MIN;
 use crate::api::page::Page;
 use crate::api::{Context, Error, Freshness};
@@ -197,6 +198,11 @@ async fn change(
                  revoke --help`"
             )));
         }
+        if before.is_none()
+            && let Some(user) = &after
+        {
+            check_former_user(&state, user)?;
+        }
         let new_identities = match &after {
             Some(user) => new_identities_of(&state, user)?,
             None => Vec::new(),
@@ -207,6 +213,33 @@ async fn change(
             changed => return changed.map(|_| after),
         }
     }
+}
+
+/// Fails if a new user would get messages of a former user of the same name without a permission,
+/// or would suspend a route of that user.
+fn check_former_user(state: &State, user: &User) -> Result<(), Error> {
+    let name = &user.name;
+    // No other connection can use an exclusive queue.
+    for group in state.groups().iter().filter(|group| !group.is_temporary()) {
+        let queue = &group.name;
+        if user_of_generated(queue) != Some(name.as_str()) {
+            continue;
+        }
+        if !user.may(Permission::Read, queue) || !user.may(Permission::Group, queue) {
+            return Err(Error::Precondition(format!(
+                "the new user would get the queue {queue} of a former user {name}; choose another \
+                 name, delete the queue, or create the user with --read and --group for the queue"
+            )));
+        }
+    }
+    if let Some((source, destination)) = suspended_by_new(state, user) {
+        return Err(Error::Precondition(format!(
+            "the new user would suspend a route that a former user {name} has made; choose another \
+             name, remove the route, or use `quipu user create` with --read '{source}' --write \
+             '{destination}'"
+        )));
+    }
+    Ok(())
 }
 
 /// Validates the identities in a request. Returns them sorted and without duplicates.

@@ -69,13 +69,47 @@ pub(crate) fn of_dead_letters(
     queue: &Group,
     route: &DeadLetterRoute,
 ) -> Option<AccessError> {
-    let user = state.user(&route.user)?;
+    denial_of_dead_letters(state.user(&route.user)?, queue, route)
+}
+
+fn denial_of_dead_letters(
+    user: &User,
+    queue: &Group,
+    route: &DeadLetterRoute,
+) -> Option<AccessError> {
     let destination = destination_of(route);
     queue.topics.iter().find_map(|topic| {
         // The topics for the priorities of a queue count as the queue.
         let source = if queue.is_own_topic(topic) { &queue.name } else { topic };
         denial_of(user, source, &destination)
     })
+}
+
+/// Returns the source and the destination of an active route that the creation of `user` would
+/// suspend, because a former user of the same name has made the route.
+pub(crate) fn suspended_by_new(state: &State, user: &User) -> Option<(String, String)> {
+    let would_suspend = |users: &[String], source: &str, destination: &str| {
+        users.contains(&user.name)
+            && users.iter().all(|name| state.user(name).is_none())
+            && denial_of(user, source, destination).is_some()
+    };
+    for binding in state.exchanges().bindings_from(Binding::default()) {
+        if would_suspend(&binding.users, &binding.source, &binding.destination) {
+            return Some((binding.source.clone(), binding.destination.clone()));
+        }
+    }
+    for exchange in state.exchanges().named_from("") {
+        if would_suspend(&exchange.users, &exchange.name, &exchange.alternate) {
+            return Some((exchange.name.clone(), exchange.alternate.clone()));
+        }
+    }
+    for queue in state.groups().iter() {
+        let Some(route) = &queue.dead_letter_route else { continue };
+        if route.user == user.name && denial_of_dead_letters(user, queue, route).is_some() {
+            return Some((queue.topics.join(","), destination_of(route)));
+        }
+    }
+    None
 }
 
 /// Returns true if a route depends on this user.
