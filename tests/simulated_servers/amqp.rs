@@ -374,6 +374,27 @@ async fn consumers_on_different_nodes_share_a_light_load() {
 }
 
 #[apply(simulated)]
+async fn a_full_queue_keeps_no_published_record_from_other_queues() {
+    let refusing = Table::default().with("x-max-length", 1).with("x-overflow", "reject-publish");
+    let (cluster, mut client) = start(1, refusing).await;
+    publish(&mut client, &["earlier"]).await;
+    client.declare(durable("healthy", Table::default())).await.unwrap();
+    client.call(exchange("events", "direct")).await.unwrap();
+    let mut request = PublishRequest { exchange: "events".to_owned(), records: Vec::new() };
+    for queue in [JOBS, "healthy"] {
+        client.call(bind("events", queue, queue)).await.unwrap();
+        request.records.push(LogRecord { key: Some(queue.into()), ..Default::default() });
+    }
+    // The refusal arrives while the other copy still waits for an earlier batch.
+    cluster.nodes[0].disk.slow_down(Duration::from_millis(200));
+    let producer = cluster.client();
+    for _ in 0..20 {
+        producer.call(request.clone()).await.unwrap_err();
+    }
+    assert_eq!(client.drain("healthy").await.unwrap().len(), 20);
+}
+
+#[apply(simulated)]
 async fn a_full_queue_causes_no_repeated_dead_letters_in_other_queues() {
     let (_cluster, mut client) =
         start(1, Table::default().with("x-dead-letter-exchange", "dlx")).await;
