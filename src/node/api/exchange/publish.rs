@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use prost::Message as _;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{HeaderLookup, Rejection, State};
@@ -164,8 +164,11 @@ pub(crate) async fn publish(
     }
     let unroutable = queue_counts.iter().filter(|count| **count == 0).count();
     add(&context.counters().unroutable, unroutable as u64);
-    match timeout_at(call.deadline, try_join_all(storing)).await {
-        Ok(Ok(_)) => Ok(api::PublishResponse { queue_counts }),
+    // A return at the first error would cancel waiting copies, so one user's full queue would keep
+    // records from the queues of other users.
+    let outcomes = timeout_at(call.deadline, join_all(storing)).await;
+    match outcomes.map(|all| all.into_iter().collect::<Result<(), Error>>()) {
+        Ok(Ok(())) => Ok(api::PublishResponse { queue_counts }),
         // A client repeats a request that had no effect, so only the error of a single copy counts
         // as it is.
         Ok(Err(error)) if queue_counts.iter().sum::<u32>() == 1 => Err(error),
