@@ -1161,6 +1161,13 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
     producer.send(&record).await.unwrap().await.expect("the producer follows");
     let offsets = admins[1].list_offsets("orders", vec![], OffsetSpec::Latest).await.unwrap();
     assert_eq!(offsets[0].offset, 2);
+
+    // A cluster that refuses the token of the link is not lost.
+    admins[0].call(api::DeleteUserRequest { name: name() }).await.unwrap();
+    wait_for("the refusal", async || admins[1].describe_link("hq").await.ok()?.origin_error).await;
+    let forget = api::DeleteLinkRequest { name: "hq".to_owned(), forget: true };
+    let refused = admins[1].call(forget).await.unwrap_err().to_string();
+    assert!(refused.contains("is not lost"), "{refused}");
 }
 
 /// Otherwise anyone who reaches the port for nodes could create an administrator, who stays.

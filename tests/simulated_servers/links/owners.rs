@@ -440,7 +440,10 @@ async fn copies_accept_records_after_their_origin_is_forgotten() {
     let forget = DeleteLinkRequest { name: LINK.to_owned(), forget: true };
     let refused = client.call(forget.clone()).await.unwrap_err();
     assert_eq!(refused.reason(), ErrorReason::FailedPrecondition, "the origin answers");
+    let name = origin.client().describe_cluster().await.unwrap().cluster_id;
     origin.node(1).kill();
+    let refused = client.call(DeleteLinkRequest { name, forget: true }).await.unwrap_err();
+    assert_eq!(refused.reason(), ErrorReason::FailedPrecondition, "the link would stay");
     client.call(forget).await.unwrap();
     assert!(!is_owner(&client, "orders").await);
     let topic = client.list_topics("").await.unwrap().remove(0);
