@@ -22,13 +22,13 @@ use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig, OffsetSpec};
 use quipu_engine::cluster::command::{CommandKind, HandOver, HandOverPhase, Id, Link, MovingTopic};
 use quipu_engine::cluster::{Rejection, State};
-use quipu_protocol::proto::v1::{self as api, ErrorReason, MirroredPartition};
+use quipu_protocol::proto::v1::{self as api, MirroredPartition};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::follow::follow_groups;
-use super::partner::{Origin, client_config, connect, unreachable};
+use super::partner::{Origin, client_config, connect, is_refusal, unreachable};
 use super::rules::{
     self, command_for, has_all_partitions, lost_by_move, next_command, release, request_of,
     sealed_topics, step_of,
@@ -311,12 +311,7 @@ async fn check_owners_are_lost(state: &State, request: &api::HandOverRequest) ->
         let is_owner = match Origin::of(&client).await {
             Ok(other) => rules::owns(&other.topics, owner.topic),
             // A cluster that refuses the request is running, and can still be the owner.
-            Err(error) => matches!(
-                error.reason(),
-                ErrorReason::TlsRequired
-                    | ErrorReason::InvalidToken
-                    | ErrorReason::PermissionDenied
-            ),
+            Err(error) => is_refusal(&error),
         };
         if is_owner {
             let servers = cluster.servers.join(", ");

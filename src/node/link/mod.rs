@@ -45,7 +45,7 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use self::follow::existing_topics;
-use self::partner::{Origin, client_config, connect, unreachable};
+use self::partner::{Origin, client_config, connect, is_refusal, unreachable};
 use self::rules::{Counterpart, counterpart, selected};
 use crate::api::access::View;
 use crate::api::page::Page;
@@ -285,8 +285,25 @@ async fn forget(
     let Some(lost) = id.and_then(|id| state.cluster(id)) else {
         return Err(Rejection::UnknownLink(name).into());
     };
-    let access = link.and_then(|link| link.access.as_ref());
-    if Origin::describe_within(RELEASE_TIMEOUT, &lost.servers, access).await.is_ok() {
+    if link.is_none()
+        && let Some(remaining) = state.links().find(|other| other.cluster == lost.id)
+    {
+        return Err(Error::Precondition(format!(
+            "link {0} still copies that cluster; run `quipu link delete {0} --forget`",
+            remaining.name
+        )));
+    }
+    let config = client_config(&lost.servers, link.and_then(|link| link.access.as_ref()));
+    let described = match Client::new(ClientConfig { timeout: RELEASE_TIMEOUT, ..config }) {
+        Ok(client) => Origin::of(&client).await,
+        Err(error) => Err(error),
+    };
+    let is_running = match described {
+        // A new cluster can have the addresses of the lost cluster.
+        Ok(origin) => origin.cluster == lost.id.uuid(),
+        Err(error) => is_refusal(&error),
+    };
+    if is_running {
         return Err(Error::Precondition(format!(
             "the cluster at {} answers, so it is not lost; without `--forget`, only the link is \
              deleted",

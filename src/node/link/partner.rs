@@ -196,6 +196,14 @@ impl Origin {
     }
 }
 
+/// Returns true if another cluster is running, but has refused the credentials of a call.
+pub(super) fn is_refusal(error: &client::Error) -> bool {
+    matches!(
+        error.reason(),
+        ErrorReason::TlsRequired | ErrorReason::InvalidToken | ErrorReason::PermissionDenied
+    )
+}
+
 /// Turns the error of a call to the cluster at `servers` into an error that tells the operator
 /// whether that cluster refuses the link or does not answer.
 pub(super) fn unreachable(servers: &[String], error: &client::Error) -> Error {
