@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::amqp;
 use crate::cluster::Cluster;
-use crate::links::owners::{promote, start};
+use crate::links::owners::{promote, reopen, start};
 use crate::links::{self, LINK, group, link_to, produce};
 
 /// A time in which the background tasks of both clusters notice a change.
@@ -157,4 +157,40 @@ async fn dead_letters_wait_until_their_destination_has_moved_too() {
 
     promote(&copy, false).await;
     assert_eq!(queues::value(&queues::next(&copy, "parked").await), "0");
+}
+
+#[apply(simulated)]
+async fn a_queue_gets_all_new_records_of_a_reopened_copy() {
+    let [mut lost, other] = start().await;
+    let origin = lost.client();
+    let copy = other.client();
+    copy.alter_link(links::pause(true)).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    produce(&origin, "orders", 100..200).await;
+    let queue = api::CreateGroupRequest {
+        start: Some(GroupStart::At(OffsetSpec::Latest).into()),
+        ..queue_of("jobs", &["orders"])
+    };
+    origin.create_group(queue).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    lost.node(1).kill();
+
+    copy.call(api::DeleteLinkRequest { name: LINK.into(), forget: true }).await.unwrap();
+    reopen(&copy).await;
+    produce(&copy, "orders", 200..400).await;
+    assert_eq!(queues::value(&queues::next(&copy, "jobs").await), "200");
+}
+
+#[apply(simulated)]
+async fn the_time_in_a_lost_cluster_does_not_count_as_idle() {
+    let [home, mut lost] = start().await;
+    let expiring = api::CreateGroupRequest { idle_expiry_ms: 60_000, ..group("billing") };
+    home.client().create_group(expiring).await.unwrap();
+    promote(&lost.client(), false).await;
+    sleep(Duration::from_secs(55)).await;
+    lost.node(1).kill();
+
+    reopen(&home.client()).await;
+    sleep(2 * SETTLE_TIME).await;
+    home.client().describe_group("billing").await.unwrap();
 }

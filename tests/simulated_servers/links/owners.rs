@@ -53,7 +53,7 @@ pub async fn promote(client: &Client, force: bool) {
     links::promote(client, request).await;
 }
 
-async fn reopen(client: &Client) {
+pub async fn reopen(client: &Client) {
     let topic_id = client.describe_topic("orders").await.unwrap().id;
     let topics = vec![MovingTopic { topic_id, ..Default::default() }];
     let step = HandOverStep::Reopen.into();
