@@ -440,6 +440,10 @@ pub struct ChangeRoles {
     /// The other cluster, with its current addresses.
     #[prost(message, optional, tag = "2")]
     pub cluster: Option<RemoteCluster>,
+    /// The high watermarks of the topics that an operator reopens. No group starts after these
+    /// offsets, and the idle time of the groups begins again. Empty in older logs.
+    #[prost(message, repeated, tag = "3")]
+    pub reopened: Vec<TopicStartOffsets>,
 }
 
 /// An event for the role of a topic.

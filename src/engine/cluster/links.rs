@@ -239,6 +239,7 @@ impl State {
     pub(super) fn change_roles(
         &mut self,
         change: &ChangeRoles,
+        time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
         // All changes are checked first, so that a rejected command changes nothing.
         let mut roles = Vec::new();
@@ -267,6 +268,12 @@ impl State {
         self.move_groups(&moved);
         let opened: Vec<_> = opened.iter().filter_map(|id| self.topics.get(id)).collect();
         self.groups.reopen(&opened);
+        for latest in &change.reopened {
+            self.limit_offsets(latest);
+            if let Some(topic) = self.topics.get(&latest.topic) {
+                self.groups.restart_idle_time(topic, time_ms);
+            }
+        }
         Ok(0)
     }
 

@@ -287,7 +287,7 @@ impl State {
             CommandKind::OpenMirrors(open) => self.open_mirrors(open, time_ms),
             CommandKind::RecordTime(record) => self.record_time(*record),
             CommandKind::SetRebalance(set) => self.set_rebalance(*set),
-            CommandKind::ChangeRoles(change) => self.change_roles(change),
+            CommandKind::ChangeRoles(change) => self.change_roles(change, time_ms),
             CommandKind::SetCluster(cluster) => self.set_cluster(cluster),
             CommandKind::AllocateProducerIds(allocate) => {
                 let first = self.next_producer_id.max(allocate.first);

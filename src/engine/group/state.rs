@@ -219,6 +219,16 @@ impl Groups {
         }
     }
 
+    /// Lets the idle time of the groups of a reopened topic begin again, because their clients were
+    /// in another cluster.
+    pub(crate) fn restart_idle_time(&mut self, topic: &Topic, time_ms: i64) {
+        for group in self.by_id.values_mut() {
+            if reads(group, topic) && group.idle_since_ms < time_ms {
+                Arc::make_mut(group).idle_since_ms = time_ms;
+            }
+        }
+    }
+
     /// Creates a group of another cluster whose topics are taken over. If it exists since an
     /// earlier hand-over, adds its start offsets for further topics. A local group with its name is
     /// kept.

@@ -29,6 +29,7 @@ use uuid::Uuid;
 
 use super::follow::follow_groups;
 use super::partner::{Origin, client_config, connect, is_refusal, unreachable};
+use super::promote::high_watermarks;
 use super::rules::{
     self, command_for, has_all_partitions, lost_by_move, next_command, release, request_of,
     sealed_topics, step_of,
@@ -281,7 +282,15 @@ pub(crate) async fn respond(
     if request.step() == api::HandOverStep::Reopen {
         check_owners_are_lost(&state, &request).await?;
     }
-    let accepted = match command_for(&state, &request)? {
+    let mut command = command_for(&state, &request)?;
+    if request.step() == api::HandOverStep::Reopen
+        && let Some(CommandKind::ChangeRoles(roles)) = &mut command
+    {
+        // As in a forced move, the topics can lack the last records of their lost owner.
+        let ids: Vec<Id> = roles.changes.iter().map(|change| change.topic).collect();
+        roles.reopened = high_watermarks(context, &ids).await?;
+    }
+    let accepted = match command {
         None => true,
         Some(command) => match context.propose(command).await {
             Ok(_) => true,

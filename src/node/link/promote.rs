@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quipu_engine::cluster::command::{
-    CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
+    CommandKind, HandOver, HandOverPhase, Id, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
@@ -355,7 +355,8 @@ fn in_progress() -> Error {
 
 /// Makes copies accept records without the origin.
 async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(), Error> {
-    let latest_starts = high_watermarks(context, &hand_over.topics).await?;
+    let ids: Vec<Id> = hand_over.topics.iter().map(|moving| moving.id).collect();
+    let latest_starts = high_watermarks(context, &ids).await?;
     let open = OpenMirrors {
         link: link.name.clone(),
         hand_over,
@@ -368,14 +369,14 @@ async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(),
 
 /// Returns the high watermarks of copies. A partition without a leader gets the largest offset,
 /// because that partition must not prevent the fail-over of all other partitions.
-async fn high_watermarks(
+pub(super) async fn high_watermarks(
     context: &Context,
-    moving: &[MovingTopic],
+    ids: &[Id],
 ) -> Result<Vec<TopicStartOffsets>, Error> {
     let state = context.local_state()?;
     let mut partitions = Vec::new();
-    for copy in moving {
-        if let Some(topic) = state.topic(copy.id) {
+    for id in ids {
+        if let Some(topic) = state.topic(*id) {
             partitions.extend(partitions_of(topic));
         }
     }

@@ -434,7 +434,10 @@ pub(crate) fn command_for(
         if changes.is_empty() {
             return Ok(None);
         }
-        return Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster: None })));
+        return Ok(Some(CommandKind::ChangeRoles(ChangeRoles {
+            changes,
+            ..ChangeRoles::default()
+        })));
     }
     let token = parse_id(&request.token, "token")?;
     let cluster = parse_id(&request.cluster_id, "cluster_id")?;
@@ -467,7 +470,7 @@ pub(crate) fn command_for(
         return Ok(None);
     }
     let cluster = Some(RemoteCluster { id: cluster, servers: request.addresses.clone() });
-    Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster })))
+    Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster, reopened: Vec::new() })))
 }
 
 /// Parses the id in a field of a request.
@@ -516,7 +519,7 @@ pub(crate) fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
 pub(crate) fn release(topic: Id, token: Id) -> CommandKind {
     let event = Some(RoleEvent::Release(token));
     let changes = vec![RoleChange { topic, event }];
-    CommandKind::ChangeRoles(ChangeRoles { changes, cluster: None })
+    CommandKind::ChangeRoles(ChangeRoles { changes, ..ChangeRoles::default() })
 }
 
 #[cfg(test)]
@@ -542,7 +545,10 @@ mod tests {
         ];
         let change = |event| {
             let change = RoleChange { topic: TOPIC, event: Some(event) };
-            CommandKind::ChangeRoles(ChangeRoles { changes: vec![change], cluster: None })
+            CommandKind::ChangeRoles(ChangeRoles {
+                changes: vec![change],
+                ..ChangeRoles::default()
+            })
         };
         let node = Node { id: 1, version: "0.1.0".to_owned(), ..Node::default() };
         let node = RegisterNode { node, is_initial: true, replaces: None };

@@ -211,7 +211,7 @@ fn a_link_can_be_deleted_when_the_topics_of_its_hand_over_are_gone() {
 
 fn change(id: Id, event: RoleEvent) -> CommandKind {
     let changes = vec![RoleChange { topic: id, event: Some(event) }];
-    CommandKind::ChangeRoles(ChangeRoles { changes, cluster: None })
+    CommandKind::ChangeRoles(ChangeRoles { changes, ..ChangeRoles::default() })
 }
 
 fn seal_for(cluster: u64) -> Seal {
