@@ -16,13 +16,14 @@ use quipu::kafka::messages::groups::{
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse, TopicPartitions,
 };
+use quipu::proto::v1::CreateGroupRequest;
 use quipu_testing::kafka::{Client, settle};
 use quipu_testing::wait_for;
 
 use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::cluster::Cluster;
-use crate::links::owners;
+use crate::links::{link_to, owners, wait_for_link};
 
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
@@ -459,4 +460,28 @@ async fn members_stop_when_their_group_moves_to_another_cluster() {
     let mut member = ClassicMember::new(&new).await;
     member.join().await;
     assert_eq!((member.committed().await, member.commit(60).await), (50, 0));
+}
+
+/// With `retention=consumed`, the topic would otherwise delete the unread records of the group.
+#[apply(simulated)]
+async fn a_group_moves_back_with_the_topic_that_a_member_has_added() {
+    let clusters: [Cluster; 2] = owners::start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    origin.create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    let group = CreateGroupRequest {
+        name: GROUP.to_owned(),
+        topics: vec!["returns".to_owned()],
+        start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
+        ..CreateGroupRequest::default()
+    };
+    origin.create_group(group).await.unwrap();
+    wait_for_link(&copy, "not copied", |link| link.partitions.len() == 2).await;
+    owners::promote(&copy, false).await;
+    Member::new(&clusters[1].addresses()).await.wait_for_partitions(1).await;
+    wait_for_link(&origin, "not copied back", |link| link.partitions.len() == 2).await;
+
+    owners::promote(&origin, false).await;
+    let topics = origin.describe_group(GROUP).await.unwrap().topics;
+    assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
 }
