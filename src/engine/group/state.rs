@@ -264,6 +264,16 @@ impl Groups {
         }
     }
 
+    /// Lets groups that come back read the arriving `topics` that Kafka clients have added in the
+    /// other cluster. `groups` are the groups of that cluster.
+    pub(crate) fn adopt_added_topics(&mut self, groups: &[Group], topics: &[&Topic]) {
+        for arriving in groups {
+            let Some(known) = self.by_id.get_mut(&arriving.id) else { continue };
+            let entries = topics.iter().filter_map(|topic| arriving.entry_for(&topic.name));
+            add_topics(Arc::make_mut(known), entries);
+        }
+    }
+
     /// Completes [`Self::take_over`] for a group that this cluster has had before.
     pub(crate) fn update_returned(
         &mut self,
