@@ -486,3 +486,30 @@ async fn a_node_that_is_cut_off_refuses_no_call_because_of_its_old_metadata() {
     ];
     assert_eq!(errors.map(|error| error.map(|error| error.code())), [Some(Code::Unavailable); 3]);
 }
+
+#[apply(simulated)]
+async fn a_topic_moves_with_its_latest_settings() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    let longer = [("retention.ms".to_owned(), "9000000000".to_owned())].into();
+    origin.alter_topic("orders", longer, Vec::new()).await.unwrap();
+    promote(&copy, false).await;
+    assert_eq!(copy.describe_topic("orders").await.unwrap().config["retention.ms"], "9000000000");
+}
+
+#[apply(simulated)]
+async fn a_former_owner_drops_a_setting_that_the_new_owner_has_reset() {
+    const POLICY: &str = "cleanup.policy";
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    let compact = [(POLICY.to_owned(), "compact".to_owned())].into();
+    origin.alter_topic("orders", compact, Vec::new()).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    promote(&copy, false).await;
+    copy.alter_topic("orders", HashMap::new(), vec![POLICY.to_owned()]).await.unwrap();
+
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    let config = origin.describe_topic("orders").await.unwrap().config;
+    assert_ne!(config.get(POLICY).map(String::as_str), Some("compact"));
+}
