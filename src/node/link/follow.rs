@@ -9,7 +9,8 @@ use prost::Message as _;
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, ChangeRoles, CommandKind, CreateMirror, CreateTopic,
-    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, Topology,
+    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, TopicConfig,
+    Topology,
 };
 use quipu_engine::cluster::{State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
@@ -333,7 +334,7 @@ async fn forget_deleted(context: &Context, link: &Link, origin: &Origin) -> Resu
 
 /// Brings the local counterpart of one topic of the origin up to date: creates its copy, adapts an
 /// existing copy, or lets a local topic follow the origin as its owner.
-async fn follow_topic(
+pub(super) async fn follow_topic(
     context: &Context,
     link: &Link,
     topic: &api::OriginTopic,
@@ -540,6 +541,16 @@ async fn adapt(
         context.propose(CommandKind::AddPartitions(add)).await?;
     }
     let Some(origin) = known.origin() else { return Ok(()) };
+    // A description has all fields, so only a copy that has just got a new origin has the default.
+    let is_new_origin = origin.config == TopicConfig::default();
+    if is_new_origin && known.origin_settings != known.settings {
+        // DURABILITY: a copy adopts only settings that differ from `origin_settings`, which are
+        // outdated in a former owner. Without this step, a topic would stay compacted here although
+        // its new owner has reset `cleanup.policy`.
+        let own =
+            AlterMirror { id: known.id, config: origin.config, settings: known.settings.clone() };
+        context.propose(CommandKind::AlterMirror(own)).await?;
+    }
     if origin.config != config || known.origin_settings != settings {
         let alter = AlterMirror { id: known.id, config, settings };
         context.propose(CommandKind::AlterMirror(alter)).await?;

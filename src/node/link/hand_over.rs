@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::follow::follow_groups;
+use super::follow::{follow_groups, follow_topic};
 use super::partner::{Origin, client_config, connect, is_refusal, unreachable};
 use super::promote::high_watermarks;
 use super::rules::{
@@ -196,7 +196,7 @@ enum Copies {
     Complete,
 }
 
-/// Checks whether this cluster can take over. Also stores the current groups of the origin.
+/// Checks whether this cluster can take over. Also adopts the origin's current groups and settings.
 async fn state_of_copies(
     context: &Context,
     client: &Client,
@@ -220,6 +220,12 @@ async fn state_of_copies(
     }
     if !has_all_partitions(state, hand_over, &origin.topics) {
         return Ok(Copies::Incomplete);
+    }
+    // DURABILITY: with an outdated retention, this cluster would delete records too early.
+    for moving in &hand_over.topics {
+        if let Some(topic) = rules::find(&origin.topics, moving.origin) {
+            follow_topic(context, link, topic, &origin).await?;
+        }
     }
     Ok(Copies::Complete)
 }

@@ -216,7 +216,8 @@ pub(crate) fn role_of(topic: &Topic) -> SetRole {
     SetRole { version, seal }
 }
 
-fn find(origin: &[api::OriginTopic], id: Id) -> Option<&api::OriginTopic> {
+/// Returns the topic with this id among the topics that another cluster has described.
+pub(super) fn find(origin: &[api::OriginTopic], id: Id) -> Option<&api::OriginTopic> {
     let id = id.uuid().to_string();
     origin.iter().find(|topic| topic.id == id)
 }
