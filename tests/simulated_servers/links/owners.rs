@@ -513,3 +513,22 @@ async fn a_former_owner_drops_a_setting_that_the_new_owner_has_reset() {
     let config = origin.describe_topic("orders").await.unwrap().config;
     assert_ne!(config.get(POLICY).map(String::as_str), Some("compact"));
 }
+
+#[apply(simulated)]
+async fn a_former_owner_reports_a_partition_that_was_never_copied() {
+    let mut clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    clusters[1].node(1).kill();
+    origin.add_partitions("orders", 2).await.unwrap();
+    produce(&clusters[0].client(), "orders", 100..200).await;
+    clusters[0].node(1).kill();
+    clusters[1].start_all().await;
+    promote(&copy, true).await;
+
+    clusters[0].start_all().await;
+    wait_for_link(&origin, "not reported", |link| {
+        link.partitions.get(1).is_some_and(|added| added.state() == MirrorState::Diverged)
+    })
+    .await;
+}
