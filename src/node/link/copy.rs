@@ -349,11 +349,20 @@ impl Copy {
         };
         let request = PullRequest { deleted_before, ..self.request(position, end) };
         let opened = self.client.pull(request).await;
-        if opened.as_ref().is_err_and(|error| error.reason() == ErrorReason::Diverged)
-            && position.is_none()
-        {
+        let reason = opened.as_ref().err().map(client::Error::reason);
+        let only_here_from = match reason {
+            Some(ErrorReason::Diverged) if position.is_none() => {
+                Some(self.first_difference(log_end).await?)
+            }
+            // The other cluster has taken over before it knew of this partition.
+            Some(ErrorReason::UnknownPartition) if position.is_none() && log_end > 0 => {
+                Some(self.job.handle.log_start())
+            }
+            _ => None,
+        };
+        if let Some(from) = only_here_from {
             return Err(Failure::Diverged {
-                from: self.first_difference(log_end).await?,
+                from,
                 topic: self.job.topic.clone(),
                 partition: self.job.partition,
                 link: self.job.link.name.clone(),
