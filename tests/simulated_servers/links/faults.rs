@@ -219,6 +219,9 @@ async fn a_group_moves_with_the_last_of_its_topics() {
     let split = PromoteLinkRequest { name: LINK.into(), topics, ..PromoteLinkRequest::default() };
     let refused = target.promote_link(split.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("also reads payments"), "{refused}");
+    let dry_run = PromoteLinkRequest { force: true, validate_only: true, ..split.clone() };
+    let announced = format!("{:?}", target.promote_link(dry_run).await.unwrap());
+    assert!(announced.contains("billing"), "{announced}");
     links::promote(&target, PromoteLinkRequest { force: true, ..split }).await;
     produce(&client, "payments", 200..300).await;
     read_until(&mut member, &mut values, 300).await;
