@@ -293,7 +293,12 @@ impl Promote {
         };
         if self.force && !self.dry_run {
             let check = PromoteLinkRequest { validate_only: true, ..request.clone() };
-            let loss = async || Ok(Some(missing(&client.promote_link(check).await?) + "."));
+            let loss = async || {
+                let checked = client.promote_link(check).await?;
+                let mut lines = vec![missing(&checked)];
+                lines.extend(split_warning(&checked));
+                Ok(Some(lines.join(".\n") + "."))
+            };
             self.confirmation.request(loss).await?;
         }
         let promoted = client.promote_link(request).await?;
@@ -301,6 +306,9 @@ impl Promote {
             output.json(&ApiMessage::of(&promoted))?;
         } else {
             output.line(&self.text(&promoted))?;
+            if let Some(warning) = split_warning(&promoted) {
+                output.line(&warning)?;
+            }
             for queue in &promoted.queues_without_webhook {
                 let command = format!("`quipu queue alter {queue} --webhook URL --secret FILE`");
                 output.line(&format!("the records of {queue} wait for {command}"))?;
@@ -348,6 +356,18 @@ fn missing(promoted: &PromoteLinkResponse) -> String {
     } else {
         missing
     }
+}
+
+/// Names the groups that run in both clusters after a forced move, if there are any.
+fn split_warning(promoted: &PromoteLinkResponse) -> Option<String> {
+    if promoted.split_groups.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "these groups also read topics that stay in the other cluster: {}; members in both \
+         clusters get the same records, so move these topics too, or run members in one cluster",
+        promoted.split_groups.join(", ")
+    ))
 }
 
 fn print_existing(topics: &[String], output: &mut Output) -> anyhow::Result<()> {

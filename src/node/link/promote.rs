@@ -1,7 +1,7 @@
 //! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and
 //! waits for its end. [`super::hand_over`] takes the steps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -62,6 +62,10 @@ pub(crate) async fn promote(
         phase: HandOverPhase::Sealing.into(),
         may_skip_records: request.force,
     };
+    if request.force {
+        let split = split_groups(&state, &link, origin.as_ref().ok(), &hand_over.topics)?;
+        response.split_groups = split.into_keys().collect();
+    }
     let planned = match &origin {
         // The validation of a forced move only reports what would be missing.
         Ok(_) if request.force && request.validate_only => return Ok(response),
@@ -148,7 +152,7 @@ impl Planned<'_> {
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
             check_subscribers(state, link, &topics)?;
-            check_whole_groups(state, origin, &topics)?;
+            check_whole_groups(state, link, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
         }
@@ -202,20 +206,58 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
 ///
 /// A split group runs in both clusters, and members in both would get the same records. A queue may
 /// be split, because it delivers the records of each topic only in the owner of that topic.
-fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
+fn check_whole_groups(
+    state: &State,
+    link: &Link,
+    origin: &Origin,
+    topics: &[MovingTopic],
+) -> Result<(), Error> {
+    let mut split = split_groups(state, link, Some(origin), topics)?;
+    let Some((group, missing)) = split.pop_first() else { return Ok(()) };
+    Err(Error::Precondition(format!(
+        "group {group:?} also reads {}, so its members would get the same records in both \
+         clusters; add these topics to `--topics`, and to the link if it does not copy them, or \
+         add `--force` to split the group",
+        missing.join(",")
+    )))
+}
+
+/// Returns the consumer groups that a move of `topics` splits, each with its topics that stay.
+/// Without an answer of the `origin`, only the copied topics are known.
+fn split_groups(
+    state: &State,
+    link: &Link,
+    origin: Option<&Origin>,
+    topics: &[MovingTopic],
+) -> Result<BTreeMap<String, Vec<String>>, Error> {
+    let mut staying: Vec<String> = Vec::new();
+    let mut groups: Vec<Group> = Vec::new();
+    if let Some(origin) = origin {
+        for topic in &origin.topics {
+            let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
+            if is_owned && !is_internal(&topic.name) {
+                staying.push(topic.name.clone());
+            }
+        }
+        // The groups in the link can be seconds older than those in `origin`.
+        for described in &origin.groups {
+            let group = Group::decode(&described.definition[..])
+                .map_err(|_| Error::Unexpected("the origin sent an invalid group"))?;
+            groups.push(group);
+        }
+    } else {
+        for topic in state.topics() {
+            if state.link_of(topic).is_some_and(|other| other.name == link.name) {
+                staying.push(topic.name.clone());
+            }
+        }
+        groups.clone_from(&link.groups);
+    }
     let copies = topics.iter().filter_map(|moving| state.topic(moving.id));
     let moving: BTreeSet<&str> = copies.map(|copy| copy.name.as_str()).collect();
-    let mut staying = Vec::new();
-    for topic in &origin.topics {
-        let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
-        if is_owned && !is_internal(&topic.name) && !moving.contains(topic.name.as_str()) {
-            staying.push(topic.name.as_str());
-        }
-    }
-    // The groups in the link can be seconds older than those in `origin`.
-    for described in &origin.groups {
-        let group = Group::decode(&described.definition[..])
-            .map_err(|_| Error::Unexpected("the origin sent an invalid group"))?;
+    staying.retain(|topic| !moving.contains(topic.as_str()));
+    let mut split = BTreeMap::new();
+    for group in groups {
         if group.mode().is_queue() || group.mode() == Mode::Link {
             continue;
         }
@@ -223,19 +265,13 @@ fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) ->
             // The group does not move.
             continue;
         }
-        let missing: Vec<&str> =
-            staying.iter().copied().filter(|topic| reads_name(&group, topic)).collect();
+        let missing: Vec<String> =
+            staying.iter().filter(|topic| reads_name(&group, topic)).cloned().collect();
         if !missing.is_empty() {
-            return Err(Error::Precondition(format!(
-                "group {:?} also reads {}, so its members would get the same records in both \
-                 clusters; add these topics to `--topics`, and to the link if it does not copy \
-                 them, or add `--force` to split the group",
-                group.name,
-                missing.join(",")
-            )));
+            split.insert(group.name, missing);
         }
     }
-    Ok(())
+    Ok(split)
 }
 
 /// Checks that no group would skip records in a move of these topics.
@@ -336,6 +372,7 @@ fn response(
         queues_without_webhook: queues_without_webhook(state, link, topics),
         origin_answers,
         unconfirmed: false,
+        split_groups: Vec::new(),
     }
 }
 
