@@ -297,6 +297,28 @@ async fn a_queue_drops_no_record_for_aborted_records() {
 }
 
 #[apply(simulated)]
+async fn a_redrive_leaves_room_for_the_records_of_an_open_transaction() {
+    use quipu::proto::v1::{FailedRecordFilter, RedriveRecordsRequest};
+    use quipu_testing::queues::{QUEUE, create_group, reject_one};
+
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    create_group(&client, QUEUE, GroupMode::Queue).await;
+    let max_length = Some(MaxLength { records: 1, reject_new: false });
+    let limit = AlterGroupRequest { group: QUEUE.to_owned(), max_length, ..Default::default() };
+    client.alter_group(limit).await.unwrap();
+    super::store(&nodes, &batch(&["failed".to_owned()], None)).await;
+    reject_one(&client).await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    assert_eq!(producer.produce("open").await, 0);
+    let filter = Some(FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
+    let redrive = RedriveRecordsRequest { filter, ..Default::default() };
+    let refused = client.call(redrive).await.unwrap_err();
+    assert!(refused.to_string().contains("maximum length"), "{refused}");
+}
+
+#[apply(simulated)]
 async fn aborted_records_do_not_keep_a_queue_without_workers_full() {
     let (cluster, nodes) = start().await;
     let client = cluster.client();
