@@ -17,8 +17,10 @@ use quipu_protocol::types::Id;
 
 use super::newest::Newest;
 use crate::api::commands::execute_one;
+use crate::api::convert::OffsetSpec;
 use crate::api::counters::add;
 use crate::api::group::{lag, partitions};
+use crate::api::log::offsets::look_up;
 use crate::api::lookup::PartitionRef;
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
@@ -118,7 +120,11 @@ pub(super) async fn check_redrive(
     let partition = target.partition;
     let start = queue.start_offset(target.topic_id.into(), partition).unwrap_or(0);
     let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
-    let room = records.saturating_sub(waiting_in(&found.expect("the partition has a result")?));
+    let mut found = found.expect("the partition has a result")?;
+    // The records in and behind an open transaction take their room as soon as it commits.
+    let end = look_up(context, topic, vec![(OffsetSpec::Latest, *target)], call).await?.pop();
+    found.high_watermark = end.expect("the partition has a result").acknowledged_end;
+    let room = records.saturating_sub(waiting_in(&found));
     if letters > room {
         return Err(Error::Precondition(format!(
             "the queue would drop redriven records: its maximum length leaves room for {room} of \
