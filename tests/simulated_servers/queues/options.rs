@@ -124,6 +124,19 @@ async fn a_route_does_not_override_a_redrive_policy() {
 }
 
 #[apply(simulated)]
+async fn a_queue_with_a_route_gets_no_redrive_policy() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "parked", 1).await;
+    client.alter_group(route("work", "parked")).await.unwrap();
+    let policy = r#"{"deadLetterTargetArn":"arn:aws:sqs:::parked","maxReceiveCount":3}"#;
+    let set = [("sqs.RedrivePolicy".to_owned(), policy.to_owned())].into();
+    let topic = api::AlterTopicRequest { name: "work".to_owned(), set, reset: Vec::new() };
+    let refused = client.call(topic).await.unwrap_err();
+    assert!(refused.to_string().contains("dead-letter exchange"), "{refused}");
+}
+
+#[apply(simulated)]
 async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
     let (_cluster, client) = start(1, 1).await;
     create_queue(&client, "work", 1).await;
