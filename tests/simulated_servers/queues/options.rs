@@ -170,6 +170,25 @@ async fn a_letter_that_a_worker_produces_again_is_no_cycle() {
 }
 
 #[apply(simulated)]
+async fn a_dead_letter_keeps_the_headers_that_amqp_cannot_express() {
+    let (_cluster, client) = start(1, 1).await;
+    create_queue(&client, "work", 1).await;
+    create_queue(&client, "parked", 1).await;
+    client.alter_group(route("work", "parked")).await.unwrap();
+    let long = "n".repeat(256);
+    let headers = [(long.as_str(), "a"), ("type", "b"), ("type", "c")]
+        .map(|(name, value)| api::Header { name: name.to_owned(), value: Some(value.into()) });
+    let records = vec![api::LogRecord { headers: headers.to_vec(), ..Default::default() }];
+    let batch = api::RecordBatch { records, ..Default::default() }.encode_to_vec().into();
+    client.call(api::ProduceRequest { batch, ..produce("work", b"k") }).await.unwrap();
+    let job = next(&client, "work").await;
+    client.call(api::NackRequest { dead_letter: true, ..nack(job) }).await.unwrap();
+    let mut letter = next(&client, "parked").await.record.unwrap();
+    letter.headers.retain(|header| headers.contains(header));
+    assert_eq!(letter.headers, headers);
+}
+
+#[apply(simulated)]
 async fn a_queue_that_reads_its_own_dead_letters_does_not_multiply_them() {
     let (_cluster, client) = start(1, 1).await;
     create_queue(&client, "orders-parked", 1).await;
