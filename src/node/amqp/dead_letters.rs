@@ -16,7 +16,7 @@ use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::codec::{Table, Value};
-use super::message::{BCC, CC, Message, PASSED, comparable};
+use super::message::{BCC, CC, Message, PASSED, comparable, omitted_headers};
 use super::queues::{RESERVED_PREFIX, name_of};
 use super::user_id::signature_of;
 use crate::api::counters::add;
@@ -192,13 +192,16 @@ fn copies_of(
         }
     }
     // A message cannot express all records of other clients, such as those with a binary key.
-    let mut record = message.into_record();
-    record.headers.extend(signature_of(&original));
+    let record = message.into_record();
+    // These headers come first, so that the last value of a repeated property stays the last one.
+    let mut headers = omitted_headers(&original);
+    headers.extend(record.headers);
+    headers.extend(signature_of(&original));
     if delay_ms > 0 {
-        record.headers.push(delivery_time(delay_ms));
+        headers.push(delivery_time(delay_ms));
     }
     let key = if to.routing_key.is_some() { record.key } else { original.key };
-    Ok((LogRecord { key, headers: record.headers, ..original }, targets))
+    Ok((LogRecord { key, headers, ..original }, targets))
 }
 
 /// Returns false if the routing key of a message has led out of the virtual host of a route, for

@@ -11,6 +11,8 @@
 //! | headers that are strings or have no value | headers with the same names |
 //! | all other properties and headers | the header `amqp:typed`, in the encoding of AMQP |
 
+use std::collections::HashMap;
+
 use bytes::{Bytes, BytesMut};
 use quipu_engine::cluster::ANY_VALUE;
 use quipu_protocol::proto::v1::{Header, LogRecord};
@@ -166,6 +168,24 @@ impl Message {
         }
         keys
     }
+}
+
+/// Returns the headers of a record that [`Message::of`] has no place for: those with long names,
+/// and the values of a repeated property before its last value.
+pub(super) fn omitted_headers(record: &LogRecord) -> Vec<Header> {
+    let mut omitted = Vec::new();
+    let mut properties = HashMap::new();
+    for header in &record.headers {
+        if header.name.len() > KEY_BYTES_MAX {
+            omitted.push(header.clone());
+        } else if TEXT_PROPERTIES.iter().any(|(known, _)| *known == header.name)
+            && header.value.clone().and_then(Short::new).is_some()
+            && let Some(earlier) = properties.insert(header.name.as_str(), header)
+        {
+            omitted.push(earlier.clone());
+        }
+    }
+    omitted
 }
 
 /// Returns a value as text that is equal for equal values, for the arguments of bindings and
