@@ -234,6 +234,43 @@ async fn a_dead_letter_with_a_binary_key_reaches_the_partition_of_its_key() {
 }
 
 #[apply(simulated)]
+async fn a_full_destination_holds_up_no_dead_letter_for_another_destination() {
+    let (_cluster, client) = start(1, 1).await;
+    let mut exchange = api::Exchange { name: "failed".to_owned(), ..Default::default() };
+    exchange.set_type(api::ExchangeType::Direct);
+    client.call(api::CreateExchangeRequest { exchange: Some(exchange) }).await.unwrap();
+    for name in ["full", "free"] {
+        create_queue(&client, name, 1).await;
+        let binding = api::Binding {
+            source: "failed".to_owned(),
+            destination: name.to_owned(),
+            key: name.to_owned(),
+            ..Default::default()
+        };
+        client.call(api::BindRequest { binding: Some(binding) }).await.unwrap();
+    }
+    let limit = |records| api::AlterGroupRequest {
+        max_length: Some(api::MaxLength { records, reject_new: true }),
+        ..alter("full")
+    };
+    client.alter_group(limit(1)).await.unwrap();
+    let to = api::DeadLetterRoute { exchange: "failed".to_owned(), routing_key: None };
+    let settings =
+        api::AlterGroupRequest { dead_letter_route: Some(to), ttl_ms: Some(1_000), ..alter(QUEUE) };
+    client.alter_group(settings).await.unwrap();
+    let record = api::LogRecord { key: Some("full".into()), ..Default::default() };
+    let batch = api::RecordBatch { records: vec![record; 2_100], ..Default::default() };
+    let batch = batch.encode_to_vec().into();
+    client.call(api::ProduceRequest { batch, ..produce(TOPIC, b"full") }).await.unwrap();
+    client.call(produce(TOPIC, b"free")).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    wait_for_lag(&client, "free", 1).await;
+
+    client.alter_group(limit(10_000)).await.unwrap();
+    wait_for_lag(&client, "full", 2_100).await;
+}
+
+#[apply(simulated)]
 async fn an_open_breaker_probes_with_new_keys_although_returned_records_come_first() {
     let (_cluster, client) = start(1, 1).await;
     create_group(&client, "keyed", api::GroupMode::KeyedQueue).await;
