@@ -7,11 +7,12 @@
 //! one first. Applications count their retries with it: <https://www.rabbitmq.com/docs/dlx>.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use prost::Message as _;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{DeadLetterRoute, Group};
-use quipu_engine::partition::{EXPIRED, TOO_LONG};
+use quipu_engine::partition::{Content, EXPIRED, TOO_LONG};
 use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
@@ -41,14 +42,27 @@ pub(crate) struct DeadLetterRouter {
     /// The stored copies of the letters that are not finished. Without them, a queue that refuses
     /// its copy would cause a further copy in all other queues at each attempt.
     stored: BTreeSet<(LetterId, Target)>,
+    scan: Scan,
 }
+
+/// The search for dead letters that can be published while the oldest letters are refused. It reads
+/// one page in each call, and begins again after the last letter.
+#[derive(Debug, Default)]
+struct Scan {
+    next_offset: u64,
+    /// The partitions that have refused a letter. Later letters must not overtake that letter.
+    refusing: BTreeSet<Target>,
+}
+
+/// Dead letters in the order of their offsets, each with its content.
+type Page = Vec<(OpenRecord, Option<Content>)>;
 
 /// The offset of a dead letter, and the time of its death.
 type LetterId = (u64, i64);
 
 impl DeadLetterRouter {
     pub(crate) fn new(publisher: Publisher) -> Self {
-        Self { publisher, stored: BTreeSet::new() }
+        Self { publisher, stored: BTreeSet::new(), scan: Scan::default() }
     }
 
     /// Publishes the oldest dead letters of a partition that this node leads, if their queue has a
@@ -64,27 +78,58 @@ impl DeadLetterRouter {
         partition: &GroupPartition,
     ) -> Result<bool, Error> {
         let Some(to) = &queue.dead_letter_route else { return Ok(false) };
-        let call = || RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-        let letters = failed::oldest(context, queue, partition, call()).await?;
+        let oldest = self.read(context, queue, partition, 0).await?;
+        let Some(oldest_end) = end_of(&oldest) else { return Ok(false) };
+        let state = routing_state(context, queue, to).await?;
+        let result =
+            self.publish(context, &state, queue, partition, oldest, &BTreeSet::new()).await;
+        if result.is_ok() {
+            self.scan = Scan::default();
+            return Ok(true);
+        }
+        // Refused letters can fill the first page, and would hold up all other destinations.
+        let from = oldest_end.max(self.scan.next_offset);
+        let later = self.read(context, queue, partition, from).await?;
+        if let Some(end) = end_of(&later) {
+            // DURABILITY: these letters can be younger than `state`, and need a newer binding.
+            let state = routing_state(context, queue, to).await?;
+            self.scan.next_offset = end;
+            let refusing = self.scan.refusing.clone();
+            self.publish(context, &state, queue, partition, later, &refusing).await?;
+        } else {
+            self.scan = Scan::default();
+        }
+        result.map(|()| true)
+    }
+
+    /// Reads the page that begins at an offset, and forgets the copies of the letters that have
+    /// left this page.
+    async fn read(
+        &mut self,
+        context: &Context,
+        queue: &Group,
+        partition: &GroupPartition,
+        from: u64,
+    ) -> Result<Page, Error> {
+        let letters = failed::oldest(context, queue, partition, from, call()).await?;
+        let offsets = from..end_of(&letters).unwrap_or(u64::MAX);
         let ids: BTreeSet<_> = letters.iter().map(|(letter, _)| id_of(letter)).collect();
-        self.stored.retain(|(id, _)| ids.contains(id));
-        if letters.is_empty() {
-            return Ok(false);
-        }
-        // DURABILITY: with older metadata, a binding could be missing, and the letters would be
-        // dropped.
-        let state = context.state(Freshness::Linearizable).await?;
-        if ends_in_origin(&state, to) {
-            // DURABILITY: the letters would match no binding here, and would be dropped.
-            let text = "the queue for the dead letters is still in another cluster; move its topic \
-                        here with `quipu link promote`";
-            return Err(Error::Precondition(text.to_owned()));
-        }
-        if let Some(denial) = suspension::of_dead_letters(&state, queue, to) {
-            let text = format!("the dead-letter route is suspended, because {denial}");
-            return Err(Error::Precondition(text));
-        }
-        let mut result = Ok(true);
+        self.stored.retain(|(id, _)| !offsets.contains(&id.0) || ids.contains(id));
+        Ok(letters)
+    }
+
+    /// Publishes and finishes the letters that need no copy in a `skipped` partition.
+    async fn publish(
+        &mut self,
+        context: &Context,
+        state: &State,
+        queue: &Group,
+        partition: &GroupPartition,
+        letters: Page,
+        skipped: &BTreeSet<Target>,
+    ) -> Result<(), Error> {
+        let to = queue.dead_letter_route.as_ref().expect("the caller has found a route");
+        let mut result = Ok(());
         let mut finished = Vec::new();
         let mut storing = Vec::new();
         for (letter, content) in letters {
@@ -97,7 +142,7 @@ impl DeadLetterRouter {
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
             let reason = reason_of(queue, &letter);
             let passed = passed_queues(&record, &partition.topic, &queue.name, reason);
-            let (record, targets) = match copies_of(&state, queue, to, &letter, &passed, record) {
+            let (record, targets) = match copies_of(state, queue, to, &letter, &passed, record) {
                 Ok(copies) => copies,
                 Err(error) => {
                     // The other letters must be finished, or each attempt would copy them again.
@@ -108,6 +153,10 @@ impl DeadLetterRouter {
             if targets.is_empty() {
                 add(&context.counters().dead_letters_unroutable, 1);
                 finished.push(letter);
+                continue;
+            }
+            if targets.iter().any(|target| skipped.contains(target)) {
+                // Only this node would know of the other copies, so a new leader would repeat them.
                 continue;
             }
             let mut copies = Vec::new();
@@ -128,6 +177,7 @@ impl DeadLetterRouter {
                     let text = format!("a dead letter cannot be published: {error}");
                     result = Err(Error::Precondition(text));
                     is_complete = false;
+                    self.scan.refusing.insert(target);
                 } else {
                     self.stored.insert((id_of(&letter), target));
                 }
@@ -140,6 +190,37 @@ impl DeadLetterRouter {
         failed::finish(context, queue, partition, &finished, call()).await?;
         result
     }
+}
+
+/// Returns the metadata by which to route dead letters. Fails if the route cannot be used now.
+async fn routing_state(
+    context: &Context,
+    queue: &Group,
+    to: &DeadLetterRoute,
+) -> Result<Arc<State>, Error> {
+    // DURABILITY: with older metadata, a binding could be missing, and the letters would be
+    // dropped.
+    let state = context.state(Freshness::Linearizable).await?;
+    if ends_in_origin(&state, to) {
+        // DURABILITY: the letters would match no binding here, and would be dropped.
+        let text = "the queue for the dead letters is still in another cluster; move its topic \
+                    here with `quipu link promote`";
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    if let Some(denial) = suspension::of_dead_letters(&state, queue, to) {
+        let text = format!("the dead-letter route is suspended, because {denial}");
+        return Err(Error::Precondition(text));
+    }
+    Ok(state)
+}
+
+fn call() -> RequestContext {
+    RequestContext::with_default_timeout(CallSource::LOCAL_ONLY)
+}
+
+/// Returns the offset after the last letter, or `None` for an empty page.
+fn end_of(letters: &[(OpenRecord, Option<Content>)]) -> Option<u64> {
+    letters.last().map(|(last, _)| last.offset + 1)
 }
 
 fn id_of(letter: &OpenRecord) -> LetterId {

@@ -335,15 +335,17 @@ pub(super) async fn lease(
     Ok(deliveries)
 }
 
-/// Returns the oldest dead letters of a partition that no worker has, each with its content. The
+/// Returns the oldest dead letters from an offset on that no worker has, each with its content. The
 /// content is missing if the offset has no record any more. Leaves out damaged records.
 pub(crate) async fn oldest(
     context: &Context,
     queue: &Group,
     partition: &GroupPartition,
+    from_offset: u64,
     call: RequestContext,
 ) -> Result<Vec<(OpenRecord, Option<Content>)>, Error> {
-    let mut request = ListOpenRequest { count_max: COUNT_MAX, ..ListOpenRequest::default() };
+    let mut request =
+        ListOpenRequest { from_offset, count_max: COUNT_MAX, ..ListOpenRequest::default() };
     request.set_kind(OpenRecordKind::Leasable);
     let letters = open::list(context, queue.id, partition.target.log, request, call).await?;
     let end = letters.last().map_or(0, |last| last.offset + 1);
