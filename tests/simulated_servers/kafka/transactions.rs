@@ -25,6 +25,7 @@ use quipu::proto::v1::{
 };
 use quipu::types::now_ms;
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
+use quipu_testing::queues::{self, QUEUE};
 use quipu_testing::tls::origin_access;
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::{sleep, timeout};
@@ -264,7 +265,7 @@ async fn a_queue_passes_aborted_records_in_one_step() {
     assert_eq!(producer.end(false).await, 0);
     super::store(&nodes, &batch(&["job".to_owned()], None)).await;
     let client = cluster.client();
-    quipu_testing::queues::create_group(&client, "workers", GroupMode::Queue).await;
+    queues::create_group(&client, "workers", GroupMode::Queue).await;
     let request = ReceiveRequest { group: "workers".to_owned(), ..ReceiveRequest::default() };
     let receive = async || client.call(request.clone()).await.ok()?.deliveries.pop();
     assert_eq!(wait_for("the job", receive).await.offset, ABORTED);
@@ -278,7 +279,7 @@ async fn a_queue_drops_no_record_for_aborted_records() {
     let (cluster, nodes) = start().await;
     let client = cluster.client();
     for (queue, records) in [("long", 5), ("short", 2)] {
-        quipu_testing::queues::create_group(&client, queue, GroupMode::Queue).await;
+        queues::create_group(&client, queue, GroupMode::Queue).await;
         let max_length = Some(MaxLength { records, reject_new: false });
         let limit = AlterGroupRequest { group: queue.to_owned(), max_length, ..Default::default() };
         client.alter_group(limit).await.unwrap();
@@ -292,8 +293,8 @@ async fn a_queue_drops_no_record_for_aborted_records() {
     assert_eq!(producer.end(false).await, 0);
     super::store(&nodes, &batch(&["c".to_owned()], None)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(quipu_testing::queues::next(&client, "long").await.offset, 0);
-    assert_eq!(quipu_testing::queues::next(&client, "short").await.offset, 1);
+    assert_eq!(queues::next(&client, "long").await.offset, 0);
+    assert_eq!(queues::next(&client, "short").await.offset, 1);
 }
 
 #[apply(simulated)]
@@ -322,7 +323,7 @@ async fn a_redrive_leaves_room_for_the_records_of_an_open_transaction() {
 async fn aborted_records_do_not_keep_a_queue_without_workers_full() {
     let (cluster, nodes) = start().await;
     let client = cluster.client();
-    quipu_testing::queues::create_group(&client, TOPIC, GroupMode::Queue).await;
+    queues::create_group(&client, TOPIC, GroupMode::Queue).await;
     let max_length = Some(MaxLength { records: 1, reject_new: true });
     let limit = AlterGroupRequest { group: TOPIC.to_owned(), max_length, ..Default::default() };
     client.alter_group(limit).await.unwrap();
@@ -331,7 +332,7 @@ async fn aborted_records_do_not_keep_a_queue_without_workers_full() {
     assert_eq!(producer.produce("aborted").await, 0);
     assert_eq!(producer.end(false).await, 0);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    quipu_testing::queues::send_one(&client, TOPIC, "key", "job", Duration::ZERO).await;
+    queues::send_one(&client, TOPIC, "key", "job", Duration::ZERO).await;
 }
 
 /// Streams and Connect read up to the end with `read_uncommitted` before they continue with the
@@ -389,6 +390,36 @@ async fn deleting_all_records_leaves_none_behind_an_open_transaction() {
     };
     let (deleted, ()) = tokio::join!(client.delete_all_records(TOPIC), commit);
     assert_eq!(deleted.unwrap(), 2);
+}
+
+#[apply(simulated)]
+async fn a_key_keeps_its_order_if_partitions_are_added_during_a_transaction() {
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    queues::create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("aborted").await;
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for key in keys {
+        queues::send_one(&client, TOPIC, key, "earlier", Duration::ZERO).await;
+    }
+    client.add_partitions(TOPIC, 5).await.unwrap();
+    for key in keys {
+        queues::send_one(&client, TOPIC, key, "later", Duration::ZERO).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(queues::receive_now(&client, QUEUE).await, None);
+    assert_eq!(producer.end(false).await, 0);
+    for expected in ["earlier", "later"] {
+        let mut jobs = Vec::new();
+        for _ in keys {
+            jobs.push(queues::next(&client, QUEUE).await);
+        }
+        for job in jobs {
+            assert_eq!(queues::value(&job), expected);
+            queues::ack(&client, &job).await;
+        }
+    }
 }
 
 /// No node remembers the transaction after its start, and the client never returns.
