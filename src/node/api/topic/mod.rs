@@ -404,7 +404,8 @@ async fn additions(
     });
     let offsets = look_up(context, name, targets.collect(), call).await?;
     let mut additions = found.topic().additions.clone();
-    let log_ends = offsets.iter().map(|found| found.offset).collect();
+    // Records in and behind an open transaction were also placed by the former partitions.
+    let log_ends = offsets.iter().map(|found| found.acknowledged_end).collect();
     additions.push(PartitionAddition { log_ends });
     additions.retain(|addition| {
         let mut logs = offsets.iter().zip(&addition.log_ends);
