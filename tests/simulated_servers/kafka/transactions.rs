@@ -24,6 +24,7 @@ use quipu::proto::v1::{
     MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
+use quipu_testing::http1::get;
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
 use quipu_testing::queues::{self, QUEUE};
 use quipu_testing::tls::origin_access;
@@ -420,6 +421,23 @@ async fn a_key_keeps_its_order_if_partitions_are_added_during_a_transaction() {
             queues::ack(&client, &job).await;
         }
     }
+}
+
+#[apply(simulated)]
+async fn an_http_read_names_the_records_behind_an_open_transaction() {
+    let (_cluster, nodes) = start().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("open").await;
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    let body_of = async |query: &str| get(nodes[0], &format!("/topics/{TOPIC}?{query}")).await.body;
+    for query in ["last=5", "from=earliest", "from=0:0"] {
+        let body = body_of(query).await;
+        assert!(body.contains("held_back") && body.contains(r#""to_offset":2"#), "{body}");
+    }
+    assert_eq!(producer.end(true).await, 0);
+    wait_for_end(&nodes, 2).await;
+    let body = body_of("from=0:0").await;
+    assert!(body.contains("behind") && !body.contains("held_back"), "{body}");
 }
 
 /// No node remembers the transaction after its start, and the client never returns.
