@@ -122,6 +122,9 @@ pub(super) struct Selection {
     pub format: Format,
     /// The position of an earlier response that this one continues.
     pub from: Position,
+    /// The ends of the acknowledged records before the response began. Only an open transaction
+    /// keeps the later high watermark of a leader below these ends.
+    pub acknowledged: Position,
     /// Begin with so many of the newest records.
     pub newest: Option<usize>,
     /// The maximum number of records.
@@ -226,7 +229,8 @@ impl Reader {
             out: Vec::new(),
             has_ended: false,
         };
-        for Assignment { partition, next_offset, .. } in assigned {
+        for Assignment { partition, next_offset, high_watermark, .. } in assigned {
+            reader.put_held_back(partition, next_offset.max(high_watermark));
             let from_offset = reader.selection.from.0.get(&partition).copied();
             if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
                 reader.put_gap(partition, from_offset, next_offset);
@@ -389,6 +393,19 @@ impl Reader {
                 "to_offset": to_offset,
             });
             self.out.extend(self.selection.format.event("gap", &gap));
+        }
+    }
+
+    /// Names the acknowledged records from `from_offset` on, which the response will lack.
+    fn put_held_back(&mut self, partition: u32, from_offset: u64) {
+        let to_offset = self.selection.acknowledged.0.get(&partition).copied().unwrap_or(0);
+        if from_offset < to_offset {
+            let held_back = json!({
+                "partition": partition,
+                "from_offset": from_offset,
+                "to_offset": to_offset,
+            });
+            self.out.extend(self.selection.format.event("held_back", &held_back));
         }
     }
 

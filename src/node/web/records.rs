@@ -1,6 +1,7 @@
 //! The records of a topic: `POST /topics/NAME` stores one, and `GET /topics/NAME` reads them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -19,8 +20,9 @@ use quipu_protocol::proto::v1::{
 };
 use quipu_protocol::types::parse_time;
 use serde::Serialize;
-use tonic::Status;
+use tokio::time::timeout;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::call::{self, Port};
 use super::query::Query;
@@ -33,6 +35,8 @@ use crate::api::limits::RECORD_BYTES_MAX;
 /// The number of records that a request gets without a start.
 const NEWEST: usize = 50;
 const NEWEST_MAX: usize = 1_000;
+/// Time limit for asking the leaders where the acknowledged records end.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The header with the last position that a browser has received.
 const LAST_EVENT_ID: &str = "last-event-id";
 /// The header with the id of a message, which is stored once although it is sent twice.
@@ -215,11 +219,17 @@ async fn consume(
     };
     let from = if let Start::Next(next) = &start { next.clone() } else { Position::default() };
     let add_new_partitions = follows && partitions.is_empty();
+    let acknowledged = if follows {
+        Position::default()
+    } else {
+        acknowledged_ends(port.clone(), head, topic.clone(), partitions.clone()).await?
+    };
     let request = assign(port.clone(), head, topic, partitions, start).await?;
     let request = ConsumeAssign { add_new_partitions, ..request };
     let selection = Selection {
         format,
         from,
+        acknowledged,
         newest,
         records_max: records_max.unwrap_or(u64::MAX),
         text: text.map(|text| Finder::new(text).into_owned()),
@@ -236,6 +246,25 @@ async fn consume(
     response.headers_mut().insert(CONTENT_TYPE, media_type);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
+}
+
+/// Returns the offset after the acknowledged records of each partition. Returns no offsets if a
+/// leader does not answer in time, because a read from the log start needs no leader.
+async fn acknowledged_ends(
+    port: Port,
+    head: &Parts,
+    topic: String,
+    partitions: Vec<u32>,
+) -> Result<Position, Status> {
+    let latest = Spec::Boundary(LogBoundary::Latest.into());
+    let spec = Some(OffsetSpec { spec: Some(latest), ..OffsetSpec::default() });
+    let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
+    let ends = match timeout(LEADERS_TIMEOUT, call::unary(port, head, request)).await {
+        Ok(Ok(found)) => found.offsets,
+        Ok(Err(status)) if status.code() != Code::Unavailable => return Err(status),
+        _ => Vec::new(),
+    };
+    Ok(Position(ends.iter().map(|end| (end.partition, end.acknowledged_end)).collect()))
 }
 
 /// Returns the request for records from a start on. `partitions` are those to read, or none for

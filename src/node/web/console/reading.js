@@ -141,6 +141,9 @@ async function readPartition(current, { index, high_watermark }, signal) {
       if (line.failed) throw new Error(line.failed.message)
       if (line.topic) part.records.push(line)
       if (line.next) part.next = line.next.split(':')[1]
+      if (line.held_back) {
+        current.notes.push(`An open transaction holds back records of partition ${index}.`)
+      }
       if (line.gap && parameters.partition) {
         current.notes.push(`The records before offset ${count(line.gap.to_offset)} are deleted.`)
       }
