@@ -440,6 +440,25 @@ async fn an_http_read_names_the_records_behind_an_open_transaction() {
     assert!(body.contains("behind") && !body.contains("held_back"), "{body}");
 }
 
+#[apply(simulated)]
+async fn a_purge_leaves_no_record_behind_an_open_transaction() {
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    queues::create_group(&client, QUEUE, GroupMode::Queue).await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("open").await;
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    let refused = client.purge_queue(QUEUE, false).await.unwrap();
+    assert!(refused[0].error.is_some(), "{refused:?}");
+    let commit = async {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(producer.end(true).await, 0);
+    };
+    let (purged, ()) = tokio::join!(client.purge_queue(QUEUE, false), commit);
+    assert_eq!(purged.unwrap()[0].new_offset, 2);
+    assert_eq!(queues::receive_now(&client, QUEUE).await, None);
+}
+
 /// No node remembers the transaction after its start, and the client never returns.
 #[apply(simulated)]
 async fn an_abandoned_transaction_ends_although_all_nodes_restart() {
