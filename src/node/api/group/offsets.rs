@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
-use quipu_engine::group::{Group, Mode, RaisedGeneration};
+use quipu_engine::group::{Group, Mode, RaisedGeneration, StartOffset};
 use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
@@ -413,7 +413,12 @@ pub(crate) async fn reset(
     let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
     let starts = partitions::starts(&group, &partitions);
     let before = lag::inspect(context, group.id, starts, call).await;
-    let after = partitions::offsets(context, &to, &partitions, call).await?;
+    let after = if group.mode().is_queue() && matches!(to, StartOffset::Latest(_)) {
+        // A purge up to the high watermark would leave the records behind an open transaction.
+        partitions::acknowledged_ends(context, &partitions, call).await
+    } else {
+        partitions::offsets(context, &to, &partitions, call).await?
+    };
     let mut changes: Vec<Result<Change, Error>> = Vec::with_capacity(partitions.len());
     for (before, after) in before.into_iter().zip(after) {
         changes.push(match (before, after) {

@@ -6,8 +6,10 @@ use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription;
 use quipu_engine::group::{Group, StartOffset};
+use quipu_engine::partition::{Rejection as PartitionRejection, RequestError};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
+use tokio::time::{Instant, sleep};
 
 use super::lag;
 use crate::api::context::Context;
@@ -16,6 +18,7 @@ use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::offsets::look_up;
 use crate::api::lookup::PartitionRef;
+use crate::api::topic::describe::TRANSACTION_POLL_INTERVAL;
 use crate::peer::RequestContext;
 
 /// A partition that a group reads.
@@ -148,6 +151,39 @@ pub(crate) async fn offsets(
         }
     };
     Ok(super::buffered(partitions.iter().map(one)).await)
+}
+
+/// Returns the offset after the acknowledged records of each partition, as soon as no transaction
+/// is open before that offset. A partition fails if that takes half of the call's time.
+pub(super) async fn acknowledged_ends(
+    context: &Context,
+    partitions: &[GroupPartition],
+    call: RequestContext,
+) -> Vec<Result<u64, Error>> {
+    let deadline = Instant::now() + call.time_left() / 2;
+    let one = |found: &GroupPartition| wait_for_end(context, found.clone(), deadline, call);
+    super::buffered(partitions.iter().map(one)).await
+}
+
+async fn wait_for_end(
+    context: &Context,
+    GroupPartition { topic, target }: GroupPartition,
+    deadline: Instant,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let mut first_end = None;
+    loop {
+        let found = look_up(context, &topic, vec![(OffsetSpec::Latest, target)], call).await?;
+        let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+        let end = *first_end.get_or_insert(found.acknowledged_end);
+        if found.high_watermark >= end {
+            return Ok(end);
+        }
+        if Instant::now() >= deadline {
+            return Err(RequestError::Rejected(PartitionRejection::TransactionOpen).into());
+        }
+        sleep(TRANSACTION_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the offsets of another group. In partitions that it does not read, returns the log

@@ -26,7 +26,7 @@ const CONCURRENT_REQUESTS: usize = 64;
 /// Time limit for the responses of all leaders. Offsets that arrive later are omitted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks whether the open transactions of a topic have ended.
-const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Describes a topic.
 ///
