@@ -395,6 +395,27 @@ async fn a_full_queue_keeps_no_published_record_from_other_queues() {
 }
 
 #[apply(simulated)]
+async fn a_record_that_is_published_again_with_its_headers_is_delayed_again() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    let grpc = cluster.client();
+    let mut delayed = exchange("later", "x-delayed-message");
+    delayed.arguments.set("x-delayed-type", "fanout");
+    client.call(delayed).await.unwrap();
+    client.call(bind("later", "", JOBS)).await.unwrap();
+    let headers = vec![Header { name: "x-delay".to_owned(), value: Some("3000".into()) }];
+    let mut record = LogRecord { headers, ..LogRecord::default() };
+    for _ in 0..2 {
+        let request = PublishRequest { exchange: "later".to_owned(), records: vec![record] };
+        grpc.call(request).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(queues::receive_now(&grpc, JOBS).await, None);
+        let delivery = queues::next(&grpc, JOBS).await;
+        queues::ack(&grpc, &delivery).await;
+        record = delivery.record.unwrap();
+    }
+}
+
+#[apply(simulated)]
 async fn a_full_queue_causes_no_repeated_dead_letters_in_other_queues() {
     let (_cluster, mut client) =
         start(1, Table::default().with("x-dead-letter-exchange", "dlx")).await;

@@ -483,6 +483,22 @@ func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
 	f.equal(seen, map[string]int{"bad": 1, "panics": 2, "early": 2, "slow": 1})
 }
 
+func TestAJobThatIsSentAgainWithItsHeadersGetsTheNewDelay(t *testing.T) {
+	f := setUp(t)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	delayed := quipu.Record{Value: []byte("in an hour"), Delay: time.Hour}
+	delayed.Headers.Set("deliver-at-ms", "1")
+	for _, record := range []quipu.Record{delayed, text("now")} {
+		_, err := f.client.Send(f.ctx, f.topic, record)
+		f.must(err)
+	}
+	received, err := pb.NewQueueServiceClient(f.client).Receive(f.ctx, &pb.ReceiveRequest{
+		Group: f.topic,
+	})
+	f.must(err)
+	f.equal(string(received.Deliveries[0].Record.Value), "now")
+}
+
 func TestARequestGetsItsOwnReply(t *testing.T) {
 	f := setUp(t)
 	replies := f.newTopic(3, nil)

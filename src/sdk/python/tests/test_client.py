@@ -22,7 +22,7 @@ from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import FetchOffsetsRequest, ResetOffsetsRequest
 from quipu.v1.log_pb2 import ProduceRequest
-from quipu.v1.queue_pb2 import ListFailedRecordsRequest
+from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest, DeleteTopicRequest
 from quipu.v1.transaction_pb2 import WriteRequest
 from quipu.v1.user_pb2 import CreateUserRequest
@@ -341,6 +341,12 @@ class WorkerTest(ClusterTest):
         self.assertEqual(sorted(seen), [b"bad", b"early", b"early", b"flaky", b"flaky", b"slow"])
         failed = self.client.call(ListFailedRecordsRequest(filter={"group": self.group})).records
         self.assertEqual([record.error for record in failed], ["no such product"])
+
+    def test_a_job_that_is_sent_again_with_its_headers_gets_the_new_delay(self) -> None:
+        self.client.send(self.topic, "in an hour", headers={"deliver-at-ms": "1"}, delay=3600)
+        self.client.send(self.topic, "now")
+        received = self.client.call(ReceiveRequest(group=self.group)).deliveries
+        self.assertEqual([it.record.value for it in received], [b"now"])
 
     def test_ctrl_c_lets_the_running_job_finish(self) -> None:
         program = f"""if True:
