@@ -198,6 +198,8 @@ fn copies_of(
     {
         let delay_ms =
             delay.parse().map_err(|_| Error::field(DELAY, "a number of milliseconds"))?;
+        // Queues obey the first such header, which may be that of an earlier delivery.
+        record.headers.retain(|header| header.name != DELIVER_AT);
         record.headers.push(delivery_time(delay_ms));
     }
     let value = Some(exchange.to_owned().into());
