@@ -148,12 +148,13 @@ func (r *Record) check() error {
 // bytes.
 func (r *Record) message() *pb.LogRecord {
 	message := &pb.LogRecord{Key: r.Key, Value: r.Value}
-	for _, header := range r.Headers {
-		message.Headers = append(message.Headers, &pb.Header{Name: header.Name, Value: header.Value})
-	}
+	headers := r.Headers
 	if r.Delay > 0 {
-		due := strconv.AppendInt(nil, time.Now().Add(r.Delay).UnixMilli(), 10)
-		message.Headers = append(message.Headers, &pb.Header{Name: "deliver-at-ms", Value: due})
+		// A job that is sent again still has the header of its earlier delay.
+		headers.Set("deliver-at-ms", strconv.FormatInt(time.Now().Add(r.Delay).UnixMilli(), 10))
+	}
+	for _, header := range headers {
+		message.Headers = append(message.Headers, &pb.Header{Name: header.Name, Value: header.Value})
 	}
 	if !r.EventTime.IsZero() {
 		ms := r.EventTime.UnixMilli()

@@ -21,6 +21,7 @@ Start = Literal["earliest", "latest"] | int | datetime | timedelta
 
 # About 30 years. A higher number is probably a point in time, and not a duration.
 _DELAY_MAX = 1_000_000_000
+_DELIVER_AT = "deliver-at-ms"
 
 
 @dataclass(slots=True)
@@ -153,12 +154,14 @@ def new_record(
         if not isinstance(headers, Mapping):
             raise TypeError(f"headers must be a dict, not {type(headers).__name__}")
         for name, text in headers.items():
+            if name == _DELIVER_AT and delay is not None:
+                continue  # Queues would obey this header of an earlier job, and not the delay.
             record.headers.add(name=name, value=_encode(f"the header {name!r}", text))
     if delay is not None:
         if not isinstance(delay, int | float) or not 0 <= delay <= _DELAY_MAX:
             raise InvalidArgumentError(f"delay must be 0 to {_DELAY_MAX} seconds, not {delay!r}")
         due_ms = int((time.time() + delay) * 1000)
-        record.headers.add(name="deliver-at-ms", value=str(due_ms).encode())
+        record.headers.add(name=_DELIVER_AT, value=str(due_ms).encode())
     if event_time is not None:
         if not isinstance(event_time, datetime):
             raise TypeError(f"event_time must be a datetime, not {type(event_time).__name__}")
