@@ -511,6 +511,24 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             await self.client.send(self.topic, "late")
             self.assertEqual((await anext(records)).value, b"late")
 
+    async def test_a_handler_that_awaits_a_cancelled_task_has_failed(self) -> None:
+        await self.client.create_queue(self.topic, self.topic, keyed=True, max_attempts=1)
+        for value in "bad", "good":
+            await self.client.send(self.topic, value, key="alice")
+        seen = []
+
+        async def handle(job: quipu.Job) -> None:
+            seen.append(job.value)
+            if len(seen) == 1:
+                task = asyncio.create_task(asyncio.sleep(60))
+                task.cancel()
+                await task
+            self.client.stop()
+
+        with self.assertLogs("quipu"):
+            await self.client.work(self.topic, handle)
+        self.assertEqual(seen, [b"bad", b"good"])
+
     async def test_a_worker_answers_concurrent_requests_until_it_is_cancelled(self) -> None:
         replies = f"{self.topic}.replies"
         await self.client.create_topic(replies)
