@@ -6,7 +6,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 
 from ._connection import Connection, Retries, log
 from ._errors import ConflictError, InvalidArgumentError, QuipuError, Reject, Retry, is_temporary
@@ -128,7 +128,13 @@ class Worker:
             return
 
         def on_done(handled: Future[object]) -> None:
-            failure = Retry(0) if handled.cancelled() else handled.exception()
+            if not handled.cancelled():
+                failure = handled.exception()
+            elif self._is_stopping:
+                failure = Retry(0)
+            else:
+                # Unless this attempt counts, the job can come again at once and without end.
+                failure = CancelledError("the handler, or a task that it awaited, was cancelled")
             if isinstance(failure, SystemExit):
                 self._fail(failure)
             self._reports.submit(lambda: self._report(job, failure))
