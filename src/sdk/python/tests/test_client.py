@@ -406,6 +406,15 @@ class TransactionTest(ClusterTest):
             self.assertEqual(transaction.is_repeated, is_repeated)
         self.assertEqual(self.values(self.topic), [b"row"])
 
+    def test_a_number_needs_the_name_of_a_writer(self) -> None:
+        self.assertRaises(quipu.InvalidArgumentError, self.client.transaction, writer="", number=1)
+
+    def test_a_key_keeps_its_order_if_only_some_records_name_the_partition(self) -> None:
+        with self.client.transaction() as transaction:
+            for number, partition in enumerate([None, 0, None, 0]):
+                transaction.send(self.topic, str(number), key="alice", partition=partition)
+        self.assertEqual(self.values(self.topic), [b"0", b"1", b"2", b"3"])
+
     def test_a_transform_waits_out_an_outage_and_finishes_its_last_transaction(self) -> None:
         self.fill(300)
         results = self.new_topic()
