@@ -29,6 +29,8 @@ class Changes:
     def __init__(self, writer: str | None = None, number: int | None = None) -> None:
         if (writer is None) != (number is None):
             raise InvalidArgumentError("give both writer and number, or neither")
+        if writer == "":
+            raise InvalidArgumentError("the name of a writer must not be empty")
         self.is_repeated = False
         self._request = WriteRequest(writer=writer, number=number)
         self._batches: dict[tuple[str, int | None], tuple[ProduceRequest, int]] = {}
