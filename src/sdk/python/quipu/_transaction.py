@@ -35,6 +35,8 @@ class Changes:
         self._request = WriteRequest(writer=writer, number=number)
         self._batches: dict[tuple[str, int | None], tuple[ProduceRequest, int]] = {}
         """The last batch for each topic and partition, with its size."""
+        self._partitions: dict[tuple[str, bytes], int | None] = {}
+        """The argument `partition` of the last record for each topic and key."""
         self._bytes = 0
         self._has_ended = False
 
@@ -54,6 +56,11 @@ class Changes:
         record = new_record(value, key, headers, delay, event_time)
         record_bytes = record.ByteSize() + 16
         request, size = self._batches.get((topic, partition), (None, 0))
+        if key is not None:
+            last = self._partitions.get((topic, record.key), partition)
+            if (last is None) != (partition is None):
+                request = None  # A later batch may have the last record of this key.
+            self._partitions[topic, record.key] = partition
         if request is None or size + record_bytes > _BATCH_BYTES:
             request, size = self._request.records.add(topic=topic, partition=partition), 0
         request.batch.records.append(record)
