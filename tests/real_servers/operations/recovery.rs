@@ -156,6 +156,30 @@ async fn a_single_replica_can_continue_without_its_lost_records() {
     fill(&cluster).await;
 }
 
+/// Produces a record, and waits until a group gets that record.
+async fn expect_delivery(cluster: &Cluster, group: &str) {
+    let file = cluster.root().join("record.txt");
+    fs::write(&file, "after-recovery\n").unwrap();
+    cluster.run(&["produce", TOPIC, "--file", file.to_str().unwrap()]);
+    cluster.wait_for_output(&["consume", "--group", group, "--until-end"], "after-recovery").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_started_after_lost_records_gets_the_new_records() {
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.create_topic(1, 1).await;
+    let count = fill(&cluster).await.0[0].len();
+    cluster.run(&["group", "create", "late", "--topic", TOPIC, "--from", "latest"]);
+    let node = topic.partitions[0].replicas[0];
+    let log = log_on(&mut cluster, node, &topic);
+    cluster.node(node).terminate().unwrap();
+    damage_last(&log, format!("0:{}", count - 1).as_bytes());
+    cluster.node(node).start();
+    recover_leaderless(&cluster, node).await;
+    cluster.wait_until_healthy().await;
+    expect_delivery(&cluster, "late").await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_quarantine_is_restored() {
     let mut cluster = Cluster::start(3).await;
