@@ -331,6 +331,10 @@ pub struct RecoverPartition {
     /// See [`Recovery::log_end_offset`].
     #[prost(uint64, tag = "6")]
     pub log_end_offset: u64,
+    /// Lowers the offsets in the metadata to `log_end_offset`. False only in old logs, whose replay
+    /// must give the results of their time.
+    #[prost(bool, tag = "7")]
+    pub limits_offsets: bool,
 }
 
 /// Allocates producer ids to a node.

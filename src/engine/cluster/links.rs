@@ -576,10 +576,10 @@ impl State {
 
     /// Lowers the offsets in the metadata that lie after the end of a copy.
     ///
-    /// DURABILITY: a link copies the metadata sooner than the records. After a forced move, new
+    /// DURABILITY: the metadata can be newer than the copy. After a forced move or a recovery, new
     /// records get the offsets of the lost records. A group with a later start would skip the new
     /// records, and a keyed queue would wait for the lost records.
-    fn limit_offsets(&mut self, latest: &TopicStartOffsets) {
+    pub(super) fn limit_offsets(&mut self, latest: &TopicStartOffsets) {
         self.groups.limit_starts(latest);
         let Some(topic) = self.topics.get_mut(&latest.topic) else { return };
         for addition in &mut topic.additions {

@@ -23,7 +23,7 @@ use super::timeline::Timeline;
 use super::topics::Topics;
 use super::users::Users;
 use crate::group::subscription::is_abandoned;
-use crate::group::{DeleteGroup, Group, Groups};
+use crate::group::{DeleteGroup, Group, Groups, TopicStartOffsets};
 
 /// Incarnation of the first nodes of a cluster.
 pub const INITIAL_INCARNATION: u64 = 1;
@@ -721,6 +721,14 @@ impl State {
         partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset });
         partition.assign(vec![replica], if target.len() > 1 { target } else { Vec::new() });
         self.on_lost_records(recover.id);
+        // A link copies the lost records again, with their former offsets.
+        let is_copied = self.topic(recover.id).is_some_and(|topic| topic.origin().is_some());
+        if recover.limits_offsets && !is_copied {
+            // The other partitions get no limit.
+            let mut offsets = vec![u64::MAX; recover.partition as usize];
+            offsets.push(log_end_offset);
+            self.limit_offsets(&TopicStartOffsets { topic: recover.id, offsets });
+        }
         Ok(replica)
     }
 

@@ -134,6 +134,7 @@ pub(crate) async fn recover(
         nodes: response.replicas.clone(),
         leader_epoch,
         log_end_offset,
+        limits_offsets: true,
     };
     context.propose(CommandKind::RecoverPartition(recover)).await?;
     response.leader_epoch = wait_for_leader(context, target.log, leader_epoch, call.deadline).await;
