@@ -180,6 +180,53 @@ async fn a_group_that_started_after_lost_records_gets_the_new_records() {
     expect_delivery(&cluster, "late").await;
 }
 
+/// Lets the partitions without any copy continue, and waits until all partitions have a leader.
+async fn recover_empty(cluster: &mut Cluster) {
+    cluster.wait_for_output(&["recover", "--all", "--yes"], "--allow-empty").await;
+    let command = ["recover", "--all", "--allow-empty", "--yes"];
+    cluster.wait_for_output(&command, "all partitions have a leader").await;
+    cluster.wait_until_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_without_any_copy_continues_empty_only_with_consent() {
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.create_topic(1, 1).await;
+    fill(&cluster).await;
+    cluster.run(&["group", "create", "late", "--topic", TOPIC, "--from", "latest"]);
+    let node = topic.partitions[0].replicas[0];
+    // The consent to the first loss does not cover the second loss.
+    for _ in 0..2 {
+        cluster.node(node).kill();
+        fs::remove_dir_all(&cluster.node(node).data_dir).unwrap();
+        cluster.node(node).start();
+        recover_empty(&mut cluster).await;
+        expect_delivery(&cluster, "late").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_coordinators_of_transactions_can_continue_without_any_copy() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_topic(1, 3).await;
+    let client = cluster.client();
+    client.call(numbered_write(TOPIC, "outbox", 1)).await.unwrap();
+    cluster.wait_until_healthy().await;
+    let coordinators = client.describe_topic(TRANSACTIONS_TOPIC).await.unwrap();
+    for node in cluster.iter_mut() {
+        node.kill();
+        for partition in &coordinators.partitions {
+            fs::remove_dir_all(node.data_dir.join("logs").join(&partition.log_id)).unwrap();
+        }
+    }
+    for node in cluster.iter_mut() {
+        node.start();
+    }
+    recover_empty(&mut cluster).await;
+    let request = numbered_write(TOPIC, "outbox", 2);
+    wait_for("a transaction", async || client.call(request.clone()).await.ok()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_quarantine_is_restored() {
     let mut cluster = Cluster::start(3).await;
