@@ -35,6 +35,9 @@ pub(super) struct Args {
     /// The node with the data to use [default for a partition: the node with the newest replica]
     #[arg(long, value_name = "NODE", conflicts_with = "reopen")]
     node: Option<u64>,
+    /// Continue a partition without its records if no copy is left
+    #[arg(long, conflicts_with_all = ["metadata", "reopen"])]
+    allow_empty: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -54,6 +57,9 @@ have are lost to readers, and these replicas go to the directory `quarantine` of
 Damaged records stay errors, and block the copying until `quipu topic delete-records` deletes them.
   quipu recover --all
   quipu recover orders --partition 3 --node 2
+
+A partition has lost all of its copies, and you have no backup. It starts again at offset 0.
+  quipu recover --all --allow-empty
 
 A topic is read-only, because it belongs to another cluster that is gone for good.
   quipu recover orders --reopen

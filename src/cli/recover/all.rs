@@ -8,7 +8,7 @@ use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
 use super::Args;
-use super::partition::print_silent_nodes;
+use super::partition::{NO_COPY, print_silent_nodes};
 use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// A partition without a leader.
@@ -16,8 +16,9 @@ use crate::output::{Format, Output, Table, optional, or_dash};
 struct Partition {
     name: String,
     partition: u32,
-    /// Node with the copy from which the partition continues. `None` if there is none.
+    /// Node on which the partition continues. `None` if it cannot continue.
     node: Option<u64>,
+    /// End of the copy on that node. `None` without a copy.
     log_end_offset: Option<u64>,
     /// Nodes that did not answer. They can have a newer copy.
     silent_nodes: Vec<u64>,
@@ -64,8 +65,13 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
 async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Partition {
     let name = topic.to_owned();
     let node = args.node.unwrap_or(0);
-    let request =
-        RecoverPartitionRequest { topic: name.clone(), partition, node, validate_only: true };
+    let request = RecoverPartitionRequest {
+        topic: name.clone(),
+        partition,
+        node,
+        validate_only: true,
+        allow_empty: args.allow_empty,
+    };
     let mut found = Partition {
         name,
         partition,
@@ -95,6 +101,8 @@ async fn recover(client: &Client, partition: &mut Partition) {
         partition: partition.partition,
         node,
         validate_only: false,
+        // The consent covers only the losses that the plan has shown.
+        allow_empty: partition.log_end_offset.is_none(),
     };
     match client.call(request).await {
         Ok(_) => partition.recovered = true,
@@ -108,12 +116,13 @@ fn print_plan(partitions: &[Partition], output: &mut Output) -> anyhow::Result<(
     }
     let mut table = Table::new(&["TOPIC", "PARTITION", "COPY ON NODE", "END", "PROBLEM"]);
     for found in partitions {
+        let loss = if found.log_end_offset.is_none() { NO_COPY } else { "" };
         table.push(vec![
             found.name.clone(),
             found.partition.to_string(),
             optional(found.node),
             optional(found.log_end_offset),
-            or_dash(found.error.as_deref().unwrap_or_default()),
+            or_dash(found.error.as_deref().unwrap_or(loss)),
         ]);
     }
     table.print(output, 0)?;

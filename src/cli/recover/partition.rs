@@ -12,6 +12,9 @@ use crate::connection::with_topic_hint;
 use crate::output::{Format, Output, Table, or_dash, time};
 use crate::topic::node_list;
 
+/// The plan for a partition that continues with an empty log.
+pub(super) const NO_COPY: &str = "no copy is left; continues without its records, at offset 0";
+
 pub(super) async fn run(
     args: &Args,
     topic: &str,
@@ -21,11 +24,18 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let topic = topic.to_owned();
     let node = args.node.unwrap_or(0);
-    let mut request = RecoverPartitionRequest { topic, partition, node, validate_only: true };
+    let mut request = RecoverPartitionRequest {
+        topic,
+        partition,
+        node,
+        validate_only: true,
+        allow_empty: args.allow_empty,
+    };
     let call = client.call(request.clone());
     let plan = with_topic_hint(client, &request.topic, call).await?;
     // The copy must be the one in the plan.
     request.node = plan.replicas.first().copied().unwrap_or(node);
+    request.allow_empty = plan.copies.is_empty();
     request.validate_only = false;
     if output.format == Format::Table {
         print_plan(&request, &plan, output)?;
@@ -55,6 +65,10 @@ fn print_plan(
     plan: &RecoverPartitionResponse,
     output: &mut Output,
 ) -> anyhow::Result<()> {
+    let RecoverPartitionRequest { topic: name, partition, node, .. } = request;
+    if plan.copies.is_empty() {
+        return output.line(&format!("{name}/{partition}: {NO_COPY}"));
+    }
     let mut table = Table::new(&["NODE", "COPY", "START", "END", "LAST ENTRY", "MISSING"]);
     for copy in &plan.copies {
         table.push(vec![
@@ -68,7 +82,6 @@ fn print_plan(
     }
     table.print(output, 0)?;
     print_silent_nodes(&plan.silent_nodes, output)?;
-    let RecoverPartitionRequest { topic: name, partition, node, .. } = request;
     let chosen = plan.copies.iter().find(|copy| copy.node == *node);
     let end = chosen.map_or(0, |copy| copy.log_end_offset);
     output.line(&format!(

@@ -335,6 +335,9 @@ pub struct RecoverPartition {
     /// must give the results of their time.
     #[prost(bool, tag = "7")]
     pub limits_offsets: bool,
+    /// See [`Recovery::is_empty`].
+    #[prost(bool, tag = "8")]
+    pub is_empty: bool,
 }
 
 /// Allocates producer ids to a node.

@@ -398,13 +398,13 @@ impl Registry {
     ///
     /// DURABILITY: a log without entries was being created when the process ended, and is deleted.
     /// Any other log has an unknown origin and is moved to quarantine.
-    fn clear_unrecorded(&self, log: LogId) -> Result<(), ReconcileError> {
+    fn clear_unrecorded(&self, log: LogId) -> storage::Result<()> {
         let is_unused = match self.dir.open_log(log) {
             Ok((opened, _)) => is_unused(&opened),
             // The first segment did not have its final name yet.
             Err(storage::Error::UnknownLog { .. }) => true,
             Err(storage::Error::NotADataDirectory { .. } | storage::Error::Corrupt(_)) => false,
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         };
         if is_unused {
             self.dir.delete_log(log)?;
@@ -424,6 +424,7 @@ impl Registry {
             Some(logs) => logs.iter().copied().collect(),
             None => state.topics().flat_map(Topic::logs).map(|(log, _)| log).collect(),
         };
+        let incarnation = state.node(self.node).map_or(0, |node| node.incarnation);
         let mut desired = BTreeMap::new();
         for log in logs {
             let Some((id, n)) = topic_of(log) else { continue };
@@ -438,13 +439,19 @@ impl Registry {
             };
             let durability =
                 if topic.config.is_memory { Durability::Memory } else { Durability::Fsync };
+            let mut recovery = partition.recovery.filter(|recovery| recovery.replica == replica.0);
+            if replica.incarnation() < incarnation {
+                // DURABILITY: the node may have lost its disk after the recovery. The consent to an
+                // empty log does not cover the records since then.
+                recovery = recovery.filter(|recovery| !recovery.is_empty);
+            }
             let here = DesiredReplica {
                 replica,
                 durability,
                 initial_replicas,
                 is_first_leader: initial.first() == Some(&replica.0),
                 kept_bytes: topic.retention().bytes,
-                recovery: partition.recovery.filter(|recovery| recovery.replica == replica.0),
+                recovery,
             };
             desired.insert(log, here);
         }
@@ -512,7 +519,9 @@ impl Registry {
         topic: Id,
     ) -> Result<(), ReconcileError> {
         self.close(log)?;
-        let Some(here) = replica_here(&self.dir, log) else { return self.clear_unrecorded(log) };
+        let Some(here) = replica_here(&self.dir, log) else {
+            return Ok(self.clear_unrecorded(log)?);
+        };
         if state.is_deleted(topic) && state.has_created(here) {
             tracing::info!(%log, "deleting the log of a deleted topic");
             self.dir.delete_log(log)?;
@@ -571,16 +580,26 @@ impl Registry {
     fn recover(&self, log: LogId, replica: ReplicaId, recovery: Recovery) -> Result<(), OpenError> {
         forget_replica(&self.dir, log)?;
         self.dir.journal().sync()?;
-        let copy = self.dir.find_copy(log, BOOTSTRAP_INDEX)?;
-        if let Some(copy) = copy
-            && copy.is_quarantined
-        {
-            self.dir.restore_log(log, &copy)?;
+        match self.dir.find_copy(log, BOOTSTRAP_INDEX)? {
+            Some(copy) if copy.is_quarantined => self.dir.restore_log(log, &copy)?,
+            None if recovery.is_empty => self.create_empty_copy(log, replica)?,
+            _ => {}
         }
         recover_replica::<Replica>(&self.dir, log, replica, recovery.leader_epoch)?;
         note_replica(&self.dir, log, replica)?;
         self.dir.journal().sync()?;
         Ok(())
+    }
+
+    /// Creates a log without entries, from which a partition without any copy is recovered.
+    fn create_empty_copy(&self, log: LogId, replica: ReplicaId) -> storage::Result<()> {
+        if self.dir.has_log(log)? {
+            // The files are unreadable, or belong to a replica that has waited for a leader.
+            self.clear_unrecorded(log)?;
+        }
+        let members = Membership::of_voters([replica]);
+        let created = create_replica::<Replica>(&self.dir, log, Some(&members))?;
+        self.dir.close_log(created)
     }
 
     /// Sets the size limits of logs where they have changed.

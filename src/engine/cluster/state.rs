@@ -716,9 +716,9 @@ impl State {
         // acknowledged entries that the copy lacks, and voted in terms that it does not know.
         let target: Vec<u64> = recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
         let replica = target[0];
-        let RecoverPartition { leader_epoch, log_end_offset, .. } = *recover;
+        let RecoverPartition { leader_epoch, log_end_offset, is_empty, .. } = *recover;
         let partition = self.partition_mut(recover.id, recover.partition)?;
-        partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset });
+        partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset, is_empty });
         partition.assign(vec![replica], if target.len() > 1 { target } else { Vec::new() });
         self.on_lost_records(recover.id);
         // A link copies the lost records again, with their former offsets.

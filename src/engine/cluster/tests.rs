@@ -473,6 +473,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
             leader_epoch: 7,
             log_end_offset: 100,
             limits_offsets: true,
+            is_empty: false,
         })
     };
     let all = &before.replicas;
@@ -487,7 +488,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
         (&after.replicas[..], nodes_of(&after.target_replicas)),
         (&[replica][..], vec![2, 3, 4])
     );
-    let recovery = Recovery { replica, leader_epoch: 7, log_end_offset: 100 };
+    let recovery = Recovery { replica, leader_epoch: 7, log_end_offset: 100, is_empty: false };
     assert_eq!(after.recovery, Some(recovery));
     assert!(
         after

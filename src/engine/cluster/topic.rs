@@ -77,6 +77,9 @@ pub struct Recovery {
     /// Log end offset of the copy, exclusive.
     #[prost(uint64, tag = "3")]
     pub log_end_offset: u64,
+    /// True if no copy was left, and the operator has agreed to continue with an empty log.
+    #[prost(bool, tag = "4")]
+    pub is_empty: bool,
 }
 
 impl Partition {

@@ -322,7 +322,13 @@ async fn a_recovery_tells_a_diverged_copy_from_a_damaged_one() {
 
     let client = cluster.client();
     let topic = TOPIC.to_owned();
-    let plan = RecoverPartitionRequest { topic, partition: 0, node: leader, validate_only: true };
+    let plan = RecoverPartitionRequest {
+        topic,
+        partition: 0,
+        node: leader,
+        validate_only: true,
+        allow_empty: false,
+    };
     let copy = wait_for("the copy", async || {
         client.call(plan.clone()).await.ok()?.copies.into_iter().find(|copy| copy.node == diverged)
     })

@@ -14,7 +14,6 @@ use super::CHECK_INTERVAL;
 use crate::api::Freshness;
 use crate::api::cluster::check_tls_settings;
 use crate::api::context::Context;
-use crate::api::convert::is_internal;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
@@ -23,6 +22,9 @@ use crate::tasks::join_limited;
 const CONCURRENT_REQUESTS: usize = 16;
 /// Time after the end of a node's process in which the node counts as restarting, and not as lost.
 const RESTART_TIME: Duration = Duration::from_secs(10);
+/// Number of leader epochs that a partition skips if no copy shows its last leader epoch. Kafka
+/// clients ignore a leader with a lower leader epoch than they have seen.
+const LEADER_EPOCHS_SKIPPED: u64 = 1_000_000;
 
 /// Describes the copy of a partition on this node. The search for missing records ends after half
 /// of the call's time.
@@ -90,7 +92,8 @@ pub(crate) async fn describe_copy(
     Ok(api::DescribeCopyResponse { copy: Some(copy) })
 }
 
-/// Makes the copy on one node the only replica of a partition that has no leader.
+/// Makes the copy on one node the only replica of a partition that has no leader. If no copy is
+/// left, the request can allow an empty log instead.
 ///
 /// # Errors
 /// [`Error::Precondition`] if the partition has a leader, or if the node does not answer or has no
@@ -111,10 +114,19 @@ pub(crate) async fn recover(
         .and_then(|topic| topic.partitions.get(target.partition as usize))
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let (copies, silent_nodes) = copies(context, &request, call).await?;
-    if request.node == 0 {
-        request.node = newest(&request, &copies)?;
-    }
-    let log_end_offset = check(&request, &copies, &silent_nodes)?;
+    let is_empty = copies.is_empty();
+    let log_end_offset = if is_empty {
+        check_empty(&request, &silent_nodes)?;
+        if request.node == 0 {
+            request.node = ReplicaId(partition.desired_replicas()[0]).node().0;
+        }
+        0
+    } else {
+        if request.node == 0 {
+            request.node = newest(&request, &copies)?;
+        }
+        check(&request, &copies, &silent_nodes)?
+    };
     check_tls_settings(context, partition.all_replicas().map(ReplicaId::node))?;
     let slots = context.node().all_replica_slots();
     let replicas =
@@ -126,7 +138,11 @@ pub(crate) async fn recover(
     }
     let current = context.node().leader_of(target.log).map_or(0, |leader| leader.term);
     let epochs = response.copies.iter().map(|copy| copy.leader_epoch);
-    let leader_epoch = epochs.chain([current]).max().unwrap_or(0);
+    let mut leader_epoch = epochs.chain([current]).max().unwrap_or(0);
+    if is_empty {
+        let former = partition.recovery.map_or(0, |recovery| recovery.leader_epoch);
+        leader_epoch = leader_epoch.max(former) + LEADER_EPOCHS_SKIPPED;
+    }
     let recover = RecoverPartition {
         id: target.topic_id.into(),
         partition: target.partition,
@@ -135,6 +151,7 @@ pub(crate) async fn recover(
         leader_epoch,
         log_end_offset,
         limits_offsets: true,
+        is_empty,
     };
     context.propose(CommandKind::RecoverPartition(recover)).await?;
     response.leader_epoch = wait_for_leader(context, target.log, leader_epoch, call.deadline).await;
@@ -155,9 +172,7 @@ fn newest(
     let newest = copies.iter().max_by_key(|copy| {
         (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
     });
-    let Some(newest) = newest else {
-        return Err(no_copy(request));
-    };
+    let newest = newest.expect("the caller has found a copy");
     // If the newest copy has a defect, each choice can lose records, so the operator must choose.
     if has_diverged(newest) {
         return Err(Error::Precondition(format!(
@@ -174,26 +189,23 @@ fn newest(
     Ok(newest.node)
 }
 
-/// Returns the refusal for a partition of which no copy was found.
-///
-/// DURABILITY: the partition does not continue with an empty log, because new records would get
-/// offsets to which the starts of groups, links and the bucket still refer. A new topic has a new
-/// id, so nothing mistakes it for the lost topic.
-fn no_copy(request: &api::RecoverPartitionRequest) -> Error {
+/// Checks that a partition of which no copy was found may continue with an empty log.
+fn check_empty(request: &api::RecoverPartitionRequest, silent_nodes: &[u64]) -> Result<(), Error> {
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
-    let mut text = format!(
-        "no node that answers has a copy of {topic}/{partition}; start a node with a disk that has \
-         one"
-    );
-    // An internal topic cannot be deleted.
-    if !is_internal(topic) {
-        text = format!(
-            "{text}; if all copies are lost for good, save the other partitions with `quipu \
-             consume {topic} --partition N --until-end`, run `quipu topic delete {topic}`, and \
-             create the topic again or restore it from a backup"
-        );
+    // DURABILITY: a silent node can have all records, and can even lead the partition.
+    if let Some(node) = silent_nodes.first() {
+        return Err(Error::Precondition(format!(
+            "no node that answers has a copy of {topic}/{partition}; start node {node}, with an \
+             empty data directory only if its disk is lost"
+        )));
     }
-    Error::Precondition(text)
+    if !request.allow_empty {
+        return Err(Error::Precondition(format!(
+            "no node has a copy of {topic}/{partition}; if no disk and no backup can bring the \
+             records back, continue without them: add --allow-empty"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns true if a copy has no known gaps, and has lost no entries at its end.
@@ -227,9 +239,6 @@ fn check(
         return Err(Error::Precondition(text));
     }
     let Some(copy) = copies.iter().find(|copy| copy.node == *node) else {
-        if copies.is_empty() {
-            return Err(no_copy(request));
-        }
         let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
         let others = format!("use one of the nodes that have one: {}", nodes.join(", "));
         let text = format!("node {node} has no copy of {topic}/{partition}; {others}");
@@ -370,12 +379,12 @@ mod tests {
     }
 
     #[test]
-    fn the_refusal_for_a_partition_without_any_copy_names_the_way_out() {
-        let request =
-            api::RecoverPartitionRequest { topic: "t".into(), node: 3, ..Default::default() };
-        for refused in [newest(&request, &[]), check(&request, &[], &[])] {
-            let text = refused.unwrap_err().to_string();
-            assert!(text.contains("`quipu topic delete t`"), "{text}");
-        }
+    fn an_empty_log_needs_consent_and_the_answers_of_all_nodes() {
+        let request = api::RecoverPartitionRequest::default();
+        let text = check_empty(&request, &[]).unwrap_err().to_string();
+        assert!(text.contains("--allow-empty"), "{text}");
+        let request = api::RecoverPartitionRequest { allow_empty: true, ..request };
+        assert!(check_empty(&request, &[]).is_ok());
+        assert!(matches!(check_empty(&request, &[2]), Err(Error::Precondition(_))));
     }
 }
