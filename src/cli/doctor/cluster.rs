@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig, Error};
 use quipu_protocol::proto::v1::{
-    DescribeClusterResponse, FindProblemsRequest, FindProblemsResponse, Node,
+    DescribeClusterResponse, ErrorReason, FindProblemsRequest, FindProblemsResponse, Node,
 };
 use quipu_protocol::types::now_ms;
 
@@ -112,6 +112,12 @@ fn of_error(node: &Node, error: &Error) -> Finding {
             "issue its tls.crt for {address}, its `advertise`, from an authority that clients trust"
         );
         (text, remedy)
+    } else if error.reason() == ErrorReason::InvalidToken {
+        (
+            format!("{address} refuses the token that another node accepts"),
+            "give all nodes the same admin.token in `tls.dir`, and the same `oidc` settings"
+                .to_owned(),
+        )
     } else {
         (
             format!("the other nodes reach it, but {address} does not answer from here"),
