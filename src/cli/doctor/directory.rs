@@ -71,6 +71,8 @@ fn of_machine(process: &Process) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use quipu_engine::storage::{Corruption, Scope, Totals};
+
     use super::*;
 
     #[test]
@@ -82,6 +84,27 @@ mod tests {
         for kind in ["ext4", "xfs", "btrfs", "zfs"] {
             assert_eq!(of_filesystem("x", Some(kind)), None, "{kind}");
         }
+    }
+
+    #[test]
+    fn a_missing_redo_log_is_named() {
+        let what = "the redo log lacks files".to_owned();
+        let damage = vec![Corruption { file: "/data".into(), position: 0, what }];
+        let report = Report {
+            path: "/data".into(),
+            kind: Scope::DataDirectory,
+            in_use: None,
+            closed_cleanly: None,
+            journal: None,
+            logs: Vec::new(),
+            totals: Totals::default(),
+            damage,
+            failures: Vec::new(),
+            notes: Vec::new(),
+        };
+        let findings = of_report("/data", &report);
+        assert_eq!(findings.len(), 1);
+        assert_eq!(findings[0].what, "the redo log lacks files");
     }
 
     #[test]
