@@ -27,8 +27,17 @@ pub(super) fn collect(dir: &Path) -> anyhow::Result<Vec<Finding>> {
 fn of_report(about: &str, report: &Report) -> Vec<Finding> {
     let remedy =
         "start the node, which repairs it from other replicas; `quipu log verify` lists all";
-    let damaged = report.damage.len() as u64;
+    let mut damaged = 0;
     let mut findings = Vec::new();
+    for damage in &report.damage {
+        // No start repairs damage of the directory as a whole, such as a missing redo log.
+        if damage.file == Path::new(about) {
+            let remedy = "correct this first, or the node does not start";
+            findings.push(Finding::problem(about, damage.what.clone(), remedy));
+        } else {
+            damaged += 1;
+        }
+    }
     if damaged > 0 {
         findings.push(Finding::problem(about, count(damaged, "corrupt place"), remedy));
     }
