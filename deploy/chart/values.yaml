@@ -78,5 +78,6 @@ monitoring:
 networkPolicy:
   # Only the nodes reach the port for peers, and only these namespaces reach the metrics.
   enabled: true
+  # Helm adds your labels to this label. To replace it, also set it to `null`.
   metricsNamespaceLabels:
     quipu-metrics: allowed
