@@ -638,3 +638,19 @@ async fn a_queue_does_not_expire_while_a_grpc_worker_waits() {
     assert!(has_queue(&cluster, JOBS).await);
     wait_for("the end of the queue", async || !has_queue(&cluster, JOBS).await).await;
 }
+
+#[apply(simulated)]
+async fn a_message_that_has_expired_at_its_consumer_is_published_before_its_queue_ends() {
+    let (cluster, mut reader) = start(3, Table::default()).await;
+    for name in ["first", "second", "third"] {
+        let mut client = connect(&cluster, 2).await;
+        let queue = durable(name, dead_letters_to(JOBS).with("x-message-ttl", 2_000));
+        client.declare(QueueDeclare { auto_delete: true, ..queue }).await.unwrap();
+        client.consume(name, 1).await.unwrap();
+        assert_eq!(client.publish("", name, name).await, Ok(Confirm::Stored));
+        client.delivery().await.unwrap();
+        sleep(Duration::from_secs(4)).await;
+        client.close().await.unwrap();
+        assert_eq!(reader.drain(JOBS).await.unwrap(), [name]);
+    }
+}
