@@ -189,7 +189,10 @@ pub(crate) async fn has_letters_to_publish(
         if found.dead_letters > 0 {
             return Ok(true);
         }
-        let unread = found.offset.max(found.log_start_offset)..found.high_watermark;
+        // Returned records are next in line, but a leased record does not expire.
+        let has_returned = found.leased == 0 && found.blocked + found.retrying > 0;
+        let first = if has_returned { found.first_unfinished } else { found.offset };
+        let unread = first.max(found.log_start_offset)..found.high_watermark;
         if unread.is_empty() || found.oldest_unread_ms.is_some_and(|at_ms| at_ms > stored_by_ms) {
             continue;
         }
