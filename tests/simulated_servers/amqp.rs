@@ -654,3 +654,16 @@ async fn a_message_that_has_expired_at_its_consumer_is_published_before_its_queu
         assert_eq!(reader.drain(JOBS).await.unwrap(), [name]);
     }
 }
+
+#[apply(simulated)]
+async fn clients_have_time_to_return_to_a_queue_that_would_expire_during_an_outage() {
+    let (mut cluster, mut client) = start(3, Table::default().with("x-expires", 15_000)).await;
+    publish(&mut client, &["1"]).await;
+    cluster.nodes.iter_mut().for_each(crate::node::Node::cut_power);
+    sleep(Duration::from_secs(30)).await;
+    cluster.start_all().await;
+    sleep(Duration::from_secs(7)).await;
+    assert_eq!(connect(&cluster, 2).await.drain(JOBS).await.unwrap(), ["1"]);
+    sleep(Duration::from_secs(15)).await;
+    wait_for("the end of the queue", async || !has_queue(&cluster, JOBS).await).await;
+}
