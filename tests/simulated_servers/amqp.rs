@@ -535,6 +535,7 @@ async fn a_queue_expires_only_after_its_expired_messages_are_published() {
     cluster.nodes.iter_mut().for_each(crate::node::Node::cut_power);
     sleep(Duration::from_secs(20)).await;
     cluster.start_all().await;
+    sleep(Duration::from_secs(16)).await;
     wait_for("the end of the queues", async || !has_queue(&cluster, "delay").await).await;
     let mut jobs = connect(&cluster, 2).await.drain(JOBS).await.unwrap();
     jobs.sort();

@@ -37,6 +37,9 @@ const FORGET_EVERY: Duration = Duration::from_secs(30);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Time limit for asking expired queues for their dead letters. Assignments wait meanwhile.
 const INSPECTION_TIME: Duration = Duration::from_secs(1);
+/// The longest time for which a new coordinator waits for the clients of an idle declared queue.
+/// Without a limit, regular elections would keep a queue with a long idle timeout forever.
+const RETURN_TIME_MAX: Duration = Duration::from_secs(600);
 /// Minimum time between two assignments of a group. Clients that join and leave all the time cause
 /// no more commands.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
@@ -147,6 +150,8 @@ pub(crate) struct Coordinator {
     assigned_at: HashMap<Id, Instant>,
     /// The time since which nodes are silent or stopping.
     gone: HashMap<u64, Instant>,
+    /// The time since which this node leads the metadata, at most one step too early.
+    leading_since: Instant,
 }
 
 impl Task for Coordinator {
@@ -161,6 +166,7 @@ impl Task for Coordinator {
             self.seen.clear();
             // A silent node may come back, which only the leader notes.
             self.gone.clear();
+            self.leading_since = Instant::now();
             return Ok(());
         }
         let state = self.states.borrow_and_update().clone();
@@ -201,6 +207,7 @@ impl Coordinator {
             planned_with: None,
             assigned_at: HashMap::new(),
             gone: HashMap::new(),
+            leading_since: Instant::now(),
         }
     }
 
@@ -310,6 +317,13 @@ impl Coordinator {
                 continue;
             }
             if group.declaration.is_some() && !state.owns_topics(group) {
+                continue;
+            }
+            let return_time =
+                Duration::from_millis(group.expire_after_idle_ms).min(RETURN_TIME_MAX);
+            if group.declaration.is_some() && self.leading_since.elapsed() < return_time {
+                // DURABILITY: an outage can have kept the clients away, and the queue would take
+                // its records with it.
                 continue;
             }
             let end_ms = group.idle_since_ms.saturating_add_unsigned(group.expire_after_idle_ms);
