@@ -668,3 +668,27 @@ async fn clients_have_time_to_return_to_a_queue_that_would_expire_during_an_outa
     sleep(Duration::from_secs(15)).await;
     wait_for("the end of the queue", async || !has_queue(&cluster, JOBS).await).await;
 }
+
+#[apply(simulated)]
+async fn a_time_to_live_of_zero_spares_a_slow_message_only_for_a_ready_consumer() {
+    let (cluster, mut client) = start(3, Table::default().with("x-message-ttl", 0)).await;
+    let mut consumer = connect(&cluster, 2).await;
+    consumer.consume(JOBS, 1).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    for node in &cluster.nodes {
+        node.disk.hang();
+    }
+    client.send(&message("", JOBS, Properties::default(), "ready")).await.unwrap();
+    sleep(Duration::from_millis(600)).await;
+    for node in &cluster.nodes {
+        node.disk.repair();
+    }
+    assert_eq!(client.confirm().await, Ok(Confirm::Stored));
+    let delivery = consumer.delivery().await.unwrap();
+
+    publish(&mut client, &["busy"]).await;
+    sleep(Duration::from_secs(1)).await;
+    consumer.ack(&delivery).await.unwrap();
+    publish(&mut client, &["ready again"]).await;
+    assert_eq!(consumer.delivery().await.unwrap().body, "ready again");
+}
