@@ -299,7 +299,9 @@ impl Consumers {
             else {
                 continue;
             };
-            let Some(delivery) = found.lease(context, 1, LEASE).await?.pop() else { continue };
+            let Some(delivery) = found.lease(context, 1, LEASE, None).await?.pop() else {
+                continue;
+            };
             self.deliveries.deliver(queue, delivery, get.no_ack, None, |envelope| {
                 let Envelope { delivery_tag, redelivered, exchange, routing_key } = envelope;
                 BasicGetOk {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quipu_engine::group::Group;
 use quipu_engine::wait;
 use quipu_protocol::proto::v1::{Delivery, ErrorReason};
-use quipu_protocol::types::Id;
+use quipu_protocol::types::{Id, now_ms};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -98,6 +98,8 @@ struct Task {
     lease_size: usize,
     last_turn: u64,
     lead: Lead,
+    /// The time since which a consumer has had room in each round, in milliseconds since 1970.
+    ready_since_ms: i64,
 }
 
 /// The number of records that this node has got beyond the share of its consumers.
@@ -158,6 +160,7 @@ impl Running {
             lease_size: LEASE_SIZE_MIN,
             last_turn: 0,
             lead: Lead::default(),
+            ready_since_ms: now_ms(),
         };
         tokio::spawn(server.context.runner().guard("amqp_dispatcher", task.run()));
         Arc::new(Self { dispatcher, _stop: stop.drop_guard() })
@@ -219,14 +222,15 @@ impl Dispatcher {
         self.consumers.lock().expect("no thread panics with the lock")
     }
 
-    /// Waits until a consumer can take a message.
-    async fn wait_for_room(&self) {
+    /// Waits until a consumer can take a message. Returns true if all consumers were busy at first.
+    async fn wait_for_room(&self) -> bool {
+        let mut has_waited = false;
         loop {
             let mut delay = Duration::MAX;
             for consumer in self.consumers().iter().filter(|it| it.has_room(&self.wake)) {
                 delay = delay.min(consumer.quota_delay());
                 if delay.is_zero() {
-                    return;
+                    return has_waited;
                 }
             }
             if delay < Duration::MAX {
@@ -234,6 +238,7 @@ impl Dispatcher {
                 delay = delay.min(RECHECK_INTERVAL);
             }
             wait::at_most(delay, self.wake.notified()).await;
+            has_waited = true;
         }
     }
 
@@ -297,7 +302,9 @@ impl Task {
         let Server { context, key_orders, .. } = &*self.server;
         let last = self.found.take();
         let waiting = async {
-            self.dispatcher.wait_for_room().await;
+            if self.dispatcher.wait_for_room().await {
+                self.ready_since_ms = now_ms();
+            }
             if last.is_some() {
                 return Ok(last);
             }
@@ -325,7 +332,8 @@ impl Task {
             }
             return Ok(0);
         }
-        let leased = found.lease(context, slots.len() as u32, LEASE).await?;
+        let leased =
+            found.lease(context, slots.len() as u32, LEASE, Some(self.ready_since_ms)).await?;
         if found.is_only_partition {
             let here = self.dispatcher.consumers().len();
             self.lead.add(&leased, here as f32 / competitors(found.queue()).max(1) as f32);

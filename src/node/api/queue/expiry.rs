@@ -31,13 +31,19 @@ use crate::peer::{CallSource, RequestContext};
 /// its age or for the maximum length. RabbitMQ hands a message to such a consumer without storing
 /// it, so applications expect that a time to live of 0 works.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
+/// The shortest life of a record that arrives while a consumer is ready for it. With slow disks or
+/// an election, the cluster itself needs longer than [`GRACE`] to deliver the record.
+const DELIVERY_MS: i64 = 3_000;
 
 /// The expiry of a queue's records at one moment.
+#[derive(Clone)]
 pub(super) struct Expiry {
     node: Arc<Node>,
     ttl_ms: u64,
     /// The time since which the queue has a consumer. The records from then on get [`GRACE`].
     consumed_since_ms: Option<i64>,
+    /// The time since which a consumer is ready. The records from then on get [`DELIVERY_MS`].
+    ready_since_ms: Option<i64>,
     /// True if the time to live of a delayed record begins at its delivery time, as in RabbitMQ.
     begins_after_delay: bool,
     /// Set at the first use, because most records cannot expire and need no clock. Holds `None` if
@@ -60,6 +66,7 @@ impl Expiry {
             node: context.node().clone(),
             ttl_ms: queue.ttl_ms,
             consumed_since_ms: queue.consumers().map(|consumer| consumer.joined_ms).min(),
+            ready_since_ms: None,
             begins_after_delay: queue.declaration.is_some(),
             time: OnceLock::new(),
         }
@@ -67,7 +74,22 @@ impl Expiry {
 
     /// Returns the expiry for records that a consumer has had its chance to get.
     pub(super) fn without_grace(self) -> Self {
-        Self { consumed_since_ms: None, ..self }
+        Self { consumed_since_ms: None, ready_since_ms: None, ..self }
+    }
+
+    /// Returns the expiry for a consumer that has had room for records since this time.
+    pub(super) fn ready_since(self, ready_since_ms: Option<i64>) -> Self {
+        Self { ready_since_ms, ..self }
+    }
+
+    /// Returns the time until which a record can be on its way to a ready consumer.
+    fn spared_until_ms(&self, append_time_ms: i64, times: Times) -> Option<i64> {
+        if append_time_ms < self.ready_since_ms? {
+            return None;
+        }
+        // A record can have expired long before it was stored.
+        let from_ms = append_time_ms.min(times.expires_at_ms.unwrap_or(i64::MAX));
+        Some(from_ms.saturating_add(DELIVERY_MS))
     }
 
     fn grace_ms(&self, append_time_ms: i64) -> u64 {
@@ -87,6 +109,9 @@ impl Expiry {
         let Some(time) = self.time.get_or_init(|| clock::read(&self.node).ok()) else {
             return false;
         };
+        if self.spared_until_ms(append_time_ms, times).is_some_and(|end_ms| time.now_ms < end_ms) {
+            return false;
+        }
         let grace_ms = self.grace_ms(append_time_ms);
         let age_max_ms = self.ttl_ms.saturating_add(grace_ms);
         if has_ttl && self.start_ms(append_time_ms, times) <= time.before(age_max_ms) {
@@ -100,10 +125,9 @@ impl Expiry {
     pub(super) fn expected_ms(&self, append_time_ms: i64, times: Times) -> Option<i64> {
         let by_age = self.start_ms(append_time_ms, times).saturating_add_unsigned(self.ttl_ms);
         let by_age = if self.ttl_ms > 0 { Some(by_age) } else { None };
-        Some(
-            earlier(by_age, times.expires_at_ms)?
-                .saturating_add_unsigned(self.grace_ms(append_time_ms)),
-        )
+        let at_ms = earlier(by_age, times.expires_at_ms)?
+            .saturating_add_unsigned(self.grace_ms(append_time_ms));
+        Some(at_ms).max(self.spared_until_ms(append_time_ms, times))
     }
 
     fn start_ms(&self, append_time_ms: i64, times: Times) -> i64 {
@@ -129,9 +153,12 @@ pub(crate) async fn drop_oldest(
     counts: QueueCounts,
 ) -> Result<Dropped, Error> {
     let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+    let mut expiry = Expiry::of(context, queue);
+    // Only the node of a consumer knows whether the consumer is ready.
+    expiry.ready_since_ms = expiry.consumed_since_ms;
     let mut dropped = Dropped::default();
     if counts.blocked + counts.retrying > 0 {
-        dropped = drop_open(context, queue, partition, counts.first_pending, call).await?;
+        dropped = drop_open(context, queue, partition, counts.first_pending, &expiry, call).await?;
     }
     // In a filtered queue, `control::scan` reads the new records and drops the expired ones.
     if dropped.has_changed || queue.is_selective(&partition.topic) {
@@ -146,7 +173,8 @@ pub(crate) async fn drop_oldest(
         return Ok(dropped);
     }
     let (mut upcoming, next_ms) =
-        upcoming::read_timed(context, queue, partition, Listing::UntilDue, unread, call).await?;
+        upcoming::read_timed(context, queue, partition, Listing::UntilDue, unread, expiry, call)
+            .await?;
     dropped.next_ms = earlier(dropped.next_ms, next_ms);
     // The listed records are delayed. A declared queue takes them, so that they neither count for
     // its length nor hide expired records. In a keyed queue, only a lease can decide whether the
@@ -219,9 +247,9 @@ pub(super) async fn find_expired(
     queue: &Group,
     partition: &GroupPartition,
     records: &[OpenRecord],
+    expiry: &Expiry,
     call: RequestContext,
 ) -> Result<(BTreeSet<u64>, Option<i64>), Error> {
-    let expiry = Expiry::of(context, queue);
     let mut expired = BTreeSet::new();
     let mut next_ms = None;
     let mut read_end = 0;
@@ -239,8 +267,10 @@ pub(super) async fn find_expired(
         } else if record.offset >= read_end && !record.is_deleted {
             let listing = Listing::matches_of(queue, &partition.topic)?;
             let offsets = record.offset..end;
+            let expiry = expiry.clone();
             let (read, read_next_ms) =
-                upcoming::read_timed(context, queue, partition, listing, offsets, call).await?;
+                upcoming::read_timed(context, queue, partition, listing, offsets, expiry, call)
+                    .await?;
             read_end = read.end;
             expired.extend(read.expired);
             next_ms = earlier(next_ms, read_next_ms);
@@ -258,6 +288,7 @@ pub(super) async fn drop_open(
     queue: &Group,
     partition: &GroupPartition,
     from_offset: u64,
+    expiry: &Expiry,
     call: RequestContext,
 ) -> Result<Dropped, Error> {
     let log = partition.target.log;
@@ -283,7 +314,8 @@ pub(super) async fn drop_open(
     if !queue.is_selective(&partition.topic) {
         waiting.retain(|record| record.offset < read_end);
     }
-    let (expired, next_ms) = find_expired(context, queue, partition, &waiting, call).await?;
+    let (expired, next_ms) =
+        find_expired(context, queue, partition, &waiting, expiry, call).await?;
     waiting.retain(|record| expired.contains(&record.offset));
     // If a worker has got a record meanwhile, the number of its delivery differs, and the command
     // leaves it alone.

@@ -10,7 +10,7 @@ use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
-use super::expiry::find_expired;
+use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::queue_named;
@@ -139,8 +139,10 @@ impl Selection {
                     // A record that retention has deleted cannot be delivered, so it is finished.
                     deleted.extend(found.extract_if(.., |record| record.is_deleted));
                     // DURABILITY: the queue would drop an expired record instead of delivering it.
+                    let expiry = Expiry::of(context, &self.queue);
                     let (expired, _) =
-                        find_expired(context, &self.queue, partition, &found, call).await?;
+                        find_expired(context, &self.queue, partition, &found, &expiry, call)
+                            .await?;
                     changed.expired += found
                         .extract_if(.., |record| expired.contains(&record.offset))
                         .count() as u64;

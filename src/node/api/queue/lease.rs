@@ -51,6 +51,8 @@ pub(super) struct Demand {
     pub(super) repetition: u32,
     /// True if this node still has to search for the records that those earlier calls have leased.
     pub(super) is_repeated: bool,
+    /// The time since which an AMQP consumer has had room for records. `None` for other workers.
+    pub(super) ready_since_ms: Option<i64>,
 }
 
 /// Leases records of a partition and reads them.
@@ -94,6 +96,7 @@ async fn lease(
     let is_keyed = group.mode() == Mode::KeyedQueue;
     let listing = if is_keyed { Listing::Matches(None) } else { Listing::UntilDue };
     let end = end_of_new(group, &partition, order);
+    let current_expiry = || Expiry::of(context, group).ready_since(demand.ready_since_ms);
     let mut upcoming = None;
     let mut last_cursor = None;
     let until = Instant::now() + PASS_TIME;
@@ -105,7 +108,7 @@ async fn lease(
         }
         let contents = lease.read(context, call).await;
         lease.has_failed_read = contents.error.is_some();
-        let mut expiry = Expiry::of(context, group);
+        let mut expiry = current_expiry();
         if lease.leased.is_redelivered {
             expiry = expiry.without_grace();
         }
@@ -123,13 +126,17 @@ async fn lease(
         if !deliveries.is_empty() || !may_find_more || Instant::now() >= until {
             return Ok((lease, deliveries));
         }
+        let expiry = current_expiry();
         if has_expired && lease.leased.is_on_time {
-            expiry::drop_open(context, group, &partition, lease.leased.offset, call).await?;
+            expiry::drop_open(context, group, &partition, lease.leased.offset, &expiry, call)
+                .await?;
         }
         if has_new {
+            let listing = listing.clone();
+            let unread = cursor..end;
             let next =
-                upcoming::read(context, group, &partition, listing.clone(), cursor..end, call);
-            upcoming = Some(next.await?);
+                upcoming::read_timed(context, group, &partition, listing, unread, expiry, call);
+            upcoming = Some(next.await?.0);
         }
     }
 }

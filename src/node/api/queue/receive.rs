@@ -159,6 +159,7 @@ impl Found {
         context: &Context,
         count_max: u32,
         lease: Duration,
+        ready_since_ms: Option<i64>,
     ) -> Result<Vec<api::Delivery>, Error> {
         let state = context.node().state();
         if !state.groups().get(self.queue.id).is_some_and(|now| Arc::ptr_eq(now, &self.queue)) {
@@ -167,7 +168,7 @@ impl Found {
         let lease_ms = lease.as_millis() as u64;
         let request =
             api::ReceiveRequest { max_records: count_max, lease_ms, ..Default::default() };
-        let mut demand = demand(&request)?;
+        let mut demand = Demand { ready_since_ms, ..demand(&request)? };
         let deadline = Instant::now() + lease;
         let mut pauses = Backoff::default();
         loop {
@@ -408,7 +409,7 @@ fn demand(request: &api::ReceiveRequest) -> Result<Demand, Error> {
     let repetition = request.repetition.max(request.is_repeated.into());
     let is_repeated = repetition > 0;
     let count_max = request.max_records.max(1);
-    Ok(Demand { count_max, lease_ms, call_id, repetition, is_repeated })
+    Ok(Demand { count_max, lease_ms, call_id, repetition, is_repeated, ready_since_ms: None })
 }
 
 /// Returns the length of a lease in milliseconds. 0 stands for the default.

@@ -91,7 +91,8 @@ pub(crate) async fn read(
     offsets: Range<u64>,
     call: RequestContext,
 ) -> Result<Upcoming, Error> {
-    Ok(read_timed(context, queue, partition, listing, offsets, call).await?.0)
+    let expiry = Expiry::of(context, queue);
+    Ok(read_timed(context, queue, partition, listing, offsets, expiry, call).await?.0)
 }
 
 /// Like [`read`], but also returns the earliest time at which one of the records that it has seen
@@ -102,6 +103,7 @@ pub(super) async fn read_timed(
     GroupPartition { topic, target }: &GroupPartition,
     listing: Listing,
     Range { start, end }: Range<u64>,
+    expiry: Expiry,
     call: RequestContext,
 ) -> Result<(Upcoming, Option<i64>), Error> {
     let keeps_expired = queue.dead_letter_route.is_some();
@@ -110,7 +112,7 @@ pub(super) async fn read_timed(
         next_expiry_ms: None,
         stops_at_due: matches!(listing, Listing::UntilDue),
         is_keyed: queue.mode() == Mode::KeyedQueue,
-        expiry: Expiry::of(context, queue),
+        expiry,
         counters: context.counters().clone(),
         slice: TimeSlice::default(),
     };
