@@ -3,6 +3,7 @@
 
 mod faults;
 mod reads;
+mod recoveries;
 mod restores;
 mod state;
 pub mod store;

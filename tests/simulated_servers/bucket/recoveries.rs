@@ -1,0 +1,89 @@
+//! Partitions that `quipu recover` continues from a copy that lacks their last records.
+
+use std::time::Duration;
+
+use quipu::client::{GroupStart, OffsetSpec};
+use quipu::proto::v1::{CreateGroupRequest, GroupMode, RecoverPartitionRequest, RestoreRequest};
+use quipu::types::now_ms;
+use quipu_testing::load::TOPIC;
+use quipu_testing::{queues, wait_for};
+use tokio::time::sleep;
+
+use super::{Site, content, expect_refusal, of_topic, produce, restore, wait_for_backup};
+
+/// A time in which all nodes notice that a node is lost.
+const SETTLE_TIME: Duration = Duration::from_secs(20);
+
+/// Starts five nodes, and stores 50 records. Returns the nodes of the partition. The first of these
+/// nodes is down, and has only five records.
+async fn start_with_outdated_copy() -> (Site, Vec<u64>) {
+    let mut site = Site::start(5).await;
+    site.keep_history().await;
+    wait_for("five voters", async || {
+        site.cluster.wait_until_seen_by(1).await.metadata_voter_ids.len() == 5
+    })
+    .await;
+    produce(&site.client, TOPIC, 0..5).await;
+    sleep(SETTLE_TIME).await;
+    let nodes = site.client.describe_topic(TOPIC).await.unwrap().partitions[0].replicas.clone();
+    site.cluster.node(nodes[0]).kill();
+    sleep(SETTLE_TIME).await;
+    produce(&site.client, TOPIC, 5..50).await;
+    (site, nodes)
+}
+
+/// Continues partition 0 from the copy on the first of its nodes.
+async fn recover(site: &mut Site, nodes: &[u64]) {
+    for lost in &nodes[1..] {
+        site.cluster.node(*lost).kill();
+    }
+    site.cluster.node(nodes[0]).start();
+    sleep(SETTLE_TIME).await;
+    let request =
+        RecoverPartitionRequest { topic: TOPIC.to_owned(), node: nodes[0], ..Default::default() };
+    let client = site.cluster.node(nodes[0]).client();
+    let recovered = wait_for("the recovery", async || client.call(request.clone()).await).await;
+    assert_eq!(recovered.copies[0].log_end_offset, 5);
+    site.cluster.revive();
+    sleep(SETTLE_TIME).await;
+}
+
+#[apply(simulated)]
+async fn a_queue_gets_all_new_records_after_a_recovery() {
+    let (mut site, nodes) = start_with_outdated_copy().await;
+    let queue = CreateGroupRequest {
+        name: "jobs".to_owned(),
+        topics: vec![TOPIC.to_owned()],
+        mode: GroupMode::KeyedQueue.into(),
+        start: Some(GroupStart::At(OffsetSpec::Latest).into()),
+        ..Default::default()
+    };
+    site.client.create_group(queue).await.unwrap();
+    site.client.add_partitions(TOPIC, 2).await.unwrap();
+    recover(&mut site, &nodes).await;
+
+    let client = site.cluster.client();
+    produce(&client, TOPIC, 50..70).await;
+    for _ in 0..20 {
+        queues::ack(&client, &queues::next(&client, "jobs").await).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_restore_names_the_records_that_a_recovery_has_lost() {
+    let (mut site, nodes) = start_with_outdated_copy().await;
+    sleep(Duration::from_secs(5)).await;
+    let complete_ms = wait_for_backup(&site.client).await;
+    let last_ms = now_ms();
+    recover(&mut site, &nodes).await;
+    let client = site.cluster.client();
+    let later_ms = wait_for_backup(&client).await;
+
+    let named =
+        |name: &str, time_ms| RestoreRequest { rename: name.to_owned(), ..of_topic(time_ms) };
+    expect_refusal(client.call(named("last", last_ms)).await, "`quipu recover`");
+    for (name, time_ms, count) in [("earlier", complete_ms, 50), ("later", later_ms, 5)] {
+        restore(&client, named(name, time_ms)).await;
+        assert_eq!(content(&client, name).await[&0].len(), count);
+    }
+}
