@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Topic, topic_of};
+use quipu_engine::cluster::command::{Recovery, Topic, topic_of};
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};
 use quipu_engine::storage::Entry;
 use quipu_protocol::types::text::time;
@@ -341,6 +341,54 @@ impl History {
         Ok(None)
     }
 
+    /// Returns a loss for each log of a moment whose row is from after a later recovery. Such a row
+    /// looks complete, but lacks the entries that the recovery has given up. `present` is the
+    /// metadata of this cluster.
+    pub(super) async fn losses_by_recoveries(
+        &self,
+        moment: &Moment,
+        present: &State,
+    ) -> Result<Vec<String>, BucketError> {
+        let mut logs_by_tail: BTreeMap<TailName, Vec<LogId>> = BTreeMap::new();
+        for (log, found) in &moment.rows {
+            // A recovered partition has a new leader, and so a new writer.
+            let earlier = moment.earlier_rows.get(log);
+            if earlier.is_none_or(|earlier| earlier.row.writer != found.row.writer) {
+                logs_by_tail.entry(found.tail).or_default().push(*log);
+            }
+        }
+        let mut losses = Vec::new();
+        for (tail, logs) in logs_by_tail {
+            let next = self.first_metadata_from(tail).await?;
+            let later = next.as_ref().map_or(present, |next| &next.state);
+            for log in logs {
+                let recovery = recovery_of(later, log);
+                if recovery.is_some() && recovery != recovery_of(&moment.metadata, log) {
+                    losses.push(format!(
+                        "{}: `quipu recover` has continued the partition from a copy that can \
+                         lack records of that time; choose a time a minute before the partition \
+                         lost its leader",
+                        moment.partition_name(log)
+                    ));
+                }
+            }
+        }
+        Ok(losses)
+    }
+
+    /// Returns the oldest metadata in the tail `first` or in a later tail.
+    async fn first_metadata_from(&self, first: TailName) -> Result<Option<Metadata>, BucketError> {
+        for tail in &self.tails.valid {
+            if *tail >= first
+                && let Some(index) = self.index(*tail).await?
+                && let Some(metadata) = self.metadata(*tail, &index).await?
+            {
+                return Ok(Some(metadata));
+            }
+        }
+        Ok(None)
+    }
+
     /// Applies the changes between a checkpoint and a later time.
     async fn replay_metadata(
         &self,
@@ -589,6 +637,12 @@ fn partition_name(state: &State, log: LogId) -> String {
 /// Returns the claim with which a cluster has taken its bucket.
 pub(super) fn claim_of(state: &State) -> Option<Id> {
     state.bucket().map(|bucket| bucket.lease.claim)
+}
+
+/// Returns the last recovery of a log, if the metadata has the log and such a recovery.
+pub(super) fn recovery_of(state: &State, log: LogId) -> Option<Recovery> {
+    let (_, partition) = topic_of(log)?;
+    topic_with(state, log)?.partitions[partition as usize].recovery
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

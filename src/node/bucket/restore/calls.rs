@@ -68,6 +68,7 @@ pub(crate) async fn start(
         notes: notes(context, &history, outcome).await?,
     };
     response.losses.extend(history.loss_by_snapshots(&moment).await?);
+    response.losses.extend(history.losses_by_recoveries(&moment, &state).await?);
 
     if request.validate_only {
         // A real restore lists the objects for its plan, and then stops for the same losses.

@@ -242,6 +242,7 @@ impl Job {
         let mut plan = plan::plan(&self.history, &self.sources).await?;
         let mut losses = self.outcome(state).losses();
         losses.extend(self.history.loss_by_snapshots(&self.sources.moment).await?);
+        losses.extend(self.history.losses_by_recoveries(&self.sources.moment, state).await?);
         losses.extend(plan.losses.iter().map(|(log, loss)| self.describe(*log, loss)));
         self.accept(losses).await?;
         tracing::info!(logs = plan.cuts.len(), elapsed = ?began.elapsed(), "planned the restore");

@@ -5,14 +5,13 @@ use std::fmt;
 use std::ops::Range;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Recovery, topic_of};
 use quipu_engine::partition::archive::{Archive, Boundary, ObjectName, Replay, Side, Uploaded};
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, LogId};
 
 use crate::api::bucket::BucketError;
 use crate::bucket::gaps::{Directory, Gap};
-use crate::bucket::history::{History, Moment, Rows, claim_of, topic_with};
+use crate::bucket::history::{History, Moment, Rows, claim_of, has_log, recovery_of};
 use crate::bucket::tail::{Row, TailRow};
 use crate::tasks::join_limited;
 
@@ -287,9 +286,7 @@ fn with_earlier_base(archive: Archive, earlier: Option<Archive>) -> Archive {
 /// Returns true if a log has only grown between two states of the metadata. A recovery, or a start
 /// from disk snapshots, can replace its entries.
 fn has_same_history(then: &State, now: &State, log: LogId) -> bool {
-    let recovery = |state: &State| -> Option<Option<Recovery>> {
-        let (_, partition) = topic_of(log)?;
-        Some(topic_with(state, log)?.partitions[partition as usize].recovery)
-    };
-    claim_of(then) == claim_of(now) && recovery(then) == recovery(now)
+    claim_of(then) == claim_of(now)
+        && has_log(then, log) == has_log(now, log)
+        && recovery_of(then, log) == recovery_of(now, log)
 }
