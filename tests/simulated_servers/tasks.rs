@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use quipu::client::{NewTopic, OffsetSpec};
+use quipu::cluster::command::CommandKind;
+use quipu::group::{CreateGroup, Group};
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, FindProblemsRequest, GroupMode, ReceiveRequest,
-    SetBucketRequest,
+    ResetOffsetsRequest, SetBucketRequest,
 };
 use quipu_testing::load::TOPIC;
 use quipu_testing::tls::origin_access;
@@ -104,4 +106,37 @@ async fn a_task_that_lacks_a_majority_is_reported_until_the_majority_returns() {
     wait_for("a healthy cluster", async || client.call(FindProblemsRequest {}).await.unwrap().ok)
         .await;
     assert!(cluster.node(leader).log().contains("a task works again"));
+}
+
+/// Disk snapshots of different moments can have a group, but not the records before its start.
+#[apply(simulated)]
+async fn a_group_that_starts_after_the_end_of_a_partition_is_reported_until_its_reset() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic(1, 1).await;
+    let client = cluster.client();
+    let request = CreateGroupRequest {
+        name: "billing".to_owned(),
+        topics: vec![TOPIC.to_owned()],
+        start: Some(OffsetSpec::Latest.into()),
+        ..Default::default()
+    };
+    client.create_group(request).await.unwrap();
+    let engine = cluster.nodes[0].engine();
+    let mut group = Group::clone(engine.state().groups().named("billing").unwrap());
+    group.starts[0].offsets[0] = 50;
+    client.delete_group("billing", true).await.unwrap();
+    engine.propose(CommandKind::CreateGroup(CreateGroup { group }).into()).await;
+    sleep(Duration::from_secs(60)).await;
+    let problems = client.call(FindProblemsRequest {}).await.unwrap();
+    assert!(format!("{problems:?}").contains("starts at offset 50"), "{problems:?}");
+
+    let reset = ResetOffsetsRequest {
+        group: "billing".to_owned(),
+        target: Some(OffsetSpec::Latest.into()),
+        ..Default::default()
+    };
+    client.call(reset).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    let problems = client.call(FindProblemsRequest {}).await.unwrap();
+    assert!(!format!("{problems:?}").contains("starts at offset"), "{problems:?}");
 }
