@@ -12,6 +12,7 @@
 //! | `verification` | reads a log before other replicas are removed |
 //! | `membership` | adds and removes nodes, on the metadata's leader |
 //! | `coordinator`, `group_lag` | members, assignments and lag of consumer groups |
+//! | `group_starts` | reports groups that start after the end of a partition |
 //! | `measurements` | measures sizes and lags in regular intervals |
 //! | `disk` | detects a disk that hangs |
 //! | `retention` | deletes expired records |
@@ -31,6 +32,7 @@ pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod disk;
 pub(crate) mod group_lag;
+pub(crate) mod group_starts;
 pub(crate) mod heartbeat;
 pub(crate) mod issuer;
 pub(crate) mod measurements;

@@ -12,9 +12,9 @@ use crate::api::Context;
 use crate::api::access::audit;
 use crate::config::ServerConfig;
 use crate::control::{
-    Readiness, clock, compaction, coordinator, disk, heartbeat, issuer, measurements, membership,
-    reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
-    upgrade, upkeep,
+    Readiness, clock, compaction, coordinator, disk, group_starts, heartbeat, issuer, measurements,
+    membership, reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
+    transactions, upgrade, upkeep,
 };
 use crate::{bucket, link, webhook};
 
@@ -77,6 +77,7 @@ pub(super) fn start(
     tasks.spawn(runner.run(coordinator::Coordinator::new(context)));
     tasks.spawn(runner.run(coordinator::SessionExpiry::new(context)));
     tasks.spawn(runner.run(coordinator::OffsetCleanup::new(context)));
+    tasks.spawn(runner.run(group_starts::StartCheck::new(context)));
     tasks.spawn(runner.run(subscriptions::Removals::new(context)));
 
     // Links to other clusters.
