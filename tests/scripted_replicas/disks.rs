@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use quipu::partition::{CopyStart, OriginPosition, Replica, Request, Response, State};
 use quipu::raft::{
-    Durability, HardState, Input, OpenError, Operation, RequestId, WriteBatch, WriteOp,
+    Durability, Fault, HardState, Input, OpenError, Operation, RequestId, WriteBatch, WriteOp,
     open_replica, recorded_membership,
 };
 use quipu::storage::{self, Entry, Kind, RecordKind, Tip};
@@ -170,6 +170,29 @@ fn a_diverged_replica_does_not_lead_after_a_restart() {
     cluster.isolated.clear();
     cluster.put(b"b");
     cluster.assert_converged();
+}
+
+/// Nodes that return to disk snapshots can elect a leader for the same term again.
+#[test]
+fn a_replica_notices_that_its_last_applied_entry_is_from_another_history() {
+    let mut cluster = Cluster::new(3);
+    cluster.put(b"a");
+    cluster.run(1000);
+    let [newer, _] = others(cluster.await_leader());
+    let snapshots = others(newer).map(|id| (id, cluster.node(id).fs.fork()));
+    for payload in [b"b", b"c"] {
+        cluster.isolated.insert(newer);
+        for (id, snapshot) in &snapshots {
+            let fs = snapshot.fork();
+            fs.process_crash();
+            cluster.restart(*id, &fs).unwrap();
+        }
+        assert_eq!(cluster.put(payload), 1);
+        cluster.isolated.clear();
+        cluster.run(4000);
+    }
+    let faults = &cluster.node(newer).faults;
+    assert!(matches!(faults.first(), Some(Fault::Diverged(_))), "{faults:?}");
 }
 
 /// A single replica continues without help from others.
