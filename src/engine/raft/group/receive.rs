@@ -144,7 +144,9 @@ impl Group {
         };
         let is_replaced = |entry: &&Entry| {
             let EntryHeader { index, term, chain_checksum, .. } = entry.header;
-            let here = self.view().entry(index).map(|here| here.header);
+            // DURABILITY: the last applied entry counts, although it may have left the memory. The
+            // library would confirm that entry to the leader without comparing it.
+            let here = self.view().tip_at(index);
             here.is_some_and(|here| here.term == term && here.chain_checksum != chain_checksum)
         };
         if let Some(entry) = message.entries.iter().find(is_replaced) {
