@@ -226,9 +226,10 @@ pub(crate) async fn has_letters_to_publish(
         }
         let next =
             upcoming::read(context, queue, partition, Listing::Matches(None), unread, call).await?;
-        // DURABILITY: after a restart, the replica can be behind, and the time can be unknown. The
-        // read then finds no expired record, although there can be one.
-        if next.end <= next.start || clock::read(context.node()).is_err() {
+        // DURABILITY: a read without records proves nothing. The replica can be behind, or the
+        // records have just become dead letters, and retention has deleted them from the log. After
+        // a restart, the time can also be unknown.
+        if next.count() == 0 || clock::read(context.node()).is_err() {
             return Ok(true);
         }
         let first_due = next.records.iter().find(|record| record.deliver_at_ms == 0);
