@@ -41,6 +41,9 @@ const LONG_DEBOUNCE: Duration = Duration::from_secs(1);
 const REPLICA_PAUSE: Duration = Duration::from_millis(50);
 /// The longest sleep until a record expires. The wall clock can jump meanwhile.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
+/// Replaces [`SLEEP_MAX`] for a record that should have expired already. After an outage, such a
+/// record only waits until the nodes have compared their clocks.
+const OVERDUE_SLEEP_MAX: Duration = Duration::from_secs(3);
 
 /// Runs a task for each queue that needs one, in each replica of this node. Runs forever.
 pub(crate) async fn keep_up_queues(context: Context) {
@@ -219,7 +222,8 @@ impl Upkeep {
             // A record can stay after its time, for example while the clocks disagree. The pause
             // then grows with the delay.
             let distance = Duration::from_millis(next_ms.abs_diff(now_ms()));
-            let pause = distance.clamp(Duration::from_millis(1), SLEEP_MAX);
+            let longest = if next_ms < now_ms() { OVERDUE_SLEEP_MAX } else { SLEEP_MAX };
+            let pause = distance.clamp(Duration::from_millis(1), longest);
             self.step_in(if is_urgent(queue) { pause } else { pause.max(LONG_DEBOUNCE) });
         }
         if counts.dead > 0
