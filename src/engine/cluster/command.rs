@@ -437,10 +437,6 @@ pub struct OpenMirrors {
     /// False only in older logs, whose replay must give the same state as before.
     #[prost(bool, tag = "5")]
     pub updates_returned_groups: bool,
-    /// True if groups that come back also get the topics that Kafka clients have added in the
-    /// origin. False only in older logs.
-    #[prost(bool, tag = "6")]
-    pub adopts_added_topics: bool,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.

@@ -504,14 +504,8 @@ impl State {
         open: &OpenMirrors,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        let OpenMirrors {
-            link,
-            hand_over,
-            is_forced,
-            latest_starts,
-            updates_returned_groups,
-            adopts_added_topics,
-        } = open;
+        let OpenMirrors { link, hand_over, is_forced, latest_starts, updates_returned_groups } =
+            open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
@@ -543,11 +537,9 @@ impl State {
         link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
         local_ids.retain(|_, id| ids.contains(id));
         self.adopt_groups(groups.clone(), &topology, &local_ids, time_ms);
-        if *adopts_added_topics {
+        if *updates_returned_groups {
             let topics: Vec<_> = ids.iter().filter_map(|id| self.topics.get(id)).collect();
             self.groups.adopt_added_topics(&groups, &topics);
-        }
-        if *updates_returned_groups {
             self.update_returned_groups(&groups, &ids, time_ms);
         }
         if *is_forced {

@@ -400,7 +400,6 @@ async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(),
         is_forced: true,
         latest_starts,
         updates_returned_groups: true,
-        adopts_added_topics: true,
     };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
 }

@@ -327,7 +327,6 @@ pub(crate) fn next_command(
         is_forced: false,
         latest_starts: Vec::new(),
         updates_returned_groups: true,
-        adopts_added_topics: true,
     };
     match (hand_over.phase(), accepted) {
         (HandOverPhase::Sealing, Some(true)) if has_all_seals => {
