@@ -154,3 +154,22 @@ async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
     .await;
     assert_eq!(stored, 3 * records);
 }
+
+#[apply(simulated)]
+async fn a_transformation_places_keys_in_added_partitions() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    create(&client, &[SOURCE, OUTPUT], LONG_SESSION_MS).await;
+    let mut transform = client.transform(TransformConfig::new(GROUP, OUTPUT)).await.unwrap();
+    client.add_partitions(OUTPUT, PARTITIONS + 1).await.unwrap();
+    // The client caches the partitions of a topic for a moment.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    send(&client, 0..1).await;
+    let keyed = |key: u32| Output { key: Some(key.to_string().into()), ..Output::default() };
+    while transform.step(|_| (0..100).map(keyed).collect()).await.unwrap() == 0 {}
+    wait_for("outputs in the added partition", async || {
+        let ends = client.list_offsets(OUTPUT, vec![PARTITIONS], OffsetSpec::Latest).await.unwrap();
+        ends[0].offset > 0
+    })
+    .await;
+}
