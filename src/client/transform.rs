@@ -84,10 +84,13 @@ pub struct ExactlyOncePipeline {
     config: TransformConfig,
     output_id: String,
     output_partitions: u32,
+    /// The number of output partitions at the start. Outputs without a key stay in these
+    /// partitions, so that they keep their order.
+    keyless_partitions: u32,
     consumer: GroupConsumer,
     sources: BTreeMap<TopicPartition, Source>,
-    /// The outputs that are not stored yet, by partition, in order.
-    made: BTreeMap<u32, Vec<Output>>,
+    /// The outputs that are not stored yet, in order, each with its source partition.
+    made: Vec<(u32, Output)>,
     made_bytes: usize,
     /// The transaction without an answer. It is sent again unchanged until it has one.
     sent: Option<WriteRequest>,
@@ -97,7 +100,8 @@ pub struct ExactlyOncePipeline {
 }
 
 impl Client {
-    /// Creates a pipeline. It uses only the partitions that the output topic has now.
+    /// Creates a pipeline. If the output topic gets more partitions, only outputs with a key use
+    /// the new partitions.
     ///
     /// # Errors
     /// [`Error::NotFound`] if the output topic does not exist, [`Error::Unavailable`].
@@ -110,10 +114,11 @@ impl Client {
             client: self.clone(),
             output_id: topology.topic_id.clone(),
             output_partitions: topology.partitions(),
+            keyless_partitions: topology.partitions(),
             consumer: self.group_consumer(config.source.clone()),
             config,
             sources: BTreeMap::new(),
-            made: BTreeMap::new(),
+            made: Vec::new(),
             made_bytes: 0,
             sent: None,
             writer: format!("pipeline-{}", Uuid::new_v4().simple()),
@@ -198,13 +203,7 @@ impl ExactlyOncePipeline {
         self.advance(&at, record.offset + 1);
         let outputs = make(record);
         self.made_bytes += check(&outputs)?;
-        for output in outputs {
-            let partition = match &output.key {
-                Some(key) => key::partition_of(key, self.output_partitions),
-                None => record.partition % self.output_partitions,
-            };
-            self.made.entry(partition).or_default().push(output);
-        }
+        self.made.extend(outputs.into_iter().map(|output| (record.partition, output)));
         Ok(1)
     }
 
@@ -214,6 +213,7 @@ impl ExactlyOncePipeline {
     /// processes the records.
     async fn store(&mut self) -> Result<(), Error> {
         if self.sent.is_none() {
+            self.refresh_partitions().await?;
             self.sent = self.next_transaction()?;
         }
         let Some(sent) = &self.sent else { return Ok(()) };
@@ -238,6 +238,32 @@ impl ExactlyOncePipeline {
         Ok(())
     }
 
+    /// Learns of new output partitions, if an output with a key waits.
+    async fn refresh_partitions(&mut self) -> Result<(), Error> {
+        if self.made.iter().all(|(_, output)| output.key.is_none()) {
+            return Ok(());
+        }
+        let topology = self.client.fetch_topology(&self.config.output, None).await?;
+        if topology.topic_id == self.output_id {
+            // A node with old metadata must not move keys back.
+            self.output_partitions = self.output_partitions.max(topology.partitions());
+        }
+        Ok(())
+    }
+
+    /// Returns the outputs that are not stored yet, by output partition, in order.
+    fn place_outputs(&self) -> BTreeMap<u32, Vec<Output>> {
+        let mut placed: BTreeMap<u32, Vec<Output>> = BTreeMap::new();
+        for (source_partition, output) in &self.made {
+            let partition = match &output.key {
+                Some(key) => key::partition_of(key, self.output_partitions),
+                None => source_partition % self.keyless_partitions,
+            };
+            placed.entry(partition).or_default().push(output.clone());
+        }
+        placed
+    }
+
     fn next_transaction(&mut self) -> Result<Option<WriteRequest>, Error> {
         let new = self.sources.iter().filter(|(_, source)| source.is_new);
         let offset = |(at, source): (&TopicPartition, &Source)| OffsetCommit {
@@ -252,7 +278,7 @@ impl ExactlyOncePipeline {
             return Ok(None);
         }
         let mut records = Vec::new();
-        for (partition, outputs) in &self.made {
+        for (partition, outputs) in &self.place_outputs() {
             for outputs in batches(outputs) {
                 records.push(ProduceRequest {
                     topic: self.config.output.clone(),
