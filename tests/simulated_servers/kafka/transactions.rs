@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quipu::amqp::codec::Method;
+use quipu::amqp::codec::methods::{QueueDelete, QueuePurge};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
@@ -457,6 +459,30 @@ async fn a_purge_leaves_no_record_behind_an_open_transaction() {
     let (purged, ()) = tokio::join!(client.purge_queue(QUEUE, false), commit);
     assert_eq!(purged.unwrap()[0].new_offset, 2);
     assert_eq!(queues::receive_now(&client, QUEUE).await, None);
+}
+
+#[apply(simulated)]
+async fn amqp_does_not_take_a_queue_with_an_open_transaction_for_empty() {
+    let (cluster, nodes) = start().await;
+    let client = cluster.client();
+    queues::create_group(&client, QUEUE, GroupMode::Queue).await;
+    let mut amqp = crate::amqp::connect(&cluster, 1).await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    let mut call_in_transaction = async |method: Method| {
+        producer.write("open").await;
+        super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+        let commit = async {
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(producer.end(true).await, 0);
+        };
+        tokio::join!(amqp.call(method), commit).0
+    };
+    let purge = QueuePurge { queue: QUEUE.to_owned(), ..Default::default() };
+    let result = call_in_transaction(purge.into()).await;
+    assert!(matches!(result, Ok(Method::QueuePurgeOk(ref ok)) if ok.messages == 2), "{result:?}");
+    assert_eq!(queues::receive_now(&client, QUEUE).await, None);
+    let delete = QueueDelete { queue: QUEUE.to_owned(), if_empty: true, ..Default::default() };
+    assert_eq!(call_in_transaction(delete.into()).await.unwrap_err().code, 406);
 }
 
 /// No node remembers the transaction after its start, and the client never returns.
