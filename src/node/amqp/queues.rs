@@ -19,7 +19,7 @@ use super::exception::{Code, Exception};
 use super::{call, count};
 use crate::api::exchange::suspension;
 use crate::api::group::admin::{check_cluster, shown_route};
-use crate::api::group::offsets;
+use crate::api::group::{offsets, partitions};
 use crate::api::queue::{declared, length};
 use crate::api::{Context, Error, Freshness};
 use crate::peer::CallError;
@@ -83,6 +83,19 @@ pub(super) async fn declare(
 /// Counts the messages of a queue, [unless it is deleted](unless_deleted) meanwhile.
 pub(super) async fn measure(context: &Context, queue: &Group) -> Result<length::Length, Error> {
     unless_deleted(context, queue, Box::pin(length::measure(context, queue, call()))).await
+}
+
+/// Waits until [`measure`] counts all records that are confirmed now, including those behind an
+/// open transaction. Fails if such a transaction stays open.
+async fn wait_for_transactions(context: &Context, queue: &Group) -> Result<(), Error> {
+    let partitions = partitions::all(&*context.local_state()?, queue);
+    let waiting = async {
+        for end in partitions::acknowledged_ends(context, &partitions, call()).await {
+            end?;
+        }
+        Ok(())
+    };
+    unless_deleted(context, queue, Box::pin(waiting)).await
 }
 
 /// Runs a step of a method. If another client deletes the queue meanwhile, returns a transient
@@ -264,6 +277,7 @@ pub(super) async fn purge(
 ) -> Result<QueuePurgeOk, Exception> {
     let context = client.context();
     let queue = readable_queue(client, method, &purge.queue).await?;
+    wait_for_transactions(context, &queue).await?;
     let length = measure(context, &queue).await?;
     if length.waiting + length.delayed > 0 {
         let latest = api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into());
@@ -312,6 +326,9 @@ pub(super) async fn delete(
              first",
             reader.name
         )));
+    }
+    if delete.if_empty {
+        wait_for_transactions(context, &queue).await?;
     }
     declared::wait_for_dead_letters(context, vec![queue.id], call()).await;
     let length = measure(context, &queue).await?;

@@ -155,7 +155,7 @@ pub(crate) async fn offsets(
 
 /// Returns the offset after the acknowledged records of each partition, as soon as no transaction
 /// is open before that offset. A partition fails if that takes half of the call's time.
-pub(super) async fn acknowledged_ends(
+pub(crate) async fn acknowledged_ends(
     context: &Context,
     partitions: &[GroupPartition],
     call: RequestContext,
