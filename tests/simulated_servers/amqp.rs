@@ -503,6 +503,30 @@ async fn a_forged_header_sends_no_dead_letter_to_another_queue() {
 }
 
 #[apply(simulated)]
+async fn a_dead_letter_keeps_its_bcc_keys_until_a_route_replaces_them() {
+    let expiring_to =
+        |to: &str| Table::default().with("x-dead-letter-exchange", to).with("x-message-ttl", 1);
+    let (_cluster, mut client) = start(1, expiring_to("amq.direct")).await;
+    for (queue, arguments) in [
+        ("second", expiring_to("amq.topic")),
+        ("third", dead_letters_to("parked").with("x-message-ttl", 1)),
+        ("parked", Table::default()),
+        ("secret", Table::default()),
+    ] {
+        client.declare(durable(queue, arguments)).await.unwrap();
+    }
+    for (from, queue) in [("amq.fanout", JOBS), ("amq.direct", "second"), ("amq.topic", "third")] {
+        client.call(bind(from, "secret", queue)).await.unwrap();
+    }
+    let headers = Some(Table::default().with("BCC", vec![Value::from("secret")]));
+    let properties = Properties { headers, ..Properties::default() };
+    client.send(&message("amq.fanout", "other", properties, "dead")).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(client.drain("parked").await.unwrap(), ["dead"]);
+    assert!(client.get("secret").await.unwrap().is_none());
+}
+
+#[apply(simulated)]
 async fn a_dead_letter_stays_in_its_virtual_host() {
     let cluster = Cluster::start(1).await;
     let mut other = connect(&cluster, 1).await;
