@@ -17,7 +17,7 @@ use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::codec::{Table, Value};
-use super::message::{BCC, CC, Message, PASSED, comparable, omitted_headers};
+use super::message::{BCC, CC, Message, PASSED, bcc_header, bcc_of, comparable, omitted_headers};
 use super::queues::{RESERVED_PREFIX, name_of};
 use super::user_id::signature_of;
 use crate::api::counters::add;
@@ -246,8 +246,12 @@ fn copies_of(
     if let Some(key) = &to.routing_key {
         message.routing_key.clone_from(key);
         message.remove_header(CC);
+    } else if let Some(bcc) = bcc_of(&original) {
+        // This route lets the message choose its keys, so forged keys reach no more than `CC` does.
+        message.headers_mut().set(BCC, bcc);
     }
     let keys = message.routing_keys();
+    let bcc = message.remove_header(BCC);
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let address = Address { virtual_host: &to.virtual_host, exchange: &to.exchange, keys: &keys };
     // A binary or long key is no routing key, but still selects the partition.
@@ -278,6 +282,7 @@ fn copies_of(
     let mut headers = omitted_headers(&original);
     headers.extend(record.headers);
     headers.extend(signature_of(&original));
+    headers.extend(bcc.map(bcc_header));
     if delay_ms > 0 {
         headers.push(delivery_time(delay_ms));
     }

@@ -31,6 +31,8 @@ pub(super) const PASSED: &str = "amqp:passed";
 /// The header of a record that proves its property `user_id`: see [`super::user_id`].
 pub(super) const SIGNATURE: &str = "amqp:signature";
 const TYPED: &str = "amqp:typed";
+/// The header of a record that keeps [`BCC`] for its dead letter, in the encoding of [`TYPED`].
+const STORED_BCC: &str = "amqp:bcc";
 /// A record can have 1,000 headers. The further headers of a message stay in [`TYPED`].
 const PLAIN_HEADERS_MAX: usize = 900;
 
@@ -170,6 +172,21 @@ impl Message {
     }
 }
 
+/// Returns the header of a record for the value of [`BCC`].
+pub(super) fn bcc_header(keys: Value) -> Header {
+    let headers = Some(Table::default().with(BCC, keys));
+    let mut value = BytesMut::new();
+    Properties { headers, ..Properties::default() }.put(&mut value);
+    Header { name: STORED_BCC.to_owned(), value: Some(value.freeze()) }
+}
+
+/// Returns the value that [`bcc_header`] has stored in a record.
+pub(super) fn bcc_of(record: &LogRecord) -> Option<Value> {
+    let header = record.headers.iter().find(|header| header.name == STORED_BCC)?;
+    // Any client can write this header, so it can be invalid.
+    Properties::decode(header.value.clone()?).ok()?.headers?.remove(BCC)
+}
+
 /// Returns the headers of a record that [`Message::of`] has no place for: those with long names,
 /// and the values of a repeated property before its last value.
 pub(super) fn omitted_headers(record: &LogRecord) -> Vec<Header> {
@@ -213,7 +230,7 @@ fn short_text(bytes: &[u8]) -> Option<&str> {
 
 /// Returns true for the headers of records that consumers do not get.
 fn is_internal(name: &str) -> bool {
-    matches!(name, TYPED | PASSED | SIGNATURE | EXCHANGE | DELIVER_AT | EXPIRES_AT)
+    matches!(name, TYPED | STORED_BCC | PASSED | SIGNATURE | EXCHANGE | DELIVER_AT | EXPIRES_AT)
 }
 
 /// Returns true if the header of a record with this name would have another meaning.

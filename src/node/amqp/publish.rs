@@ -21,7 +21,7 @@ use super::codec::Short;
 use super::codec::methods::{BasicAck, BasicNack, BasicPublish, BasicReturn};
 use super::consumers::DIRECT_REPLY_TO;
 use super::exception::{Code, Exception};
-use super::message::{BCC, CC, Message, comparable};
+use super::message::{BCC, CC, Message, bcc_header, comparable};
 use super::user_id::sign;
 use crate::api::counters::add;
 use crate::api::exchange::publish::{self, Address, delivery_time};
@@ -77,7 +77,7 @@ pub(super) async fn route(
     let ttl_ms = ttl_of(&message)?;
     let routing_keys = message.routing_keys();
     let keys: Vec<&str> = routing_keys.iter().map(String::as_str).collect();
-    message.remove_header(BCC);
+    let bcc = message.remove_header(BCC);
     let state = metadata(client, freshness).await?;
     check_destination(client, &state, &message.exchange, &keys).await?;
 
@@ -104,6 +104,7 @@ pub(super) async fn route(
     let signature = sign(client, &message);
     let mut record = message.into_record();
     record.headers.extend(signature);
+    record.headers.extend(bcc.map(bcc_header));
     client.throttle.write(record.encoded_len() * targets.len(), Duration::MAX).await?;
     Ok(Routed::Copies(Timed { record, destinations, delay_ms, ttl_ms }, targets))
 }
