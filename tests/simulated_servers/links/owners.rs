@@ -24,6 +24,7 @@ use tonic::Code;
 use uuid::Uuid;
 
 use crate::cluster::Cluster;
+use crate::kafka::transactions::Producer;
 use crate::kernel;
 use crate::links::faults::has_state;
 use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
@@ -531,4 +532,45 @@ async fn a_former_owner_reports_a_partition_that_was_never_copied() {
         link.partitions.get(1).is_some_and(|added| added.state() == MirrorState::Diverged)
     })
     .await;
+}
+
+/// Starts two clusters with links in both directions. Both have the record of an open transaction
+/// at offset 100.
+async fn start_with_transaction() -> ([Cluster; 2], Producer) {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    let mut producer = Producer::start(&clusters[0].addresses(), 60_000).await;
+    producer.write("paid").await;
+    wait_for_link(&copy, "not copied", has_state("orders", MirrorState::Live, 101)).await;
+    (clusters, producer)
+}
+
+#[apply(simulated)]
+async fn a_former_owner_reports_a_commit_that_was_never_copied() {
+    let (mut clusters, mut producer) = start_with_transaction().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    clusters[1].node(1).kill();
+    assert_eq!(producer.end(true).await, 0);
+    sleep(Duration::from_secs(3)).await;
+    clusters[0].node(1).kill();
+    clusters[1].start_all().await;
+    promote(&copy, true).await;
+
+    clusters[0].start_all().await;
+    wait_for_link(&origin, "not reported", |link| {
+        let mut errors = link.partitions.iter().filter_map(|partition| partition.error.as_ref());
+        errors.any(|error| error.message.contains("from offset 100 on"))
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn a_former_owner_continues_after_a_commit_that_was_copied() {
+    let (clusters, mut producer) = start_with_transaction().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    assert_eq!(producer.end(true).await, 0);
+    promote(&copy, false).await;
+    produce(&copy, "orders", 101..110).await;
+    wait_for_link(&origin, "not copied", has_state("orders", MirrorState::Live, 110)).await;
 }
