@@ -14,7 +14,7 @@ use quipu_client::{self as client, Client};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
 use quipu_engine::partition::{
-    CopyError, CopyStart, Handle, LogEnd, OriginPosition, RequestError, decode_entry,
+    CommitCheck, CopyError, CopyStart, Handle, LogEnd, OriginPosition, RequestError, decode_entry,
 };
 use quipu_engine::storage;
 use quipu_protocol::proto::v1::{
@@ -343,6 +343,11 @@ impl Copy {
             None if log_end > 0 => Some(self.end_at(log_end).await?),
             _ => None,
         };
+        if end.is_some()
+            && let Some(from) = self.first_lost_commit(log_end).await?
+        {
+            return Err(self.diverged(from));
+        }
         let deleted_before = match position {
             Some(_) => self.job.handle.copied_deletions().await?,
             None => 0,
@@ -352,7 +357,8 @@ impl Copy {
         let reason = opened.as_ref().err().map(client::Error::reason);
         let only_here_from = match reason {
             Some(ErrorReason::Diverged) if position.is_none() => {
-                Some(self.first_difference(log_end).await?)
+                let common_end = self.first_difference(log_end).await?;
+                Some(self.first_lost_commit(common_end).await?.unwrap_or(common_end))
             }
             // The other cluster has taken over before it knew of this partition.
             Some(ErrorReason::UnknownPartition) if position.is_none() && log_end > 0 => {
@@ -361,12 +367,7 @@ impl Copy {
             _ => None,
         };
         if let Some(from) = only_here_from {
-            return Err(Failure::Diverged {
-                from,
-                topic: self.job.topic.clone(),
-                partition: self.job.partition,
-                link: self.job.link.name.clone(),
-            });
+            return Err(self.diverged(from));
         }
         let responses = opened?;
         self.note_contact(position, None);
@@ -537,6 +538,63 @@ impl Copy {
             }
         }
         Ok(same)
+    }
+
+    /// Returns the first offset before `common_end` whose transaction is committed here, but
+    /// aborted in the origin. Waits until the origin has ended the transactions in question.
+    async fn first_lost_commit(&self, common_end: u64) -> Result<Option<u64>, Failure> {
+        let log_start = self.job.handle.log_start();
+        if common_end <= log_start {
+            return Ok(None);
+        }
+        let reader = self.job.handle.reader().clone();
+        let read = spawn_blocking(move || CommitCheck::committed_after(&reader, common_end));
+        let committed = read.await.expect("reading headers does not panic")?;
+        if committed.is_empty() {
+            return Ok(None);
+        }
+        let end = self.end_at(common_end).await?;
+        let opened = self.client.pull(self.request(None, Some(end))).await;
+        let reason = opened.as_ref().err().map(client::Error::reason);
+        if matches!(reason, Some(ErrorReason::Diverged | ErrorReason::UnknownPartition)) {
+            // The records differ, too, which the caller finds out with its own request.
+            return Ok(None);
+        }
+        let mut responses = opened?;
+        let mut state = BytesMut::new();
+        let position = loop {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            let Some(piece) = response.start else { continue };
+            state.extend_from_slice(&piece.state);
+            if piece.is_complete {
+                break OriginPosition::from_bytes(&piece.position);
+            }
+        };
+        if position.is_none_or(|position| position.tip.end_offset != common_end) {
+            // The origin has deleted the entries with the outcomes.
+            return Ok(None);
+        }
+        let mut check = CommitCheck::new(&state, &committed)?;
+        while !check.is_complete() {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            if response.start.is_some() {
+                // The origin has deleted the next entries meanwhile.
+                break;
+            }
+            for entry in response.entries {
+                check.note(&decode_entry(&entry.header, entry.payload)?.header);
+            }
+        }
+        Ok(check.first_lost().map(|first| first.max(log_start)))
+    }
+
+    fn diverged(&self, from: u64) -> Failure {
+        Failure::Diverged {
+            from,
+            topic: self.job.topic.clone(),
+            partition: self.job.partition,
+            link: self.job.link.name.clone(),
+        }
     }
 
     fn note_copied(&self, position: OriginPosition) {

@@ -25,6 +25,7 @@
 //!           i64 append time, ms   u32 chain
 //! ```
 
+pub(super) mod commits;
 pub(super) mod origin;
 pub(super) mod role;
 

@@ -13,7 +13,7 @@ use crate::storage::{ABORTED, Access, Entry, EntryHeader, Kind, LogReader, Resul
 const REMEMBERED_MAX: usize = 1_000;
 /// The producer id of an entry that ends the open transactions of all producers. The log of a copy
 /// has such an entry where it lacks the ends of transactions.
-const ALL: u64 = 0;
+pub(in crate::partition) const ALL: u64 = 0;
 
 /// The outcomes that readers of a partition have found last, by producer.
 #[derive(Debug, Default)]
@@ -27,14 +27,14 @@ struct Outcome {
 }
 
 /// Returns the producer if an entry ends its transaction.
-fn ended_producer(header: &EntryHeader) -> Option<u64> {
+pub(in crate::partition) fn ended_producer(header: &EntryHeader) -> Option<u64> {
     if header.kind == Kind::Records || !header.is_transactional() {
         return None;
     }
     Some(header.producer_id)
 }
 
-fn is_aborted(end: &EntryHeader) -> bool {
+pub(in crate::partition) fn is_aborted(end: &EntryHeader) -> bool {
     end.flags & ABORTED != 0
 }
 
