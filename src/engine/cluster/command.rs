@@ -375,6 +375,10 @@ pub struct RemoveLink {
     /// A cluster that is gone for good. This one forgets it, with the records that it keeps for it.
     #[prost(message, optional, tag = "2")]
     pub lost_cluster: Option<Id>,
+    /// True if groups that this cluster has had before get the topics that they have added in the
+    /// origin. False only in older logs, whose replay must give the same state as before.
+    #[prost(bool, tag = "3")]
+    pub adopts_added_topics: bool,
 }
 
 /// Creates a topic that copies one of another cluster.

@@ -348,7 +348,7 @@ impl State {
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
         if !remove.name.is_empty() {
-            self.remove_named_link(&remove.name, time_ms)?;
+            self.remove_named_link(remove, time_ms)?;
         }
         if let Some(lost) = remove.lost_cluster
             && !self.links.values().any(|link| link.cluster == lost)
@@ -369,7 +369,8 @@ impl State {
         Ok(0)
     }
 
-    fn remove_named_link(&mut self, name: &str, time_ms: i64) -> Result<(), Rejection> {
+    fn remove_named_link(&mut self, remove: &RemoveLink, time_ms: i64) -> Result<(), Rejection> {
+        let name = remove.name.as_str();
         let link = self.links.get(name).ok_or_else(|| Rejection::UnknownLink(name.to_owned()))?;
         let mut moving = link.hand_overs.iter().flat_map(|hand_over| &hand_over.topics);
         // DURABILITY: the origin may have confirmed this cluster as the owner, which has to open
@@ -389,7 +390,11 @@ impl State {
             .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
             .collect();
         self.links.remove(name);
-        self.adopt_groups(groups, &topology, &copies, time_ms);
+        self.adopt_groups(groups.clone(), &topology, &copies, time_ms);
+        if remove.adopts_added_topics {
+            let topics: Vec<_> = copies.values().filter_map(|id| self.topics.get(id)).collect();
+            self.groups.adopt_added_topics(&groups, &topics);
+        }
         for id in copies.values() {
             self.on_lost_records(*id);
         }

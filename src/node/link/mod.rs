@@ -249,7 +249,7 @@ pub(crate) async fn delete(
         return forget(context, &state, request.name).await;
     }
     let link = find(&state, &request.name)?;
-    let remove = RemoveLink { name: request.name, lost_cluster: None };
+    let remove = RemoveLink { name: request.name, lost_cluster: None, adopts_added_topics: true };
     context.propose(CommandKind::RemoveLink(remove)).await?;
     let cluster = context.node().cluster().0;
     let is_renamed = !link.rename.is_empty();
@@ -311,7 +311,7 @@ async fn forget(
         )));
     }
     let name = link.map(|link| link.name.clone()).unwrap_or_default();
-    let remove = RemoveLink { name, lost_cluster: Some(lost.id) };
+    let remove = RemoveLink { name, lost_cluster: Some(lost.id), adopts_added_topics: true };
     context.propose(CommandKind::RemoveLink(remove)).await?;
     let cluster_id = lost.id.uuid().to_string();
     Ok(api::DeleteLinkResponse { cluster_id, ..Default::default() })

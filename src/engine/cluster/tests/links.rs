@@ -113,7 +113,11 @@ fn a_hand_over_ends_once_although_its_link_is_changed_or_deleted() {
     let paused = Link { is_paused: true, ..link(None) };
     log.follow(set_link(&paused, Some(&link(None)))).unwrap();
     assert_eq!(log.0.link("hq"), Some(&Link { is_paused: true, ..link(hand_over.clone()) }));
-    let remove = CommandKind::RemoveLink(RemoveLink { name: "hq".to_owned(), lost_cluster: None });
+    let remove = CommandKind::RemoveLink(RemoveLink {
+        name: "hq".to_owned(),
+        lost_cluster: None,
+        adopts_added_topics: true,
+    });
     assert!(matches!(log.follow(remove.clone()), Err(Rejection::Invalid(_))));
 
     log.follow(set(&hand_over, &None)).unwrap();
@@ -203,7 +207,11 @@ fn a_link_can_be_deleted_when_the_topics_of_its_hand_over_are_gone() {
     let after = Some(hand_over(1, &[1]));
     let set = SetHandOver { link: "hq".to_owned(), before: None, after };
     log.follow(CommandKind::SetHandOver(set)).unwrap();
-    let remove = CommandKind::RemoveLink(RemoveLink { name: "hq".to_owned(), lost_cluster: None });
+    let remove = CommandKind::RemoveLink(RemoveLink {
+        name: "hq".to_owned(),
+        lost_cluster: None,
+        adopts_added_topics: true,
+    });
     assert!(matches!(log.follow(remove.clone()), Err(Rejection::Invalid(_))));
     log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
     assert_eq!(log.follow(remove), Ok(0));
@@ -277,8 +285,12 @@ fn a_change_of_a_link_undoes_no_other_change() {
 fn a_link_that_is_deleted_leaves_the_other_cluster_known() {
     let mut log = Log::of_nodes(&[""]);
     log.follow(set_link(&link(None), None)).unwrap();
-    log.follow(CommandKind::RemoveLink(RemoveLink { name: "hq".to_owned(), lost_cluster: None }))
-        .unwrap();
+    log.follow(CommandKind::RemoveLink(RemoveLink {
+        name: "hq".to_owned(),
+        lost_cluster: None,
+        adopts_added_topics: true,
+    }))
+    .unwrap();
     let known: Vec<_> = log.0.clusters().map(|cluster| cluster.id).collect();
     assert_eq!(known, [directory(7)]);
 }
@@ -296,7 +308,8 @@ fn a_cluster_that_is_gone_for_good_is_forgotten_with_its_group() {
         ..Group::default()
     };
     log.follow(CommandKind::SetLinkGroup(SetLinkGroup { group })).unwrap();
-    let remove = RemoveLink { name: "hq".to_owned(), lost_cluster: Some(lost) };
+    let remove =
+        RemoveLink { name: "hq".to_owned(), lost_cluster: Some(lost), adopts_added_topics: true };
     log.follow(CommandKind::RemoveLink(remove)).unwrap();
     assert_eq!(
         (log.0.links().len(), log.0.clusters().len(), log.0.groups().iter().len()),
