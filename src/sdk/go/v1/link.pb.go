@@ -957,8 +957,10 @@ type PromoteLinkResponse struct {
 	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets
 	// `webhook`.
 	QueuesWithoutWebhook []string `protobuf:"bytes,7,rep,name=queues_without_webhook,json=queuesWithoutWebhook,proto3" json:"queues_without_webhook,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The consumer groups that `force` splits, because they also read topics that stay in the origin.
+	SplitGroups   []string `protobuf:"bytes,8,rep,name=split_groups,json=splitGroups,proto3" json:"split_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PromoteLinkResponse) Reset() {
@@ -1036,6 +1038,13 @@ func (x *PromoteLinkResponse) GetUnconfirmed() bool {
 func (x *PromoteLinkResponse) GetQueuesWithoutWebhook() []string {
 	if x != nil {
 		return x.QueuesWithoutWebhook
+	}
+	return nil
+}
+
+func (x *PromoteLinkResponse) GetSplitGroups() []string {
+	if x != nil {
+		return x.SplitGroups
 	}
 	return nil
 }
@@ -3082,7 +3091,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xb6\x02\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xd9\x02\n" +
 	"\x13PromoteLinkResponse\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12,\n" +
 	"\x0fmissing_records\x18\x02 \x01(\x04H\x00R\x0emissingRecords\x88\x01\x01\x12\x1d\n" +
@@ -3091,7 +3100,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0fexisting_groups\x18\x04 \x03(\tR\x0eexistingGroups\x12%\n" +
 	"\x0eorigin_answers\x18\x05 \x01(\bR\roriginAnswers\x12 \n" +
 	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x124\n" +
-	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhookB\x12\n" +
+	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhook\x12!\n" +
+	"\fsplit_groups\x18\b \x03(\tR\vsplitGroupsB\x12\n" +
 	"\x10_missing_records\"?\n" +
 	"\x11DeleteLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +

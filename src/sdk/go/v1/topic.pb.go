@@ -1771,7 +1771,9 @@ type RecoverPartitionRequest struct {
 	// and fails if this copy lacks records or has diverged.
 	Node uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
 	// Checks the request and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// If all nodes answer and none has a copy, the partition continues without records, at offset 0.
+	AllowEmpty    bool `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1830,6 +1832,13 @@ func (x *RecoverPartitionRequest) GetNode() uint64 {
 func (x *RecoverPartitionRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *RecoverPartitionRequest) GetAllowEmpty() bool {
+	if x != nil {
+		return x.AllowEmpty
 	}
 	return false
 }
@@ -2038,12 +2047,14 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\tend_index\x18\f \x01(\x04R\bendIndex\x12\x1f\n" +
 	"\vleader_node\x18\r \x01(\x04R\n" +
 	"leaderNodeB\x0e\n" +
-	"\f_end_time_ms\"\x86\x01\n" +
+	"\f_end_time_ms\"\xa7\x01\n" +
 	"\x17RecoverPartitionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\x04R\x04node\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xad\x01\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x1f\n" +
+	"\vallow_empty\x18\x05 \x01(\bR\n" +
+	"allowEmpty\"\xad\x01\n" +
 	"\x18RecoverPartitionResponse\x12/\n" +
 	"\x06copies\x18\x01 \x03(\v2\x17.quipu.v1.PartitionCopyR\x06copies\x12!\n" +
 	"\fsilent_nodes\x18\x02 \x03(\x04R\vsilentNodes\x12\x1a\n" +

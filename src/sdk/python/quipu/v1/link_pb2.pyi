@@ -176,7 +176,7 @@ class PromoteLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
 
 class PromoteLinkResponse(_message.Message):
-    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook")
+    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_MS_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +184,7 @@ class PromoteLinkResponse(_message.Message):
     ORIGIN_ANSWERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     QUEUES_WITHOUT_WEBHOOK_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_GROUPS_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedScalarFieldContainer[str]
     missing_records: int
     missing_ms: int
@@ -191,7 +192,8 @@ class PromoteLinkResponse(_message.Message):
     origin_answers: bool
     unconfirmed: bool
     queues_without_webhook: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ...) -> None: ...
+    split_groups: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteLinkRequest(_message.Message):
     __slots__ = ("name", "forget")

@@ -305,16 +305,18 @@ class PartitionCopy(_message.Message):
     def __init__(self, node: _Optional[int] = ..., state: _Optional[_Union[CopyState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_node: _Optional[int] = ...) -> None: ...
 
 class RecoverPartitionRequest(_message.Message):
-    __slots__ = ("topic", "partition", "node", "validate_only")
+    __slots__ = ("topic", "partition", "node", "validate_only", "allow_empty")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_EMPTY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     node: int
     validate_only: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
+    allow_empty: bool
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node: _Optional[int] = ..., validate_only: bool = ..., allow_empty: bool = ...) -> None: ...
 
 class RecoverPartitionResponse(_message.Message):
     __slots__ = ("copies", "silent_nodes", "replicas", "leader_epoch")
