@@ -20,7 +20,9 @@ pub(crate) fn script(name: &str, script: &str) -> Command {
     shell.args(["-euc", script, "-"]).current_dir(&build).env("BUILD", &build);
     shell.env("PATH", format!("{TOOLS}/python/bin:{TOOLS}/bin:{path}"));
     shell.env("NODE_PATH", format!("{TOOLS}/node/node_modules"));
-    shell.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
+    // Without a cache, Python compiles a large library again at each start, which takes seconds.
+    shell.env_remove("PYTHONDONTWRITEBYTECODE").env("PYTHONPYCACHEPREFIX", cache_dir("bytecode"));
+    shell.kill_on_drop(true);
     shell
 }
 
