@@ -119,6 +119,11 @@ impl KeyOrder {
                 // A partition keeps the order of its own records.
                 continue;
             }
+            if earlier.read_end < *end {
+                // A node with a newer answer has added this record to the queue. This node does not
+                // know the keys of all earlier records yet.
+                held_until = Some(now_ms + HOLD_MS).max(held_until);
+            }
             for other in &earlier.unfinished {
                 if other.key == key && other.offset < *end {
                     let until = other.deliver_at_ms.max(now_ms + HOLD_MS);
@@ -314,6 +319,13 @@ mod tests {
         assert!(!read.is_over());
         assert_eq!(ends(read), [u64::MAX; 3]);
         assert!(order(vec![earlier(20, &[]), earlier(5, &[])]).is_over());
+    }
+
+    #[test]
+    fn a_later_record_waits_while_the_keys_of_earlier_records_are_unknown() {
+        let outdated = order(vec![earlier(10, &[]), earlier(5, &[])]);
+        assert!(is_held(&outdated, 2, 0, "a"));
+        assert!(!is_held(&outdated, 1, 4, "a"), "its earlier records end at offset 10");
     }
 
     #[test]
