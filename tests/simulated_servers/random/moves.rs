@@ -241,6 +241,7 @@ async fn check_copies(sites: &[Site], is_forced: bool) -> Result<()> {
     sleep(PAUSE).await;
     let roles = join_all(sites.iter().map(|site| probe(&site.nodes[0]))).await;
     ensure!(roles.iter().filter(|role| role.is_ok()).count() == 1, "the owners are {roles:?}");
+    let owner = &sites[roles.iter().position(Result::is_ok).unwrap()];
     let mut copied = 0;
     for (site, origin) in pairs(sites) {
         for copy in site.client.describe_link(&origin.link.name).await?.partitions {
@@ -251,7 +252,8 @@ async fn check_copies(sites: &[Site], is_forced: bool) -> Result<()> {
                 origin.client.list_offsets(&copy.topic, vec![copy.partition], OffsetSpec::Latest);
             let end = ends.await?[0].offset;
             ensure!((copy.state(), copy.end_offset) == (MirrorState::Live, end), "{end}: {copy:?}");
-            copied += usize::from(copy.topic == TOPIC);
+            // A copy that changes to the new owner during this loop appears in two links.
+            copied += usize::from(copy.topic == TOPIC && origin.nodes == owner.nodes);
         }
     }
     ensure!(is_forced || copied == (sites.len() - 1) * PARTITIONS as usize, "{copied} copies");
