@@ -94,7 +94,7 @@ async fn lines_that_are_stored_after_a_refused_line_are_reported() {
     fake.state.lock().unwrap().faults.push_back(Fault::Reject(ErrorReason::LimitReached));
     let input = "a:1\nb:2\nc:3\nd:4\ne:5\nf:6\ng:7\nh:8\n".repeat(2);
     let output = quipu(&fake, &["produce", TOPIC, "--key-separator", ":"], &input).await;
-    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(output.status.code(), Some(5));
     let error = text(&output.stderr);
     let counts = error.lines().filter_map(|line| line.strip_prefix("stored ")?.split(' ').nth(3));
     let reported: usize = counts.map(|count| count.parse::<usize>().unwrap()).sum();
