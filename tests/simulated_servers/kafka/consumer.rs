@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{
@@ -23,7 +24,7 @@ use quipu_testing::wait_for;
 use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::cluster::Cluster;
-use crate::links::{link_to, owners, wait_for_link};
+use crate::links::{LINK, link_to, owners, wait_for_link};
 
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
@@ -462,9 +463,8 @@ async fn members_stop_when_their_group_moves_to_another_cluster() {
     assert_eq!((member.committed().await, member.commit(60).await), (50, 0));
 }
 
-/// With `retention=consumed`, the topic would otherwise delete the unread records of the group.
-#[apply(simulated)]
-async fn a_group_moves_back_with_the_topic_that_a_member_has_added() {
+/// Moves a group to a second cluster, where a member adds [`TOPIC`] to the group.
+async fn add_topic_after_a_move() -> [Cluster; 2] {
     let clusters: [Cluster; 2] = owners::start().await;
     let [origin, copy] = clusters.each_ref().map(Cluster::client);
     origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
@@ -480,8 +480,28 @@ async fn a_group_moves_back_with_the_topic_that_a_member_has_added() {
     owners::promote(&copy, false).await;
     Member::new(&clusters[1].addresses()).await.wait_for_partitions(1).await;
     wait_for_link(&origin, "not copied back", |link| link.partitions.len() == 2).await;
+    clusters
+}
 
+/// With `retention=consumed`, the topic would otherwise delete the unread records of the group.
+#[apply(simulated)]
+async fn a_group_moves_back_with_the_topic_that_a_member_has_added() {
+    let clusters = add_topic_after_a_move().await;
+    let origin = clusters[0].client();
     owners::promote(&origin, false).await;
     let topics = origin.describe_group(GROUP).await.unwrap().topics;
+    assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
+}
+
+#[apply(simulated)]
+async fn a_group_keeps_its_added_topic_if_the_former_owner_reopens_that_topic() {
+    let [home, mut lost] = add_topic_after_a_move().await;
+    // The link copies the groups every two seconds.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    lost.node(1).kill();
+    let client = home.client();
+    client.delete_link(LINK).await.unwrap();
+    owners::reopen(&client).await;
+    let topics = client.describe_group(GROUP).await.unwrap().topics;
     assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
 }
