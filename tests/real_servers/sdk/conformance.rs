@@ -26,7 +26,7 @@ use std::time::Duration;
 use quipu::batch::{Codec, Record};
 use quipu::client::{Client, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{CreateGroupRequest, FetchRequest, GroupMode};
-use quipu_testing::{Cluster, Process, TIMEOUT, wait_for};
+use quipu_testing::{Cluster, Process, TIMEOUT, Wait, wait_for};
 use rustix::process::Signal;
 
 use super::ROOT;
@@ -248,12 +248,15 @@ impl Test {
     }
 
     async fn wait_for_commits(&self, group: &str) {
-        wait_for(&format!("the commits of {group}"), async || {
+        // The backlog of a worker grows during the faults, and most of all on a slow machine.
+        let wait = Wait::with_limit(&format!("the commits of {group}"), 3 * TIMEOUT);
+        wait.until(async || {
             let offsets = self.client.fetch_offsets(group, Vec::new()).await.unwrap_or_default();
             let is_done = offsets.iter().all(|found| found.error.is_none() && found.lag == 0);
             if is_done && !offsets.is_empty() { Ok(()) } else { Err(offsets) }
         })
-        .await;
+        .await
+        .unwrap();
     }
 
     #[track_caller]
