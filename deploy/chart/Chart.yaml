@@ -1,6 +1,6 @@
 apiVersion: v2
 name: quipu
-description: A partitioned, replicated log server for gRPC, Kafka, SQS and HTTP clients
+description: A partitioned, replicated log server for gRPC, Kafka, RabbitMQ, SQS and HTTP clients
 version: 0.1.0
 appVersion: 0.1.0
 # The node id is the ordinal of the pod, and ordinals that start at 1 need this version.
