@@ -3,10 +3,12 @@
 //! `tests/run` installs their packages into `target/tools`. Only the tests of the night install
 //! their own. A missing program or package fails the test.
 
-use std::process::Output;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use quipu_testing::{cache_dir, command};
+use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -35,10 +37,17 @@ pub(crate) async fn shell(
 ) -> Output {
     let mut shell = script(name, text);
     prepare(&mut shell);
-    let output = timeout(limit, shell.output()).await;
-    output
-        .unwrap_or_else(|_| panic!("{name} does not end: {:?}", shell.as_std().get_args()))
-        .unwrap()
+    let mut child = shell.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut pipe = child.stdout.take().unwrap();
+    let mut stdout = Vec::new();
+    let ended = try_join(child.wait_with_output(), pipe.read_to_end(&mut stdout));
+    let Ok(ended) = timeout(limit, ended).await else {
+        // The output shows whether the program hangs or is only slow.
+        let printed = String::from_utf8_lossy(&stdout);
+        panic!("{name} does not end: {:?}\n{printed}", shell.as_std().get_args());
+    };
+    let (output, _) = ended.unwrap();
+    Output { stdout, ..output }
 }
 
 /// Fails with the errors and the output of a program, unless the program has succeeded.
