@@ -11,7 +11,8 @@ use tokio::process::Command;
 
 use crate::programs::{expect_success, shell};
 
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Each step of a script has its own time limit, so this one is only for a browser that hangs.
+const TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Runs a script of `console/` with the address of a node and a token. Fails if the script does.
 async fn run(script: &str, node: &str, token: &str) {
