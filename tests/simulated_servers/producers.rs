@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use prost::Message as _;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu::client::{Error, NewTopic, OffsetSpec};
+use quipu::client::{Error, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::partition::{Command, InitProducer};
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::log_service_client::LogServiceClient;
@@ -153,4 +153,26 @@ async fn a_full_disk_rejects_batches_until_it_has_space() {
     cluster.nodes[0].disk.repair();
     sleep(Duration::from_secs(10)).await;
     assert_eq!(produce().await.unwrap(), stored);
+}
+
+/// Otherwise, two producers would keep sending one key to different partitions.
+#[apply(simulated)]
+async fn an_idle_producer_learns_of_added_partitions() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let old = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    client.add_partitions(TOPIC, 5).await.unwrap();
+    sleep(Duration::from_secs(15)).await;
+    let new = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    for number in 0..20 {
+        let key = number.to_string();
+        let record = Record { key: Some(key.as_bytes()), ..Record::default() };
+        let expected = new.send(&record).await.unwrap().await.unwrap();
+        let mut delivery = old.send(&record).await.unwrap();
+        old.flush().await;
+        assert_eq!(delivery.try_outcome().unwrap().unwrap().partition, expected.partition);
+    }
+    old.clone().close().await;
+    assert!(matches!(old.send_to(4, &Record::default()).await, Err(Error::Closed)));
 }
