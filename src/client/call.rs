@@ -174,6 +174,11 @@ impl Client {
         if let Some(topology) = cached.filter(has_leader) {
             return Ok(topology);
         }
+        self.request_topology(topic).await
+    }
+
+    /// Fetches the leaders of a topic with a request for which no other caller waits.
+    pub(super) async fn request_topology(&self, topic: &str) -> Result<Arc<Topology>, Error> {
         let topics = vec![topic.to_owned()];
         // One topic fits into one page.
         let request = GetTopologyRequest { topics: topics.clone(), page_token: String::new() };

@@ -1,7 +1,8 @@
 //! The producer sends records in batches, several at a time, and stores each record once.
 //!
 //! * [`accumulator`]: a record is copied into the open batch of its partition. The lock of this
-//!   batch is the only one that a record needs.
+//!   batch is the only exclusive lock that a record needs.
+//! * [`partitions`]: the accumulators of all partitions, also of those that are added later.
 //! * [`sender`]: one task per partition sends the batches to the partition's leader.
 //! * [`stream`]: all sender tasks for the same node share one stream.
 //! * [`in_flight`]: the state of the batches without an outcome.
@@ -12,6 +13,7 @@
 mod accumulator;
 mod in_flight;
 mod partitioner;
+mod partitions;
 mod sender;
 mod stream;
 
@@ -26,12 +28,10 @@ use quipu_protocol::types::TRACEPARENT;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 
-use self::accumulator::Accumulator;
-use self::partitioner::Partitioner;
+use self::partitions::{Destination, Partition, Partitions};
 use self::sender::PartitionSender;
 use self::stream::NodeStreams;
-use super::connection::Topology;
-use super::retry::random_fraction;
+use super::current_cluster::CurrentCluster;
 use super::{Acks, Client, Error, ErrorDetail};
 
 /// The maximum number of unanswered batches of a partition. A server remembers this many batches of
@@ -159,11 +159,7 @@ pub struct Producer {
 struct Inner {
     client: Client,
     config: Arc<ProducerConfig>,
-    /// The topic when the producer was created.
-    topology: Arc<Topology>,
-    partitioner: Arc<Partitioner>,
-    /// By partition.
-    accumulators: Vec<Arc<Accumulator>>,
+    partitions: Arc<Partitions>,
     streams: Arc<NodeStreams>,
     /// Free buffer space for records, in bytes.
     buffer: Arc<Semaphore>,
@@ -172,27 +168,21 @@ struct Inner {
 }
 
 impl Client {
-    /// Creates a producer for a topic. It uses only the partitions that the topic has now.
+    /// Creates a producer for a topic. It learns of added partitions after about ten seconds.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Unavailable`] if the cluster does not answer.
     pub async fn producer(&self, config: ProducerConfig) -> Result<Producer, Error> {
         let config = Arc::new(config.bounded());
         let topology = self.fetch_topology(&config.topic, None).await?;
-        let partitions = topology.partitions();
-        let first = (random_fraction() * f64::from(partitions)) as u32;
-        let partitioner = Arc::new(Partitioner::new(partitions, first));
-        let accumulator =
-            |partition| Arc::new(Accumulator::new(partition, &config, partitioner.clone()));
+        let destination = Destination { cluster: CurrentCluster::new(self.clone()), topology };
         Ok(Producer {
             inner: Arc::new(Inner {
                 client: self.clone(),
-                topology,
-                accumulators: (0..partitions).map(accumulator).collect(),
+                partitions: Partitions::start(config.clone(), &destination),
                 streams: Arc::default(),
                 buffer: Arc::new(Semaphore::new(config.buffer_bytes)),
                 producer_id: Arc::default(),
-                partitioner,
                 config,
             }),
         })
@@ -202,7 +192,7 @@ impl Client {
 impl Producer {
     /// Returns the number of partitions that the producer uses.
     pub fn partitions(&self) -> u32 {
-        self.inner.partitioner.partitions()
+        self.inner.partitions.partitioner.partitions()
     }
 
     /// Sends a record to the partition of its key, or to any partition if it has no key.
@@ -218,7 +208,7 @@ impl Producer {
     /// # Cancel safety
     /// This method is cancel safe. If it is cancelled, the record is not sent.
     pub async fn send(&self, record: &Record<'_>) -> Result<DeliveryFuture, Error> {
-        let partition = self.inner.partitioner.partition_of(record.key);
+        let partition = self.inner.partitions.partitioner.partition_of(record.key);
         self.send_to(partition, record).await
     }
 
@@ -248,10 +238,8 @@ impl Producer {
 
     async fn take(&self, partition: u32, record: &Record<'_>) -> Result<DeliveryFuture, Error> {
         let inner = &*self.inner;
-        let accumulator = inner
-            .accumulators
-            .get(partition as usize)
-            .ok_or_else(|| inner.unknown_partition(partition))?;
+        let partition =
+            inner.partitions.get(partition).ok_or_else(|| inner.unknown_partition(partition))?;
         let reserved_bytes = BatchBuilder::growth_bytes(record) + RECORD_OVERHEAD_BYTES;
         // `append` rejects a record that is larger than the buffer, because it exceeds the record
         // limit.
@@ -259,9 +247,9 @@ impl Producer {
         let permits = u32::try_from(reserved_bytes).expect("the buffer is smaller than 4 GiB");
         let permit = inner.buffer.acquire_many(permits).await.map_err(|_| Error::Closed)?;
         let (waiter, outcome) = oneshot::channel();
-        accumulator.append(record, reserved_bytes, waiter)?;
+        partition.accumulator.append(record, reserved_bytes, waiter)?;
         permit.forget();
-        inner.start_sender(partition);
+        inner.start_sender(&partition);
         Ok(DeliveryFuture { outcome })
     }
 
@@ -271,7 +259,7 @@ impl Producer {
     /// # Cancel safety
     /// If this method is cancelled, the records are sent anyway.
     pub async fn flush(&self) {
-        let accumulators = &self.inner.accumulators;
+        let accumulators = self.inner.partitions.accumulators();
         let closed: Vec<_> = accumulators.iter().map(|one| one.close_batch()).collect();
         for (accumulator, batches) in accumulators.iter().zip(closed) {
             accumulator.wait_done(batches).await;
@@ -284,24 +272,21 @@ impl Producer {
     /// # Cancel safety
     /// If this method is cancelled, the producer is closed and the records are sent anyway.
     pub async fn close(self) {
-        self.inner.accumulators.iter().for_each(|accumulator| accumulator.end());
+        self.inner.partitions.end();
         self.flush().await;
     }
 }
 
 impl Inner {
     /// Starts the sender task of a partition, unless it is running.
-    fn start_sender(&self, partition: u32) {
-        let accumulator = &self.accumulators[partition as usize];
-        if !accumulator.claim_sender() {
+    fn start_sender(&self, partition: &Partition) {
+        if !partition.accumulator.claim_sender() {
             return;
         }
-        let accumulator = accumulator.clone();
         let sender = PartitionSender::new(
-            self.client.clone(),
             self.config.clone(),
-            self.topology.clone(),
-            accumulator,
+            self.partitions.clone(),
+            partition,
             self.streams.clone(),
             (self.buffer.clone(), self.producer_id.clone()),
         );
@@ -310,7 +295,7 @@ impl Inner {
 
     fn unknown_partition(&self, partition: u32) -> Error {
         let topic = &self.config.topic;
-        let last = self.partitioner.partitions() - 1;
+        let last = self.partitions.partitioner.partitions() - 1;
         let message = format!("topic `{topic}` has no partition {partition}: use 0 to {last}");
         let reason = ErrorReason::UnknownPartition;
         ErrorDetail::local(tonic::Code::NotFound, reason, message).into()
@@ -319,6 +304,6 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.accumulators.iter().for_each(|accumulator| accumulator.end());
+        self.partitions.end();
     }
 }

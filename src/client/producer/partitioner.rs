@@ -10,7 +10,7 @@ use quipu_protocol::batch::key;
 /// * `current` is below `partitions`.
 #[derive(Debug)]
 pub(super) struct Partitioner {
-    partitions: u32,
+    partitions: AtomicU32,
     /// The current partition for records without a key.
     current: AtomicU32,
 }
@@ -21,23 +21,28 @@ impl Partitioner {
     pub(super) fn new(partitions: u32, first: u32) -> Self {
         assert!(partitions > 0, "a topic has at least one partition");
         let first = first % partitions;
-        Self { partitions, current: AtomicU32::new(first) }
+        Self { partitions: AtomicU32::new(partitions), current: AtomicU32::new(first) }
     }
 
     pub(super) fn partitions(&self) -> u32 {
-        self.partitions
+        self.partitions.load(Ordering::Acquire)
+    }
+
+    /// Raises the number of partitions. Ignores a lower number, which comes from old metadata.
+    pub(super) fn grow_to(&self, partitions: u32) {
+        self.partitions.fetch_max(partitions, Ordering::Release);
     }
 
     /// Returns the partition for a record with `key`. See [`key::partition_of`].
     pub(super) fn partition_of(&self, key: Option<&[u8]>) -> u32 {
         match key {
-            Some(key) => key::partition_of(key, self.partitions),
+            Some(key) => key::partition_of(key, self.partitions()),
             None => self.current.load(Ordering::Relaxed),
         }
     }
 
     fn after(&self, partition: u32) -> u32 {
-        (partition + 1) % self.partitions
+        (partition + 1) % self.partitions()
     }
 
     /// Notes that a batch of a partition was closed. If it is the current partition for records

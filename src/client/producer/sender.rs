@@ -19,6 +19,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::accumulator::{Accumulator, Next, PendingBatch};
 use super::in_flight::{AckAction, Batch, BatchFailure, BatchRequest, Done, InFlightBatches};
+use super::partitions::{Destination, Partition, Partitions};
 use super::stream::{self, BatchResponse, NodeStreams, StreamHandle};
 use super::{ProducerConfig, RecordMetadata};
 use crate::call::Target;
@@ -42,6 +43,7 @@ pub(super) struct PartitionSender {
     config: Arc<ProducerConfig>,
     /// The topic in the cluster that accepts the records.
     topology: Arc<Topology>,
+    partitions: Arc<Partitions>,
     accumulator: Arc<Accumulator>,
     streams: Arc<NodeStreams>,
     in_flight: InFlightBatches,
@@ -62,19 +64,19 @@ pub(super) struct PartitionSender {
 
 impl PartitionSender {
     pub(super) fn new(
-        client: Client,
         config: Arc<ProducerConfig>,
-        topology: Arc<Topology>,
-        accumulator: Arc<Accumulator>,
+        partitions: Arc<Partitions>,
+        partition: &Partition,
         streams: Arc<NodeStreams>,
         (buffer, producer_id): (Arc<Semaphore>, Arc<OnceCell<u64>>),
     ) -> Self {
         let in_flight = InFlightBatches::new(config.batches_in_flight, config.is_idempotent);
         Self {
-            cluster: CurrentCluster::new(client),
+            cluster: partition.found_in.cluster.clone(),
             config,
-            topology,
-            accumulator,
+            topology: partition.found_in.topology.clone(),
+            partitions,
+            accumulator: partition.accumulator.clone(),
             streams,
             in_flight,
             buffer,
@@ -347,6 +349,8 @@ impl PartitionSender {
         };
         // The other cluster can have another topic with the same name.
         if topology.root_id == self.topology.root_id {
+            let destination = Destination { cluster: next.clone(), topology: topology.clone() };
+            self.partitions.on_moved(destination);
             self.topology = topology;
             self.cluster = next;
         }

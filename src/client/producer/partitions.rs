@@ -1,0 +1,132 @@
+//! The partitions of a producer's topic, including those that are added while the producer runs.
+//!
+//! The number of partitions decides where a key goes. A producer with an outdated number would keep
+//! sending a key to another partition than newer producers, so the key would have no order.
+
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::time::Duration;
+
+use super::ProducerConfig;
+use super::accumulator::Accumulator;
+use super::partitioner::Partitioner;
+use crate::connection::Topology;
+use crate::current_cluster::CurrentCluster;
+use crate::retry::random_fraction;
+
+/// The pause between two requests for the number of partitions.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A cluster, and the producer's topic in that cluster.
+#[derive(Debug, Clone)]
+pub(super) struct Destination {
+    pub(super) cluster: CurrentCluster,
+    pub(super) topology: Arc<Topology>,
+}
+
+/// A partition of the producer's topic.
+#[derive(Debug)]
+pub(super) struct Partition {
+    pub(super) accumulator: Arc<Accumulator>,
+    /// The sender task begins here. A former owner of the topic can lack the partition.
+    pub(super) found_in: Destination,
+}
+
+/// The partitions that a producer knows.
+///
+/// * Partitions are never removed, and none are added after [`Partitions::end`].
+/// * `partitioner` returns only partitions that `state` has.
+#[derive(Debug)]
+pub(super) struct Partitions {
+    config: Arc<ProducerConfig>,
+    pub(super) partitioner: Arc<Partitioner>,
+    state: RwLock<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    by_index: Vec<Arc<Partition>>,
+    /// The cluster to which a sender task has changed last, or else the configured cluster.
+    latest: Destination,
+    has_ended: bool,
+}
+
+impl Partitions {
+    /// Begins with the present partitions, and starts a task that adds later ones.
+    pub(super) fn start(config: Arc<ProducerConfig>, destination: &Destination) -> Arc<Self> {
+        let count = destination.topology.partitions();
+        let first = (random_fraction() * f64::from(count)) as u32;
+        let partitioner = Arc::new(Partitioner::new(count, first));
+        let state = State { by_index: Vec::new(), latest: destination.clone(), has_ended: false };
+        let partitions = Arc::new(Self { config, partitioner, state: RwLock::new(state) });
+        partitions.add_missing(destination);
+        tokio::spawn(run_refreshes(Arc::downgrade(&partitions)));
+        partitions
+    }
+
+    pub(super) fn get(&self, index: u32) -> Option<Arc<Partition>> {
+        self.read().by_index.get(index as usize).cloned()
+    }
+
+    pub(super) fn accumulators(&self) -> Vec<Arc<Accumulator>> {
+        self.read().by_index.iter().map(|partition| partition.accumulator.clone()).collect()
+    }
+
+    /// Notes that a sender task has followed the topic to another cluster.
+    pub(super) fn on_moved(&self, destination: Destination) {
+        self.write().latest = destination;
+    }
+
+    /// Rejects further records for all partitions.
+    pub(super) fn end(&self) {
+        let mut state = self.write();
+        state.has_ended = true;
+        for partition in &state.by_index {
+            partition.accumulator.end();
+        }
+    }
+
+    async fn refresh(&self) {
+        let Destination { cluster, topology: known } = self.read().latest.clone();
+        let Ok(topology) = cluster.client().request_topology(&self.config.topic).await else {
+            // If the cause lasts, the batches fail, too, and report it.
+            return;
+        };
+        // The producer does not write to a new topic of the same name.
+        if topology.topic_id == known.topic_id {
+            self.add_missing(&Destination { cluster, topology });
+        }
+    }
+
+    fn add_missing(&self, destination: &Destination) {
+        let mut state = self.write();
+        if state.has_ended {
+            return;
+        }
+        let count = destination.topology.partitions();
+        let known = state.by_index.len() as u32;
+        for index in known..count {
+            let accumulator =
+                Arc::new(Accumulator::new(index, &self.config, self.partitioner.clone()));
+            state.by_index.push(Arc::new(Partition { accumulator, found_in: destination.clone() }));
+        }
+        self.partitioner.grow_to(count);
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().expect("no thread panics with the lock")
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().expect("no thread panics with the lock")
+    }
+}
+
+/// Asks for new partitions until the producer is dropped. An idle producer also asks, because it
+/// places its next record without a request.
+async fn run_refreshes(partitions: Weak<Partitions>) {
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        let Some(partitions) = partitions.upgrade() else { return };
+        partitions.refresh().await;
+    }
+}
