@@ -174,3 +174,18 @@ async fn a_fetch_does_not_wait_for_a_paused_node_until_its_time_limit() {
     let _: FetchResponse = client.call(Api::Fetch, 12, &fetch_of_all(0, 0)).await.unwrap();
     assert!(started.elapsed() < CALL_LIMIT);
 }
+
+/// For version 7, which kafkajs uses, a node reads the stored batch from the leader.
+#[apply(simulated)]
+async fn each_node_acknowledges_a_retry_of_kafkajs() {
+    let (_cluster, mut clients, _) = start().await;
+    let request = produce_to_all(0);
+    for client in &mut clients {
+        wait_for("the acknowledgements", async || {
+            let stored: ProduceResponse = client.call(Api::Produce, 7, &request).await.unwrap();
+            let partitions = &stored.responses[0].partition_responses;
+            partitions.iter().all(|one| one.error_code == 0 && one.base_offset == 0)
+        })
+        .await;
+    }
+}

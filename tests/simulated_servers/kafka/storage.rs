@@ -1,7 +1,7 @@
 //! Kafka clients and the disks of the servers: deleted segments and full disks.
 
 use quipu::client::NewTopic;
-use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
 use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, InitProducerIdRequest,
     InitProducerIdResponse, ProduceResponse,
@@ -103,4 +103,39 @@ async fn producers_wait_while_all_disks_are_full() {
     let expected: Vec<_> = (0..BATCHES * RECORDS).map(|n| n.to_string()).collect();
     let mut client = connect_to_leader(&addresses).await;
     assert!(read_all(&mut client, expected.len() as i64).await == expected);
+}
+
+/// kafkajs, which uses version 7, gives the sequence number of a failed batch to other records.
+#[apply(simulated)]
+async fn kafkajs_gets_no_acknowledgement_for_the_sequence_number_of_a_deleted_batch() {
+    let cluster = Cluster::start_with(1, |config| config.storage.segment_bytes = 16 << 20).await;
+    let grpc = cluster.client();
+    let topic = grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let log = &topic.partitions[0].log_id;
+    let mut client = connect_to_leader(&cluster.addresses()).await;
+    for _ in 0..2 {
+        assert_eq!(send_first_batch(&mut client, 7, "first").await, (0, 0));
+    }
+    for _ in 0..LARGE {
+        let request = produce(TOPIC, batch(&["x".repeat(RECORD_BYTES)], None));
+        let stored: ProduceResponse = client.call(Api::Produce, 9, &request).await.unwrap();
+        assert_eq!(stored.responses[0].partition_responses[0].error_code, 0);
+    }
+    grpc.delete_records(TOPIC, 0, LARGE as u64 + 1).await.unwrap();
+    wait_for("the deletion of segments", async || cluster.nodes[0].segments(log).len() == 1).await;
+    assert_eq!(send_first_batch(&mut client, 7, "other").await, (45, -1));
+
+    // The retries of other clients succeed.
+    assert_eq!(send_first_batch(&mut client, 9, "first").await, (0, 0));
+    let greeting = ApiVersionsRequest::default();
+    let _: ApiVersionsResponse = client.call(Api::ApiVersions, 0, &greeting).await.unwrap();
+    assert_eq!(send_first_batch(&mut client, 7, "first").await, (0, 0));
+}
+
+/// Sends a record with the sequence number 0. Returns the error code and the offset.
+async fn send_first_batch(client: &mut Client, version: i16, value: &str) -> (i16, i64) {
+    let request = produce(TOPIC, batch(&[value.to_owned()], Some((7, 0))));
+    let stored: ProduceResponse = client.call(Api::Produce, version, &request).await.unwrap();
+    let stored = &stored.responses[0].partition_responses[0];
+    (stored.error_code, stored.base_offset)
 }
