@@ -30,6 +30,8 @@ pub(super) struct Client {
     /// The kind of the request.
     pub(super) api: Api,
     pub(super) version: i16,
+    /// The version of the connection's ApiVersions request, if this node has got one.
+    pub(super) greeting_version: Option<i16>,
     /// The account for the memory of the connection. It also closes the connection.
     pub(super) account: stream::Client,
     pub(super) failed_batches: Arc<FailedBatches>,

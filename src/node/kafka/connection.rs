@@ -306,6 +306,7 @@ impl Connection {
     fn greet(&mut self, head: Head, mut content: Reader) -> Result<Answering, Malformed> {
         let ApiVersionsRequest { client_software_name, client_software_version } =
             Value::read(&mut content)?;
+        self.admission.greeting_version = Some(head.version);
         if self.software.is_none() && !client_software_name.is_empty() {
             let counters = self.server.context.counters();
             self.software =

@@ -154,6 +154,7 @@ impl Server {
             server: self,
             api: head.api,
             version,
+            greeting_version: None,
             account,
             failed_batches: Default::default(),
             leaders: Default::default(),

@@ -59,6 +59,8 @@ pub(super) struct Admission {
     pub(super) entry: ClientEntry,
     /// Counts the connection for the connection quota of its user.
     slots: ConnectionSlots,
+    /// The version of the connection's ApiVersions request, if this node has got one.
+    pub(super) greeting_version: Option<i16>,
     failed_batches: Arc<FailedBatches>,
     leaders: Arc<Leaders>,
 }
@@ -81,6 +83,7 @@ impl Admission {
             is_bare: false,
             entry: server.context.clients().connections.add(address),
             slots: ConnectionSlots::default(),
+            greeting_version: None,
             failed_batches: Arc::default(),
             leaders: Arc::default(),
         }
@@ -165,6 +168,7 @@ impl Admission {
             server: server.clone(),
             api,
             version,
+            greeting_version: self.greeting_version,
             account: account.clone(),
             failed_batches: self.failed_batches.clone(),
             leaders: self.leaders.clone(),

@@ -53,7 +53,9 @@ impl Submission {
         let stored = match result {
             Ok(submitted) => {
                 let is_repeated = batch.is_some_and(|batch| failed.is_repeated(batch));
-                let stored = submitted.outcome(context, &client.leaders, is_repeated).await;
+                let may_reuse = may_be_kafkajs(client);
+                let stored =
+                    submitted.outcome(context, &client.leaders, is_repeated, may_reuse).await;
                 stored.map_err(|error| {
                     let mut failure = Failure::of(context, &error);
                     if is_transactional && is_repeated && error.lacks_earlier_batch() {
@@ -76,6 +78,13 @@ impl Submission {
         }
         Ok(stored?.base_offset as i64)
     }
+}
+
+/// Returns true if a Produce request can come from kafkajs. This is an approximation, because
+/// kafkajs does not name itself. It sends version 7 of Produce, and on some of its connections
+/// version 2 of ApiVersions.
+fn may_be_kafkajs(client: &Client) -> bool {
+    client.version == 7 && matches!(client.greeting_version, None | Some(2))
 }
 
 /// The reason why a batch is not stored.

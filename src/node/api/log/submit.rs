@@ -15,6 +15,7 @@ use tokio::time::timeout_at;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
 use super::produce_stream::{Produced, of_remote};
+use super::retry;
 use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::api::limits::quota::check_space;
@@ -166,12 +167,14 @@ async fn outcome_of(
 impl Submitted {
     /// Waits until the batch is stored or rejected. `is_repeated` is true if all earlier batches of
     /// the producer have their outcome. Then the producer can continue although the partition has
-    /// forgotten it, or lacks batches after a loss.
+    /// forgotten it, or lacks batches after a loss. `may_reuse_sequence` is true if the client may
+    /// have given the sequence number to other records before.
     pub(crate) async fn outcome(
         self,
         context: &Context,
         leaders: &Leaders,
         is_repeated: bool,
+        may_reuse_sequence: bool,
     ) -> Produced {
         let Self { appending, mut checked, call } = self;
         let mut stored = outcome_of(context, appending, &checked, call).await;
@@ -192,6 +195,11 @@ impl Submitted {
             stored = outcome_of(context, appending, &checked, call).await;
         }
         leaders.lock().note(checked.target.log, stored.as_ref().err());
-        stored
+        let stored = stored?;
+        if stored.is_duplicate && may_reuse_sequence {
+            // This rare check would otherwise enlarge the future of each batch.
+            Box::pin(retry::check_strictly(context, &checked, stored.base_offset, call)).await?;
+        }
+        Ok(stored)
     }
 }
