@@ -37,6 +37,23 @@ async fn a_response_continues_after_the_failure_of_a_leader() {
     assert_eq!(following.event().await.unwrap()["value"], "after");
 }
 
+#[apply(simulated)]
+async fn a_response_without_a_leader_says_that_it_can_lack_records() {
+    let (mut nodes, client) = start(1).await;
+    let survivor = leader(&client, "t", 0).await;
+    let address = nodes.node(survivor).address();
+    assert_eq!(post(address, "/topics/t", "before").await.status, 200);
+    for id in [1, 2, 3] {
+        if id != survivor {
+            nodes.node(id).kill();
+        }
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let body = get(address, "/topics/t?from=earliest").await.body;
+    assert!(body.contains("before"), "{body}");
+    assert!(body.contains("held_back") && body.contains(r#""to_offset":null"#), "{body}");
+}
+
 /// The records that a browser has received, with their numbers.
 struct Received {
     counts: BTreeMap<(u64, u64), usize>,
