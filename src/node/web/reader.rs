@@ -123,8 +123,8 @@ pub(super) struct Selection {
     /// The position of an earlier response that this one continues.
     pub from: Position,
     /// The ends of the acknowledged records before the response began. Only an open transaction
-    /// keeps the later high watermark of a leader below these ends.
-    pub acknowledged: Position,
+    /// keeps the later high watermark of a leader below these ends. `None` if they are unknown.
+    pub acknowledged: Option<Position>,
     /// Begin with so many of the newest records.
     pub newest: Option<usize>,
     /// The maximum number of records.
@@ -396,10 +396,12 @@ impl Reader {
         }
     }
 
-    /// Names the acknowledged records from `from_offset` on, which the response will lack.
+    /// Names the acknowledged records from `from_offset` on, which the response will lack. If their
+    /// end is unknown, the line has no end, so that the response does not look complete.
     fn put_held_back(&mut self, partition: u32, from_offset: u64) {
-        let to_offset = self.selection.acknowledged.0.get(&partition).copied().unwrap_or(0);
-        if from_offset < to_offset {
+        let ends = self.selection.acknowledged.as_ref();
+        let to_offset = ends.map(|ends| ends.0.get(&partition).copied().unwrap_or(0));
+        if to_offset.is_none_or(|to_offset| from_offset < to_offset) {
             let held_back = json!({
                 "partition": partition,
                 "from_offset": from_offset,

@@ -35,7 +35,7 @@ use crate::api::limits::RECORD_BYTES_MAX;
 /// The number of records that a request gets without a start.
 const NEWEST: usize = 50;
 const NEWEST_MAX: usize = 1_000;
-/// Time limit for asking the leaders where the acknowledged records end.
+/// Time after which a read from the log start continues without the answers of the leaders.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The header with the last position that a browser has received.
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -220,9 +220,9 @@ async fn consume(
     let from = if let Start::Next(next) = &start { next.clone() } else { Position::default() };
     let add_new_partitions = follows && partitions.is_empty();
     let acknowledged = if follows {
-        Position::default()
+        Some(Position::default())
     } else {
-        acknowledged_ends(port.clone(), head, topic.clone(), partitions.clone()).await?
+        acknowledged_ends(port.clone(), head, topic.clone(), partitions.clone(), &start).await?
     };
     let request = assign(port.clone(), head, topic, partitions, start).await?;
     let request = ConsumeAssign { add_new_partitions, ..request };
@@ -248,23 +248,30 @@ async fn consume(
     Ok(response)
 }
 
-/// Returns the offset after the acknowledged records of each partition. Returns no offsets if a
-/// leader does not answer in time, because a read from the log start needs no leader.
+/// Returns the offset after the acknowledged records of each partition. A read from the log start
+/// needs no leader, so for such a read this returns `None` if a leader does not answer in time.
 async fn acknowledged_ends(
     port: Port,
     head: &Parts,
     topic: String,
     partitions: Vec<u32>,
-) -> Result<Position, Status> {
+    start: &Start,
+) -> Result<Option<Position>, Status> {
     let latest = Spec::Boundary(LogBoundary::Latest.into());
     let spec = Some(OffsetSpec { spec: Some(latest), ..OffsetSpec::default() });
     let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
-    let ends = match timeout(LEADERS_TIMEOUT, call::unary(port, head, request)).await {
-        Ok(Ok(found)) => found.offsets,
-        Ok(Err(status)) if status.code() != Code::Unavailable => return Err(status),
-        _ => Vec::new(),
+    let listing = call::unary(port, head, request);
+    let earliest = Spec::Boundary(LogBoundary::Earliest.into());
+    let ends = if matches!(start, Start::At(spec) if *spec == earliest) {
+        match timeout(LEADERS_TIMEOUT, listing).await {
+            Ok(Ok(found)) => found.offsets,
+            Ok(Err(status)) if status.code() != Code::Unavailable => return Err(status),
+            _ => return Ok(None),
+        }
+    } else {
+        listing.await?.offsets
     };
-    Ok(Position(ends.iter().map(|end| (end.partition, end.acknowledged_end)).collect()))
+    Ok(Some(Position(ends.iter().map(|end| (end.partition, end.acknowledged_end)).collect())))
 }
 
 /// Returns the request for records from a start on. `partitions` are those to read, or none for

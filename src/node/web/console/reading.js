@@ -141,7 +141,9 @@ async function readPartition(current, { index, high_watermark }, signal) {
       if (line.failed) throw new Error(line.failed.message)
       if (line.topic) part.records.push(line)
       if (line.next) part.next = line.next.split(':')[1]
-      if (line.held_back) {
+      if (line.held_back?.to_offset === null) {
+        current.notes.push(`Partition ${index} can have more records: its leader has not answered.`)
+      } else if (line.held_back) {
         current.notes.push(`An open transaction holds back records of partition ${index}.`)
       }
       if (line.gap && parameters.partition) {
