@@ -105,6 +105,7 @@ async fn parameters_select_the_records() {
     assert_eq!(values(address, "from=0:4,1:5").await, ["value 8"]);
     assert_eq!(values(address, "from=0:5").await.len(), 5, "partition 1 could be a new one");
     assert_eq!(values(address, "from=0:4&partition=0").await, ["value 8"]);
+    assert_eq!(values(address, "from=0:4,1:0&partition=0").await, ["value 8"]);
     for text in ["k3", "value%203", "head3"] {
         assert_eq!(values(address, &format!("contains={text}")).await, ["value 3"], "{text}");
         assert_eq!(values(address, &format!("from=earliest&contains={text}")).await, ["value 3"]);
