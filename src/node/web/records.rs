@@ -309,7 +309,10 @@ async fn assign(
             };
             (ends.iter().map(first).collect(), None)
         }
-        Start::Next(Position(next)) => {
+        Start::Next(Position(mut next)) => {
+            if !partitions.is_empty() {
+                next.retain(|partition, _| partitions.contains(partition));
+            }
             // The topic can have new partitions, and retention can have deleted the next records.
             let starts = look_up(partitions, LogBoundary::Earliest).await?;
             let starts = starts.iter().map(|start| (start.partition, start.offset));
