@@ -6,19 +6,17 @@ use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription;
 use quipu_engine::group::{Group, StartOffset};
-use quipu_engine::partition::{Rejection as PartitionRejection, RequestError};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::lag;
 use crate::api::context::Context;
 use crate::api::convert::{self, OffsetSpec};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
-use crate::api::log::offsets::look_up;
+use crate::api::log::offsets::{look_up, wait_for_transactions};
 use crate::api::lookup::PartitionRef;
-use crate::api::topic::describe::TRANSACTION_POLL_INTERVAL;
 use crate::peer::RequestContext;
 
 /// A partition that a group reads.
@@ -171,19 +169,8 @@ async fn wait_for_end(
     deadline: Instant,
     call: RequestContext,
 ) -> Result<u64, Error> {
-    let mut first_end = None;
-    loop {
-        let found = look_up(context, &topic, vec![(OffsetSpec::Latest, target)], call).await?;
-        let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
-        let end = *first_end.get_or_insert(found.acknowledged_end);
-        if found.high_watermark >= end {
-            return Ok(end);
-        }
-        if Instant::now() >= deadline {
-            return Err(RequestError::Rejected(PartitionRejection::TransactionOpen).into());
-        }
-        sleep(TRANSACTION_POLL_INTERVAL).await;
-    }
+    let ends = wait_for_transactions(context, &topic, vec![target], deadline, call).await?;
+    Ok(ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?.acknowledged_end)
 }
 
 /// Returns the offsets of another group. In partitions that it does not read, returns the log

@@ -4,17 +4,18 @@
 //! log start, the state of any replica is sufficient for a reader.
 
 use std::collections::HashSet;
+use std::iter::zip;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use quipu_engine::partition::{FetchError, Handle, RequestError};
+use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{
     FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
 };
 use quipu_protocol::types::{NodeId, now_ms};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::fetch;
 use crate::api::Error;
@@ -30,6 +31,8 @@ use crate::peer::RequestContext;
 const AT_ONCE_MAX: usize = 32;
 /// Time limit for finding a leader if any replica can answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two checks whether the open transactions of a topic have ended.
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves a ListOffsets request.
 pub(crate) async fn list_offsets(
@@ -68,6 +71,30 @@ pub(crate) async fn look_up(
 ) -> Result<Vec<PartitionOffset>, Error> {
     let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
     stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
+}
+
+/// Returns the present ends of partitions, as soon as no transaction is open before these ends.
+///
+/// # Errors
+/// A transaction is still open at `deadline`. Also those of [`look_up`].
+pub(crate) async fn wait_for_transactions(
+    context: &Context,
+    topic: &str,
+    targets: Vec<PartitionRef>,
+    deadline: Instant,
+    call: RequestContext,
+) -> Result<Vec<PartitionOffset>, Error> {
+    let targets: Vec<_> = targets.into_iter().map(|target| (OffsetSpec::Latest, target)).collect();
+    let ends = look_up(context, topic, targets.clone(), call).await?;
+    let mut latest = ends.clone();
+    while zip(&latest, &ends).any(|(at, end)| at.high_watermark < end.acknowledged_end) {
+        if Instant::now() >= deadline {
+            return Err(RequestError::Rejected(Rejection::TransactionOpen).into());
+        }
+        sleep(TRANSACTION_POLL_INTERVAL).await;
+        latest = look_up(context, topic, targets.clone(), call).await?;
+    }
+    Ok(ends)
 }
 
 /// Looks up the start offsets of a reader. If the leader of a partition does not answer soon, any

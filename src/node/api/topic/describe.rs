@@ -1,21 +1,18 @@
 //! Describes topics from the metadata and the state of the partitions' leaders.
 
 use std::collections::HashMap;
-use std::iter::zip;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::cluster::command::{Id, Partition, Topic};
 use quipu_engine::cluster::{PartitionHealth, Unavailable};
-use quipu_engine::partition::{Rejection, RequestError};
-use quipu_protocol::proto::v1::{self as api, ListOffsetsRequest};
+use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
-use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tokio::time::{Duration, Instant, timeout_at};
 
 use super::BEFORE_OFFSET;
 use crate::api::context::{Context, Route};
-use crate::api::convert::OffsetSpec;
 use crate::api::error::Error;
-use crate::api::log::offsets::list_offsets;
+use crate::api::log::offsets::wait_for_transactions;
 use crate::api::lookup::owner_of;
 use crate::api::topic::settings::Settings;
 use crate::peer::{self, ReplicaStatus, RequestContext};
@@ -25,8 +22,6 @@ use crate::tasks::join_limited;
 const CONCURRENT_REQUESTS: usize = 64;
 /// Time limit for the responses of all leaders. Offsets that arrive later are omitted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two checks whether the open transactions of a topic have ended.
-pub(crate) const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Describes a topic.
 ///
@@ -128,9 +123,17 @@ pub(crate) async fn delete_all_records(
     call: RequestContext,
 ) -> Result<api::DeleteAllRecordsResponse, Error> {
     let name = request.name;
-    let ends = wait_for_transactions(context, &name, call).await?;
-    let topic_id = ends.topic_id;
-    let deletions = ends.offsets.into_iter().map(|end| {
+    let found = context.lookup(&name, "").await?;
+    let topic_id = found.id().to_string();
+    let count = found.topic().partitions.len() as u32;
+    let mut targets = Vec::new();
+    for partition in 0..count {
+        targets.push(context.target(&name, &topic_id, partition).await?);
+    }
+    // Records behind an open transaction are above the high watermark, and cannot be deleted yet.
+    let deadline = Instant::now() + call.time_left() / 2;
+    let ends = wait_for_transactions(context, &name, targets, deadline, call).await?;
+    let deletions = ends.into_iter().map(|end| {
         let request = api::DeleteRecordsRequest {
             name: name.clone(),
             // A topic that is created again meanwhile has other records at these offsets.
@@ -146,36 +149,6 @@ pub(crate) async fn delete_all_records(
     let deleted: Vec<u64> =
         stream::iter(deletions).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
     Ok(api::DeleteAllRecordsResponse { records: deleted.iter().sum() })
-}
-
-/// Returns the present ends of a topic, as soon as no transaction is open before these ends. Until
-/// then, acknowledged records are above the high watermark, where they cannot be deleted.
-///
-/// # Errors
-/// A transaction stays open for half of the call's time. Also those of [`list_offsets`].
-async fn wait_for_transactions(
-    context: &Context,
-    name: &str,
-    call: RequestContext,
-) -> Result<api::ListOffsetsResponse, Error> {
-    let mut request = ListOffsetsRequest {
-        topic: name.to_owned(),
-        spec: Some(OffsetSpec::Latest.into()),
-        ..ListOffsetsRequest::default()
-    };
-    let ends = list_offsets(context, request.clone(), call).await?;
-    request.topic_id.clone_from(&ends.topic_id);
-    let now = Instant::now();
-    let deadline = now + call.deadline.saturating_duration_since(now) / 2;
-    let mut latest = ends.offsets.clone();
-    while zip(&latest, &ends.offsets).any(|(at, end)| at.high_watermark < end.acknowledged_end) {
-        if Instant::now() >= deadline {
-            return Err(RequestError::Rejected(Rejection::TransactionOpen).into());
-        }
-        sleep(TRANSACTION_POLL_INTERVAL).await;
-        latest = list_offsets(context, request.clone(), call).await?.offsets;
-    }
-    Ok(ends)
 }
 
 /// Deletes the records of a partition below an offset.
