@@ -194,3 +194,42 @@ async fn the_time_in_a_lost_cluster_does_not_count_as_idle() {
     sleep(2 * SETTLE_TIME).await;
     home.client().describe_group("billing").await.unwrap();
 }
+
+/// Creates the group `billing`, which reads `orders` and a second topic.
+async fn create_group_with(origin: &Cluster, topic: &str) {
+    let mut request = group("billing");
+    request.topics.push(topic.to_owned());
+    origin.client().create_group(request).await.unwrap();
+    sleep(SETTLE_TIME).await;
+}
+
+#[apply(simulated)]
+async fn a_planned_move_names_a_group_that_stays_because_it_reads_a_copy() {
+    let clusters: [Cluster; 2] = start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    copy.create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let whole = api::CreateGroupRequest { topics: vec!["orders*".to_owned()], ..group("audit") };
+    origin.create_group(whole).await.unwrap();
+    create_group_with(&clusters[0], "returns").await;
+
+    let promoted = copy.promote_link(links::promotion(false)).await.unwrap();
+    assert_eq!(promoted.split_groups, ["billing"]);
+}
+
+#[apply(simulated)]
+async fn a_forced_move_names_a_group_with_a_topic_that_the_link_leaves_out() {
+    let [mut lost, other] = start().await;
+    let copy = other.client();
+    let topics = vec!["orders".to_owned()];
+    let narrow = api::AlterLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    copy.alter_link(narrow).await.unwrap();
+    lost.client().create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    lost.client().create_group(group("audit")).await.unwrap();
+    create_group_with(&lost, "returns").await;
+    lost.node(1).kill();
+
+    let promoted = copy.promote_link(links::promotion(true)).await.unwrap();
+    assert_eq!(promoted.split_groups, ["billing"]);
+}
