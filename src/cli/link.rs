@@ -358,14 +358,14 @@ fn missing(promoted: &PromoteLinkResponse) -> String {
     }
 }
 
-/// Names the groups that run in both clusters after a forced move, if there are any.
+/// Names the groups that may run in both clusters after a move, if there are any.
 fn split_warning(promoted: &PromoteLinkResponse) -> Option<String> {
     if promoted.split_groups.is_empty() {
         return None;
     }
     Some(format!(
-        "these groups also read topics that stay in the other cluster: {}; members in both \
-         clusters get the same records, so move these topics too, or run members in one cluster",
+        "these groups may also read topics that stay in the other cluster: {}; members in both \
+         clusters then get the same records, so run the members in one cluster",
         promoted.split_groups.join(", ")
     ))
 }

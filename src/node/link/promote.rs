@@ -1,7 +1,7 @@
 //! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and
 //! waits for its end. [`super::hand_over`] takes the steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -30,7 +30,7 @@ use crate::peer::{CallSource, RequestContext};
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Lag above which copies must catch up before a hand-over, because producers wait meanwhile.
 const LAG_MS_MAX: u64 = 10_000;
-/// Time for which a forced move waits for the high watermarks of the copies.
+/// Time for which a move waits for an answer that it can do without.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -62,10 +62,7 @@ pub(crate) async fn promote(
         phase: HandOverPhase::Sealing.into(),
         may_skip_records: request.force,
     };
-    if request.force {
-        let split = split_groups(&state, &link, origin.as_ref().ok(), &hand_over.topics)?;
-        response.split_groups = split.into_keys().collect();
-    }
+    response.split_groups = split_groups(&state, &link, origin.as_ref().ok(), &hand_over.topics)?;
     let planned = match &origin {
         // The validation of a forced move only reports what would be missing.
         Ok(_) if request.force && request.validate_only => return Ok(response),
@@ -77,6 +74,9 @@ pub(crate) async fn promote(
         }
         Err(error) => Err(lost_origin(error)),
     };
+    if matches!(planned, Ok(true)) && !request.validate_only {
+        retain_staying(&mut response.split_groups, &link, call).await;
+    }
     if !request.force {
         let is_confirmed = planned?;
         response.unconfirmed = !is_confirmed;
@@ -152,7 +152,7 @@ impl Planned<'_> {
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
             check_subscribers(state, link, &topics)?;
-            check_whole_groups(state, link, origin, &topics)?;
+            check_whole_groups(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
         }
@@ -206,72 +206,89 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
 ///
 /// A split group runs in both clusters, and members in both would get the same records. A queue may
 /// be split, because it delivers the records of each topic only in the owner of that topic.
-fn check_whole_groups(
-    state: &State,
-    link: &Link,
-    origin: &Origin,
-    topics: &[MovingTopic],
-) -> Result<(), Error> {
-    let mut split = split_groups(state, link, Some(origin), topics)?;
-    let Some((group, missing)) = split.pop_first() else { return Ok(()) };
-    Err(Error::Precondition(format!(
-        "group {group:?} also reads {}, so its members would get the same records in both \
-         clusters; add these topics to `--topics`, and to the link if it does not copy them, or \
-         add `--force` to split the group",
-        missing.join(",")
-    )))
+fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
+    let moving = names_of(state, topics);
+    let mut staying = Vec::new();
+    for topic in &origin.topics {
+        let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
+        if is_owned && !is_internal(&topic.name) && !moving.contains(topic.name.as_str()) {
+            staying.push(topic.name.as_str());
+        }
+    }
+    for group in groups_of(origin)? {
+        if !is_moving_group(state, &group, &moving) {
+            continue;
+        }
+        let missing: Vec<&str> =
+            staying.iter().copied().filter(|topic| reads_name(&group, topic)).collect();
+        if !missing.is_empty() {
+            return Err(Error::Precondition(format!(
+                "group {:?} also reads {}, so its members would get the same records in both \
+                 clusters; add these topics to `--topics`, and to the link if it does not copy \
+                 them, or add `--force` to split the group",
+                group.name,
+                missing.join(",")
+            )));
+        }
+    }
+    Ok(())
 }
 
-/// Returns the consumer groups that a move of `topics` splits, each with its topics that stay.
-/// Without an answer of the `origin`, only the copied topics are known.
+/// Returns the consumer groups that a move of `topics` may split: those with another topic, or with
+/// a pattern. Only the origin knows all topics that match a pattern.
 fn split_groups(
     state: &State,
     link: &Link,
     origin: Option<&Origin>,
     topics: &[MovingTopic],
-) -> Result<BTreeMap<String, Vec<String>>, Error> {
-    let mut staying: Vec<String> = Vec::new();
-    let mut groups: Vec<Group> = Vec::new();
-    if let Some(origin) = origin {
-        for topic in &origin.topics {
-            let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
-            if is_owned && !is_internal(&topic.name) {
-                staying.push(topic.name.clone());
-            }
-        }
-        // The groups in the link can be seconds older than those in `origin`.
-        for described in &origin.groups {
-            let group = Group::decode(&described.definition[..])
-                .map_err(|_| Error::Unexpected("the origin sent an invalid group"))?;
-            groups.push(group);
-        }
-    } else {
-        for topic in state.topics() {
-            if state.link_of(topic).is_some_and(|other| other.name == link.name) {
-                staying.push(topic.name.clone());
-            }
-        }
-        groups.clone_from(&link.groups);
-    }
-    let copies = topics.iter().filter_map(|moving| state.topic(moving.id));
-    let moving: BTreeSet<&str> = copies.map(|copy| copy.name.as_str()).collect();
-    staying.retain(|topic| !moving.contains(topic.as_str()));
-    let mut split = BTreeMap::new();
+) -> Result<Vec<String>, Error> {
+    let groups = match origin {
+        Some(origin) => groups_of(origin)?,
+        None => link.groups.clone(),
+    };
+    let moving = names_of(state, topics);
+    let mut split = Vec::new();
     for group in groups {
-        if group.mode().is_queue() || group.mode() == Mode::Link {
-            continue;
-        }
-        if is_name_taken(state, &group) || !moving.iter().any(|topic| reads_name(&group, topic)) {
-            // The group does not move.
-            continue;
-        }
-        let missing: Vec<String> =
-            staying.iter().filter(|topic| reads_name(&group, topic)).cloned().collect();
-        if !missing.is_empty() {
-            split.insert(group.name, missing);
+        let is_whole = group.topics.iter().all(|entry| moving.contains(entry.as_str()));
+        if !is_whole && is_moving_group(state, &group, &moving) {
+            split.push(group.name);
         }
     }
     Ok(split)
+}
+
+/// Keeps the `groups` that the origin still runs after a hand-over, or all if it does not answer.
+async fn retain_staying(groups: &mut Vec<String>, link: &Link, call: RequestContext) {
+    if groups.is_empty() {
+        return;
+    }
+    // The caller must still learn that the topics have moved.
+    let timeout = LOOK_UP_TIMEOUT.min(call.time_left() / 2);
+    if let Ok(origin) = Origin::describe_within(timeout, &link.servers, link.access.as_ref()).await
+        && origin.check(link).is_ok()
+    {
+        groups.retain(|name| origin.groups.iter().any(|group| group.name == *name));
+    }
+}
+
+/// Returns the groups of the origin. Those in the link can be seconds older.
+fn groups_of(origin: &Origin) -> Result<Vec<Group>, Error> {
+    let groups: Result<Vec<Group>, _> =
+        origin.groups.iter().map(|group| Group::decode(&group.definition[..])).collect();
+    groups.map_err(|_| Error::Unexpected("the origin sent an invalid group"))
+}
+
+fn names_of<'a>(state: &'a State, topics: &[MovingTopic]) -> BTreeSet<&'a str> {
+    let copies = topics.iter().filter_map(|moving| state.topic(moving.id));
+    copies.map(|copy| copy.name.as_str()).collect()
+}
+
+/// Returns true for a consumer group of the origin that comes here with the `moving` topics.
+fn is_moving_group(state: &State, group: &Group, moving: &BTreeSet<&str>) -> bool {
+    if group.mode().is_queue() || group.mode() == Mode::Link {
+        return false;
+    }
+    !is_name_taken(state, group) && moving.iter().any(|topic| reads_name(group, topic))
 }
 
 /// Checks that no group would skip records in a move of these topics.

@@ -91,13 +91,17 @@ const move = name => ask({
   title: `Move the topics of ${name} here?`,
   action: 'Move',
   preview: async () => {
-    const { topics, missing_records } =
+    const { topics, missing_records, split_groups } =
       await call('LinkService/PromoteLink', { name, validate_only: true })
     const missing = Number(missing_records ?? 0)
     const state = missing > 0
       ? `${some(missing, 'record')} will be copied first, so nothing is lost`
       : 'all records are here'
-    return [`${topics.join(', ')}: ${state}. Producers and groups continue in this cluster.`,
+    const split = split_groups?.length
+      ? ` These groups may also keep running in the other cluster: ${split_groups.join(', ')}.`
+      : ''
+    return [
+      `${topics.join(', ')}: ${state}. Producers and groups continue in this cluster.${split}`,
       `Move ${some(topics.length, 'topic')}`]
   },
   run: async () => {
