@@ -574,3 +574,15 @@ async fn a_former_owner_continues_after_a_commit_that_was_copied() {
     produce(&copy, "orders", 101..110).await;
     wait_for_link(&origin, "not copied", has_state("orders", MirrorState::Live, 110)).await;
 }
+
+#[apply(simulated)]
+async fn a_forced_move_names_the_records_that_it_aborts() {
+    let (mut clusters, _producer) = start_with_transaction().await;
+    let copy = clusters[1].client();
+    clusters[0].node(1).kill();
+    for validate_only in [true, false] {
+        let request = PromoteLinkRequest { validate_only, ..links::promotion(true) };
+        let announced = format!("{:?}", copy.promote_link(request).await.unwrap());
+        assert!(announced.contains("first_offset: Some(100)"), "{announced}");
+    }
+}
