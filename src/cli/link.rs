@@ -296,6 +296,7 @@ impl Promote {
             let loss = async || {
                 let checked = client.promote_link(check).await?;
                 let mut lines = vec![missing(&checked)];
+                lines.extend(abort_warning(&checked));
                 lines.extend(split_warning(&checked));
                 Ok(Some(lines.join(".\n") + "."))
             };
@@ -306,6 +307,9 @@ impl Promote {
             output.json(&ApiMessage::of(&promoted))?;
         } else {
             output.line(&self.text(&promoted))?;
+            if let Some(warning) = abort_warning(&promoted) {
+                output.line(&warning)?;
+            }
             if let Some(warning) = split_warning(&promoted) {
                 output.line(&warning)?;
             }
@@ -367,6 +371,26 @@ fn split_warning(promoted: &PromoteLinkResponse) -> Option<String> {
         "these groups may also read topics that stay in the other cluster: {}; members in both \
          clusters then get the same records, so run the members in one cluster",
         promoted.split_groups.join(", ")
+    ))
+}
+
+/// Names the partitions in which a forced move aborts transactions, if there are any.
+fn abort_warning(promoted: &PromoteLinkResponse) -> Option<String> {
+    if promoted.aborted.is_empty() {
+        return None;
+    }
+    let mut places = Vec::new();
+    for records in &promoted.aborted {
+        let name = format!("{}/{}", records.topic, records.partition);
+        places.push(match records.first_offset {
+            Some(offset) => format!("{name} from offset {offset}"),
+            None => format!("possibly {name}"),
+        });
+    }
+    Some(format!(
+        "the move aborts the open transactions in {}; the other cluster may have committed them, \
+         so compare these records when it returns",
+        places.join(", ")
     ))
 }
 

@@ -21,8 +21,11 @@ use super::hand_over::find_lost;
 use super::partner::{Origin, connect, unreachable};
 use super::rules::{self, is_replaced, moving_topics};
 use super::{describe, find};
-use crate::api::convert::is_internal;
-use crate::api::group::partitions::{offsets, partitions_of};
+use crate::api::convert::{OffsetSpec, is_internal};
+use crate::api::group::buffered;
+use crate::api::group::partitions::{GroupPartition, offsets, partitions_of};
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::log::offsets::look_up;
 use crate::api::{Context, Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
 
@@ -89,6 +92,7 @@ pub(crate) async fn promote(
             response.missing_ms = 0;
         }
         Ok(false) | Err(_) => {
+            response.aborted = aborted_records(context, &topics).await;
             let latest = context.local_state()?;
             if origin.is_ok()
                 && let Some(current) = latest.link(&link.name)
@@ -100,8 +104,17 @@ pub(crate) async fn promote(
             if !request.validate_only {
                 let reason = planned.err().map(|error| error.to_string());
                 tracing::warn!(link = link.name, reason, "taking over without the other cluster");
+                for records in &response.aborted {
+                    tracing::warn!(
+                        topic = records.topic,
+                        partition = records.partition,
+                        first_offset = records.first_offset,
+                        "a forced move may abort transactions that the other cluster has committed"
+                    );
+                }
                 open(context, &link, hand_over).await?;
             }
+            response.aborted.truncate(NAMED_PARTITIONS_MAX);
         }
     }
     Ok(response)
@@ -390,6 +403,7 @@ fn response(
         origin_answers,
         unconfirmed: false,
         split_groups: Vec::new(),
+        aborted: Vec::new(),
     }
 }
 
@@ -456,6 +470,36 @@ pub(super) async fn high_watermarks(
         topics.last_mut().expect("a topic begins with partition 0").offsets.push(offset);
     }
     Ok(topics)
+}
+
+/// Returns the partitions whose copies have records of open transactions, or do not answer.
+///
+/// DURABILITY: a forced move aborts these transactions, although the origin may have committed
+/// them. A commit has no offset, so the lag does not show that it is missing.
+async fn aborted_records(context: &Context, topics: &[&Topic]) -> Vec<api::AbortedRecords> {
+    let deadline = Instant::now() + LOOK_UP_TIMEOUT;
+    let call =
+        RequestContext { deadline, ..RequestContext::with_default_timeout(CallSource::INTERNAL) };
+    let mut partitions: Vec<GroupPartition> = Vec::new();
+    for topic in topics {
+        partitions.extend(partitions_of(topic));
+    }
+    let one = |copy: GroupPartition| aborted_in(context, copy, call);
+    buffered(partitions.into_iter().map(one)).await.into_iter().flatten().collect()
+}
+
+async fn aborted_in(
+    context: &Context,
+    GroupPartition { topic, target }: GroupPartition,
+    call: RequestContext,
+) -> Option<api::AbortedRecords> {
+    let found = look_up(context, &topic, vec![(OffsetSpec::Latest, target)], call).await;
+    let first_offset = match found.as_deref() {
+        Ok([ends]) if ends.high_watermark >= ends.acknowledged_end => return None,
+        Ok([ends]) => Some(ends.high_watermark),
+        _ => None,
+    };
+    Some(api::AbortedRecords { topic, partition: target.partition, first_offset })
 }
 
 fn lost_origin(error: &Error) -> Error {
