@@ -24,6 +24,7 @@ use quipu_testing::wait_for;
 use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::cluster::Cluster;
+use crate::links::faults::copy_again;
 use crate::links::{LINK, link_to, owners, wait_for_link};
 
 const GROUP: &str = "billing";
@@ -461,6 +462,22 @@ async fn members_stop_when_their_group_moves_to_another_cluster() {
     let mut member = ClassicMember::new(&new).await;
     member.join().await;
     assert_eq!((member.committed().await, member.commit(60).await), (50, 0));
+}
+
+#[apply(simulated)]
+async fn a_group_stays_away_from_a_former_owner_that_copies_its_topic_again() {
+    let clusters: [Cluster; 2] = owners::start().await;
+    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    let mut member = Member::new(&clusters[0].addresses()).await;
+    member.wait_for_partitions(1).await;
+    owners::promote(&copy, false).await;
+    wait_for_link(&origin, "not copied back", |link| link.partitions.len() == 1).await;
+
+    copy_again(&origin, TOPIC).await;
+    wait_for_link(&origin, "not copied again", |link| link.partitions.len() == 1).await;
+    member.epoch = 0;
+    assert_eq!(member.try_heartbeat().await, 14);
 }
 
 /// Moves a group to a second cluster, where a member adds [`TOPIC`] to the group.

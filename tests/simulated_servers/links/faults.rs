@@ -41,7 +41,7 @@ fn damage(node: &Node, log_id: &str) {
 }
 
 /// Deletes the copy of a topic, and lets the link make a new one.
-async fn copy_again(client: &Client, topic: &str) {
+pub async fn copy_again(client: &Client, topic: &str) {
     client.delete_topic(topic).await.unwrap();
     let name = LINK.to_owned();
     let copy_again = vec![topic.to_owned()];
