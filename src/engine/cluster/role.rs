@@ -61,7 +61,8 @@ pub struct OriginTopic {
     /// True if the copy has another name. It always stays a copy.
     #[prost(bool, tag = "3")]
     pub is_renamed: bool,
-    /// True if this cluster has owned the topic. Its clients continue in the other cluster.
+    /// True if this cluster has owned the topic, or a group that reads it. Its clients continue in
+    /// the other cluster.
     #[prost(bool, tag = "4")]
     pub was_owned: bool,
 }

@@ -343,7 +343,7 @@ pub(super) async fn follow_topic(
     let state = context.local_state()?;
     let settings = Settings::default().with(&topic.config)?;
     match counterpart(&state, link, topic) {
-        Counterpart::None => create(context, &state, link, topic, settings).await,
+        Counterpart::None => create(context, &state, link, topic, origin, settings).await,
         Counterpart::Copy(known) => adapt(context, &state, known, topic, settings).await,
         Counterpart::Follower(change) => {
             tracing::info!(link = link.name, topic = topic.name, "following the owner of a topic");
@@ -487,9 +487,12 @@ async fn create(
     state: &State,
     link: &Link,
     topic: &api::OriginTopic,
+    owner: &Origin,
     Settings { config, texts: settings }: Settings,
 ) -> Result<(), Error> {
-    let origin = origin_of(link, topic, config);
+    let mut origin = origin_of(link, topic, config);
+    // With an ordinary copy among its topics, a group that has moved would run here again.
+    origin.was_owned = !origin.is_renamed && has_moved_reader(state, &topic.name, owner);
     let replicas = topic::replicas_of(0, state)?;
     let slots = context.node().all_replica_slots();
     let count = topic.partition_count as usize;
@@ -508,6 +511,17 @@ async fn create(
     };
     context.propose(CommandKind::CreateMirror(create)).await?;
     Ok(())
+}
+
+/// Returns true if a group that has moved from here to the `origin` reads topics with this name.
+fn has_moved_reader(state: &State, topic: &str, origin: &Origin) -> bool {
+    state.groups().iter().any(|group| {
+        if !group.has_moved_topics || !reads_name(group, topic) {
+            return false;
+        }
+        let id = group.id.uuid().to_string();
+        origin.groups.iter().any(|other| other.id == id)
+    })
 }
 
 /// Returns the log ends at which the origin has added partitions to a topic. They also apply to the
