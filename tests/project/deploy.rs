@@ -167,6 +167,17 @@ fn the_files_of_the_package_exist() {
 }
 
 #[test]
+fn the_service_cannot_store_records_where_systemd_deletes_them() {
+    let unit = text("quipu.service");
+    let hidden = unit.lines().find_map(|line| line.strip_prefix("InaccessiblePaths="));
+    let hidden = hidden.unwrap_or_default();
+    for directory in ["/tmp", "/var/tmp", "/dev/shm"] {
+        let is_hidden = hidden.split(' ').any(|path| path.trim_start_matches('-') == directory);
+        assert!(is_hidden, "the service can use {directory}");
+    }
+}
+
+#[test]
 fn the_dashboard_is_valid() {
     let dashboard: serde_json::Value = serde_json::from_str(&text("dashboard.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
