@@ -48,6 +48,29 @@ async fn recover(site: &mut Site, nodes: &[u64]) {
     sleep(SETTLE_TIME).await;
 }
 
+/// Kafka clients ignore a leader with a lower leader epoch than they have seen.
+#[apply(simulated)]
+async fn a_recovery_continues_after_the_leader_epochs_of_the_lost_replicas() {
+    let (mut site, nodes) = start_with_outdated_copy().await;
+    for _ in 0..5 {
+        site.cluster.node(nodes[1]).kill();
+        sleep(SETTLE_TIME).await;
+        site.cluster.node(nodes[1]).start();
+        sleep(SETTLE_TIME).await;
+    }
+    let before = site.client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_epoch;
+    // The other nodes forget the leader, too.
+    for node in (1..=5).filter(|node| *node != nodes[0]) {
+        site.cluster.node(node).kill();
+    }
+    for node in (1..=5).filter(|node| !nodes.contains(node)) {
+        site.cluster.node(node).start();
+    }
+    recover(&mut site, &nodes).await;
+    let topic = site.cluster.client().describe_topic(TOPIC).await.unwrap();
+    assert!(topic.partitions[0].leader_epoch > before, "{topic:?} was in {before}");
+}
+
 #[apply(simulated)]
 async fn a_queue_gets_all_new_records_after_a_recovery() {
     let (mut site, nodes) = start_with_outdated_copy().await;
