@@ -71,7 +71,7 @@ pub struct Recovery {
     /// The replica that takes over the copy.
     #[prost(uint64, tag = "1")]
     pub replica: u64,
-    /// Highest known leader epoch. The replica uses a higher one.
+    /// Highest leader epoch that the former replicas may have used. The replica uses a higher one.
     #[prost(uint64, tag = "2")]
     pub leader_epoch: u64,
     /// Log end offset of the copy, exclusive.

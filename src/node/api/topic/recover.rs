@@ -22,9 +22,10 @@ use crate::tasks::join_limited;
 const CONCURRENT_REQUESTS: usize = 16;
 /// Time after the end of a node's process in which the node counts as restarting, and not as lost.
 const RESTART_TIME: Duration = Duration::from_secs(10);
-/// Number of leader epochs that a partition skips if no copy shows its last leader epoch. Kafka
-/// clients ignore a leader with a lower leader epoch than they have seen.
-const LEADER_EPOCHS_SKIPPED: u64 = 1_000_000;
+/// Number of leader epochs that a partition skips, because its lost replicas may have used them.
+/// Kafka clients ignore a leader with a lower leader epoch than they have seen. The number is far
+/// below Raft's `term_jump_max`, above which a new replica ignores the heartbeats of its leader.
+const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
 
 /// Describes the copy of a partition on this node. The search for missing records ends after half
 /// of the call's time.
@@ -137,12 +138,9 @@ pub(crate) async fn recover(
         return Ok(response);
     }
     let current = context.node().leader_of(target.log).map_or(0, |leader| leader.term);
-    let epochs = response.copies.iter().map(|copy| copy.leader_epoch);
-    let mut leader_epoch = epochs.chain([current]).max().unwrap_or(0);
-    if is_empty {
-        let former = partition.recovery.map_or(0, |recovery| recovery.leader_epoch);
-        leader_epoch = leader_epoch.max(former) + LEADER_EPOCHS_SKIPPED;
-    }
+    let former = partition.recovery.map_or(0, |recovery| recovery.leader_epoch);
+    let epochs = response.copies.iter().map(|copy| copy.leader_epoch.max(copy.end_leader_epoch));
+    let leader_epoch = epochs.chain([current, former]).max().unwrap_or(0) + LEADER_EPOCHS_SKIPPED;
     let recover = RecoverPartition {
         id: target.topic_id.into(),
         partition: target.partition,
