@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use quipu::client::{GroupStart, OffsetSpec};
+use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::records::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
+    OffsetForLeaderTopic,
+};
 use quipu::proto::v1::{CreateGroupRequest, GroupMode, RecoverPartitionRequest, RestoreRequest};
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
@@ -10,6 +15,7 @@ use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
 use super::{Site, content, expect_refusal, of_topic, produce, restore, wait_for_backup};
+use crate::kafka::connect_to_leader;
 
 /// A time in which all nodes notice that a node is lost.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
@@ -89,6 +95,27 @@ async fn a_queue_gets_all_new_records_after_a_recovery() {
     produce(&client, TOPIC, 50..70).await;
     for _ in 0..20 {
         queues::ack(&client, &queues::next(&client, "jobs").await).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_kafka_consumer_learns_where_a_recovery_has_cut_the_log() {
+    let (mut site, nodes) = start_with_outdated_copy().await;
+    let before = site.client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_epoch;
+    recover(&mut site, &nodes).await;
+    let client = site.cluster.client();
+    produce(&client, TOPIC, 50..110).await;
+    let after = client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_epoch;
+
+    let mut kafka = connect_to_leader(&site.cluster.addresses()).await;
+    for (leader_epoch, end_offset) in [(before, 5), (after, 65)] {
+        let leader_epoch = i32::try_from(leader_epoch).unwrap();
+        let partitions = vec![OffsetForLeaderPartition { leader_epoch, ..Default::default() }];
+        let topics = vec![OffsetForLeaderTopic { topic: TOPIC.to_owned(), partitions }];
+        let request = OffsetForLeaderEpochRequest { topics, ..Default::default() };
+        let found = kafka.call(Api::OffsetForLeaderEpoch, 4, &request).await;
+        let found: OffsetForLeaderEpochResponse = found.unwrap();
+        assert_eq!(found.topics[0].partitions[0].end_offset, end_offset);
     }
 }
 
