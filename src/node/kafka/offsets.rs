@@ -16,7 +16,7 @@ use super::time_search::Search;
 use super::{partition_of, remove_repeated_partitions};
 use crate::api::convert::OffsetSpec;
 use crate::api::log::offsets::look_up;
-use crate::api::{Error, Route};
+use crate::api::{Context, Error, Route};
 use crate::tasks::join_limited;
 
 /// Special times in requests.
@@ -53,7 +53,7 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
 /// leader, consumers go back to this offset if they have read further.
 ///
 /// Consumers read only committed records, and a new leader has all of them. So no consumer has to
-/// go back, and the answer for every leader epoch is the current end of the log.
+/// go back, and the answer is the current end of the log, unless a recovery has given up records.
 pub(super) async fn offset_for_leader_epoch(
     client: Client,
     mut request: OffsetForLeaderEpochRequest,
@@ -68,7 +68,9 @@ pub(super) async fn offset_for_leader_epoch(
             match find_offset(&client, &topic, number, OffsetSpec::Latest, LATEST).await {
                 // The high watermark stops at an open transaction, but ListOffsets can have given
                 // the consumer an offset after it. That offset must not look truncated.
-                Ok(Found { acknowledged_end: end_offset, .. }) => {
+                Ok(Found { acknowledged_end, .. }) => {
+                    let recovered = recovered_end(context, &topic, number, leader_epoch);
+                    let end_offset = recovered.unwrap_or(acknowledged_end);
                     EpochEndOffset { error_code: NONE, partition, leader_epoch, end_offset }
                 }
                 Err(error) => {
@@ -82,6 +84,20 @@ pub(super) async fn offset_for_leader_epoch(
     };
     let topics = join_limited(AT_ONCE_MAX, request.topics.into_iter().map(of_topic)).await;
     OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
+}
+
+/// Returns the offset from which a partition has continued, if the partition was recovered after
+/// `leader_epoch`.
+fn recovered_end(context: &Context, topic: &str, partition: u32, leader_epoch: i32) -> Option<i64> {
+    let state = context.node().state();
+    let topic = state.topic_named(topic)?;
+    if topic.origin().is_some() {
+        // A link copies the lost records again, with their former offsets.
+        return None;
+    }
+    let recovery = topic.partitions.get(partition as usize)?.recovery?;
+    let is_earlier = (0..=epoch(recovery.leader_epoch)).contains(&leader_epoch);
+    is_earlier.then_some(recovery.log_end_offset as i64)
 }
 
 /// Answers ListOffsets for one partition. The `timestamp` of the request is a time in milliseconds,
