@@ -8,9 +8,12 @@ use quipu::kafka::messages::records::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
     OffsetForLeaderTopic,
 };
-use quipu::proto::v1::{CreateGroupRequest, GroupMode, RecoverPartitionRequest, RestoreRequest};
+use quipu::proto::v1::{
+    ConsumeJoin, CreateGroupRequest, GroupMode, RecoverPartitionRequest, RestoreRequest,
+};
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
+use quipu_testing::members::{self, Member};
 use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
@@ -23,7 +26,11 @@ const SETTLE_TIME: Duration = Duration::from_secs(20);
 /// Starts five nodes, and stores 50 records. Returns the nodes of the partition. The first of these
 /// nodes is down, and has only five records.
 async fn start_with_outdated_copy() -> (Site, Vec<u64>) {
-    let mut site = Site::start(5).await;
+    outdate_copy(Site::start(5).await).await
+}
+
+/// Like [`start_with_outdated_copy`], with five nodes that run already.
+async fn outdate_copy(mut site: Site) -> (Site, Vec<u64>) {
     site.keep_history().await;
     wait_for("five voters", async || {
         site.cluster.wait_until_seen_by(1).await.metadata_voter_ids.len() == 5
@@ -136,4 +143,34 @@ async fn a_restore_names_the_records_that_a_recovery_has_lost() {
         restore(&client, named(name, time_ms)).await;
         assert_eq!(content(&client, name).await[&0].len(), count);
     }
+}
+
+/// Returns a member that has read all 50 records through a node without a replica, and the nodes
+/// of the partition. The outdated copy knows the generation of the member.
+async fn start_with_member() -> (Site, Vec<u64>, Member) {
+    let mut site = Site::start(5).await;
+    let topics = vec![TOPIC.to_owned()];
+    let group = CreateGroupRequest { topics, session_timeout_ms: 600_000, ..members::group() };
+    site.client.create_group(group).await.unwrap();
+    let topic = site.client.describe_topic(TOPIC).await.unwrap();
+    let other = (1..=5).find(|node| !topic.partitions[0].replicas.contains(node)).unwrap();
+    let join = ConsumeJoin { instance_id: "first".to_owned(), ..Default::default() };
+    let mut member = Member::join_as(site.cluster.node(other).address(), join).await.unwrap();
+    member.wait_for_partitions(1).await;
+    let (site, nodes) = outdate_copy(site).await;
+    member.wait_for_offset(50).await;
+    (site, nodes, member)
+}
+
+#[apply(simulated)]
+async fn a_member_that_returns_after_a_recovery_skips_no_new_record() {
+    let (mut site, nodes, member) = start_with_member().await;
+    let join = ConsumeJoin { instance_id: "first".to_owned(), ..member.rejoin_request() };
+    drop(member);
+    recover(&mut site, &nodes).await;
+    produce(&site.cluster.client(), TOPIC, 50..110).await;
+
+    let mut member = Member::join_as(site.cluster.node(nodes[0]).address(), join).await.unwrap();
+    member.wait_for_partitions(1).await;
+    assert_eq!(member.assigned[&member.assignment_of(0)].next_offset, 0);
 }
