@@ -53,6 +53,9 @@ pub(super) async fn fence_and_load(
 ) -> Result<FencedPartition, Error> {
     let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
     let GroupOffset { offset, high_watermark, .. } = progress;
+    let is_replaced = |next_offset: u64| {
+        recovered_end(&context, target).is_some_and(|end| (offset..next_offset).contains(&end))
+    };
     let resumed = match resume {
         None => None,
         // Another member has had the partition since, or the offsets were reset.
@@ -61,10 +64,20 @@ pub(super) async fn fence_and_load(
         Some(resume) if resume.next_offset < offset => None,
         // The member cannot have read records that the log does not have.
         Some(resume) if resume.next_offset > high_watermark.max(offset) => None,
+        // DURABILITY: the member may have read lost records, whose offsets new records have now.
+        Some(resume) if is_replaced(resume.next_offset) => None,
         Some(resume) => Some(resume.next_offset),
     };
     let next_offset = resumed.unwrap_or(offset);
     Ok(FencedPartition { next_offset, is_resumed: resumed.is_some(), progress })
+}
+
+/// Returns the offset from which a partition has continued after its last recovery.
+fn recovered_end(context: &Context, target: PartitionRef) -> Option<u64> {
+    let state = context.node().state();
+    let topic = state.topic(target.topic_id.into())?;
+    let recovery = topic.partitions.get(target.partition as usize)?.recovery?;
+    Some(recovery.log_end_offset)
 }
 
 /// Fences all earlier generations, then reads the group's offset. Also returns the previous
