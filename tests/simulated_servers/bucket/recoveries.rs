@@ -174,3 +174,15 @@ async fn a_member_that_returns_after_a_recovery_skips_no_new_record() {
     member.wait_for_partitions(1).await;
     assert_eq!(member.assigned[&member.assignment_of(0)].next_offset, 0);
 }
+
+/// A new generation makes a connected member start again from the committed offset.
+#[apply(simulated)]
+async fn a_recovery_gives_the_assignment_of_a_member_a_new_generation() {
+    let (mut site, nodes, member) = start_with_member().await;
+    let former = member.assigned[&member.assignment_of(0)].generation;
+    recover(&mut site, &nodes).await;
+
+    let state = site.cluster.node(nodes[0]).engine().state();
+    let group = state.groups().named(members::GROUP).unwrap();
+    assert!(group.assignments[0].generation > former, "{group:?}");
+}
