@@ -338,6 +338,10 @@ pub struct RecoverPartition {
     /// See [`Recovery::is_empty`].
     #[prost(bool, tag = "8")]
     pub is_empty: bool,
+    /// Makes the members of groups start again from their committed offsets. False only in old
+    /// logs.
+    #[prost(bool, tag = "9")]
+    pub restarts_members: bool,
 }
 
 /// Allocates producer ids to a node.

@@ -729,6 +729,9 @@ impl State {
             offsets.push(log_end_offset);
             self.limit_offsets(&TopicStartOffsets { topic: recover.id, offsets });
         }
+        if recover.restarts_members && !is_copied {
+            self.groups.restart_members(recover.id, recover.partition);
+        }
         Ok(replica)
     }
 

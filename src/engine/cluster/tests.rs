@@ -474,6 +474,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
             log_end_offset: 100,
             limits_offsets: true,
             is_empty: false,
+            restarts_members: true,
         })
     };
     let all = &before.replicas;

@@ -351,6 +351,20 @@ impl Groups {
         }
     }
 
+    /// Gives the assignments of a partition new generations, as a reset of offsets does. So their
+    /// members start again from the committed offsets.
+    pub(crate) fn restart_members(&mut self, topic: Id, partition: u32) {
+        for group in self.by_id.values_mut() {
+            let found = group
+                .assignments
+                .binary_search_by_key(&(topic, partition), Assignment::partition_id);
+            let Ok(at) = found else { continue };
+            let group = Arc::make_mut(group);
+            group.generation += 1;
+            group.assignments[at].generation = group.generation;
+        }
+    }
+
     /// Lets no group start after `latest` in the topic of these offsets.
     pub(crate) fn limit_starts(&mut self, latest: &TopicStartOffsets) {
         for group in self.by_id.values_mut() {

@@ -150,6 +150,7 @@ pub(crate) async fn recover(
         log_end_offset,
         limits_offsets: true,
         is_empty,
+        restarts_members: true,
     };
     context.propose(CommandKind::RecoverPartition(recover)).await?;
     response.leader_epoch = wait_for_leader(context, target.log, leader_epoch, call.deadline).await;
