@@ -6,14 +6,15 @@ use quipu::client::{NewTopic, OffsetSpec};
 use quipu::cluster::command::CommandKind;
 use quipu::group::{CreateGroup, Group};
 use quipu::proto::v1::{
-    CreateGroupRequest, CreateLinkRequest, FindProblemsRequest, GroupMode, ReceiveRequest,
-    ResetOffsetsRequest, SetBucketRequest,
+    CreateGroupRequest, CreateLinkRequest, FetchOffsetsRequest, FindProblemsRequest, GroupMode,
+    ReceiveRequest, SetBucketRequest,
 };
 use quipu_testing::load::TOPIC;
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
 use tokio::time::sleep;
 
+use crate::bucket::produce;
 use crate::bucket::store::{Store, URL};
 use crate::cluster::Cluster;
 use crate::node::Node;
@@ -110,7 +111,7 @@ async fn a_task_that_lacks_a_majority_is_reported_until_the_majority_returns() {
 
 /// Disk snapshots of different moments can have a group, but not the records before its start.
 #[apply(simulated)]
-async fn a_group_that_starts_after_the_end_of_a_partition_is_reported_until_its_reset() {
+async fn a_group_that_starts_after_the_end_of_a_partition_gets_the_new_records() {
     let cluster = Cluster::start(1).await;
     cluster.create_topic(1, 1).await;
     let client = cluster.client();
@@ -126,17 +127,10 @@ async fn a_group_that_starts_after_the_end_of_a_partition_is_reported_until_its_
     group.starts[0].offsets[0] = 50;
     client.delete_group("billing", true).await.unwrap();
     engine.propose(CommandKind::CreateGroup(CreateGroup { group }).into()).await;
+    // Some records arrive before the node checks the start, and the others pass that start.
+    produce(&client, TOPIC, 0..3).await;
     sleep(Duration::from_secs(60)).await;
-    let problems = client.call(FindProblemsRequest {}).await.unwrap();
-    assert!(format!("{problems:?}").contains("starts at offset 50"), "{problems:?}");
-
-    let reset = ResetOffsetsRequest {
-        group: "billing".to_owned(),
-        target: Some(OffsetSpec::Latest.into()),
-        ..Default::default()
-    };
-    client.call(reset).await.unwrap();
-    sleep(Duration::from_secs(60)).await;
-    let problems = client.call(FindProblemsRequest {}).await.unwrap();
-    assert!(!format!("{problems:?}").contains("starts at offset"), "{problems:?}");
+    produce(&client, TOPIC, 3..60).await;
+    let fetch = FetchOffsetsRequest { group: "billing".to_owned(), ..Default::default() };
+    assert_eq!(client.call(fetch).await.unwrap().offsets[0].next_offset, 0);
 }
