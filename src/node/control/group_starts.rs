@@ -1,4 +1,4 @@
-//! Reports groups that start after the end of a partition, and so would skip its next records.
+//! Moves groups back that start after the end of a partition, and so would skip its next records.
 //!
 //! The start of a group is in the metadata. A partition can lose the records before that start
 //! without any command: after a return to disk snapshots of different moments, or after a power
@@ -10,8 +10,15 @@ use quipu_engine::cluster::Rounds;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::reads;
+use quipu_engine::partition::{Command, FenceGeneration};
+use quipu_protocol::types::now_ms;
 
-use crate::api::Context;
+use crate::api::commands::execute_one;
+use crate::api::convert::OffsetSpec;
+use crate::api::group::partitions;
+use crate::api::log::offsets::look_up;
+use crate::api::{Context, Error};
+use crate::peer::{CallSource, RequestContext};
 use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -22,11 +29,77 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct StartCheck {
     context: Context,
     rounds: Rounds,
+    /// The time at which this node has started.
+    started_ms: i64,
 }
 
 impl StartCheck {
     pub(crate) fn new(context: &Context) -> Self {
-        Self { context: context.clone(), rounds: Rounds::new(context.node(), INTERVAL) }
+        Self {
+            context: context.clone(),
+            rounds: Rounds::new(context.node(), INTERVAL),
+            started_ms: now_ms(),
+        }
+    }
+
+    /// Compares the `starts` of a group with the ends of the partitions of a topic.
+    async fn check(&self, group: &Group, topic: &Topic, starts: &[u64]) -> Result<(), Failures> {
+        let mut failures = Failures::default();
+        for (partition, start) in starts.iter().enumerate() {
+            let log = topic.log_id(partition as u32);
+            let Some(handle) = self.context.node().replica(log) else { continue };
+            let end = handle.status().committed_end;
+            if !handle.is_leader() || *start <= end {
+                continue;
+            }
+            // A replica that has just stopped leaves the check to the next leader.
+            let Ok(positions) = handle.group_positions().await else { continue };
+            if positions.iter().any(|known| known.group == group.id && known.offset.is_some()) {
+                // The offset in the partition has replaced the start.
+                continue;
+            }
+            if let Err(error) = self.move_back(group, topic, partition as u32, *start).await {
+                failures.add(
+                    format!("group {} in {}", group.name, self.context.partition_name(log)),
+                    format!("the group starts at offset {start}, after the end {end}: {error}"),
+                );
+            }
+        }
+        failures.into_result()
+    }
+
+    /// Lets a group begin with the first record since the start of this node. The end of the
+    /// partition would be too late, because producers can be faster than this check.
+    async fn move_back(
+        &self,
+        group: &Group,
+        topic: &Topic,
+        partition: u32,
+        start: u64,
+    ) -> Result<(), Error> {
+        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+        let target = partitions::target(topic, partition);
+        let spec = OffsetSpec::Time(self.started_ms);
+        let found = look_up(&self.context, &topic.name, vec![(spec, target)], call).await?;
+        let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+        if start <= found.acknowledged_end {
+            // The replica was a new or a former leader, which did not know the end.
+            return Ok(());
+        }
+        // A fence keeps an offset that the group has got in the meantime.
+        let fence =
+            FenceGeneration { group: group.id, generation: 0, is_new: true, start: found.offset };
+        let fenced =
+            execute_one(&self.context, target.log, Command::FenceGeneration(fence), call).await?;
+        tracing::warn!(
+            group = group.name,
+            topic = topic.name,
+            partition,
+            start,
+            offset = fenced.offset,
+            "a group starts earlier, because the partition has lost records"
+        );
+        Ok(())
     }
 }
 
@@ -45,7 +118,7 @@ impl Task for StartCheck {
                     && topic.accepts_records()
                     && reads(group, topic)
                 {
-                    failures.merge(check(&self.context, group, topic, &start.offsets).await);
+                    failures.merge(self.check(group, topic, &start.offsets).await);
                 }
             }
         }
@@ -55,34 +128,4 @@ impl Task for StartCheck {
     async fn wait(&mut self) {
         self.rounds.next(IDLE_INTERVAL).await;
     }
-}
-
-/// Compares the `starts` of a group with the ends of the partitions of a topic.
-async fn check(
-    context: &Context,
-    group: &Group,
-    topic: &Topic,
-    starts: &[u64],
-) -> Result<(), Failures> {
-    let mut failures = Failures::default();
-    for (partition, start) in starts.iter().enumerate() {
-        let log = topic.log_id(partition as u32);
-        let Some(handle) = context.node().replica(log) else { continue };
-        let end = handle.status().committed_end;
-        if !handle.is_leader() || *start <= end {
-            continue;
-        }
-        // A replica that has just stopped leaves the check to the next leader.
-        let Ok(positions) = handle.group_positions().await else { continue };
-        let position = positions.iter().find(|position| position.group == group.id);
-        if position.and_then(|position| position.offset).is_some_and(|offset| offset < *start) {
-            // A reset has replaced the start.
-            continue;
-        }
-        failures.add(
-            format!("group {} in {}", group.name, context.partition_name(log)),
-            format!("the group starts at offset {start}, but the partition ends at {end}"),
-        );
-    }
-    failures.into_result()
 }

@@ -12,7 +12,7 @@
 //! | `verification` | reads a log before other replicas are removed |
 //! | `membership` | adds and removes nodes, on the metadata's leader |
 //! | `coordinator`, `group_lag` | members, assignments and lag of consumer groups |
-//! | `group_starts` | reports groups that start after the end of a partition |
+//! | `group_starts` | moves groups back that start after the end of a partition |
 //! | `measurements` | measures sizes and lags in regular intervals |
 //! | `disk` | detects a disk that hangs |
 //! | `retention` | deletes expired records |
