@@ -9,7 +9,8 @@ use quipu::kafka::messages::records::{
     OffsetForLeaderTopic,
 };
 use quipu::proto::v1::{
-    ConsumeJoin, CreateGroupRequest, GroupMode, RecoverPartitionRequest, RestoreRequest,
+    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, FetchOffsetsRequest, GroupMode,
+    OffsetCommit, RecoverPartitionRequest, RestoreRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
@@ -173,6 +174,30 @@ async fn a_member_that_returns_after_a_recovery_skips_no_new_record() {
     let mut member = Member::join_as(site.cluster.node(nodes[0]).address(), join).await.unwrap();
     member.wait_for_partitions(1).await;
     assert_eq!(member.assigned[&member.assignment_of(0)].next_offset, 0);
+}
+
+#[apply(simulated)]
+async fn a_member_cannot_commit_its_position_from_before_a_recovery() {
+    let (mut site, nodes, member) = start_with_member().await;
+    let offset = OffsetCommit {
+        topic: TOPIC.to_owned(),
+        next_offset: 50,
+        generation: member.assigned[&member.assignment_of(0)].generation,
+        ..Default::default()
+    };
+    let commit = CommitOffsetsRequest {
+        group: members::GROUP.to_owned(),
+        member_id: member.joined.member_id.clone(),
+        offsets: vec![offset],
+    };
+    drop(member);
+    recover(&mut site, &nodes).await;
+    let client = site.cluster.client();
+    produce(&client, TOPIC, 50..110).await;
+
+    client.call(commit).await.unwrap();
+    let fetch = FetchOffsetsRequest { group: members::GROUP.to_owned(), ..Default::default() };
+    assert_eq!(client.call(fetch).await.unwrap().offsets[0].next_offset, 0);
 }
 
 /// A new generation makes a connected member start again from the committed offset.
