@@ -5,7 +5,9 @@ use std::sync::Arc;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
 use quipu_engine::group::{Group, Mode, RaisedGeneration, StartOffset};
-use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
+use quipu_engine::partition::{
+    Command, METADATA_BYTES_MAX, OffsetCommit, Rejection, RequestError, ResetOffsets,
+};
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{LogId, now_ms};
@@ -205,7 +207,16 @@ fn checked(
             let expected = "the one in which the member got the partition";
             return Err(Error::field("generation", expected));
         }
-        (Some(_), given) => given,
+        (Some(_), given) => {
+            let is_current = assigned.is_some_and(|assigned| assigned.generation <= given);
+            // DURABILITY: the member may have read lost records, whose offsets new records have
+            // now. The log accepts the former generation until a member fences the partition.
+            if !is_current && is_after_recovery(state, target, offset.next_offset) {
+                let current = assigned.map_or(group.generation, |assigned| assigned.generation);
+                return Err(RequestError::Rejected(Rejection::IllegalGeneration { current }).into());
+            }
+            given
+        }
         // A client that is not a member may commit only in a partition that no member reads.
         (None, 0) if assigned.is_none() => 0,
         (None, 0) => return Err(Error::NotOwner),
@@ -218,6 +229,13 @@ fn checked(
         leader_epoch: offset.leader_epoch,
         metadata: offset.metadata.clone(),
     })
+}
+
+/// Returns true if a partition was recovered from a copy that ended before `offset`.
+fn is_after_recovery(state: &State, target: PartitionRef, offset: u64) -> bool {
+    let Some(topic) = state.topic(target.topic_id.into()) else { return false };
+    let recovery = topic.partitions[target.partition as usize].recovery;
+    recovery.is_some_and(|recovery| recovery.log_end_offset < offset)
 }
 
 /// Returns the partition that an offset commit names. Fails if the group does not read the topic,

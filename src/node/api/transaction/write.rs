@@ -163,7 +163,13 @@ impl Changes {
             }
         }
         match changes.add_consumed(context, &request, call).await {
-            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
+            // An earlier attempt may have committed before the move, or before the new generation.
+            Err(error)
+                if matches!(
+                    error.reason(),
+                    Some(ErrorReason::TopicMoved | ErrorReason::IllegalGeneration)
+                ) =>
+            {
                 changes.refusal = Some(error);
             }
             added => added?,
