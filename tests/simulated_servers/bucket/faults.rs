@@ -420,3 +420,12 @@ async fn the_requests_of_a_restore_grow_with_the_partitions_plus_the_tails() {
             .all(|records| records.len() == TAILS as usize)
     );
 }
+
+#[apply(simulated)]
+async fn the_status_names_a_store_that_does_not_answer() {
+    let site = Site::start(1).await;
+    wait_for_backup(&site.client).await;
+    site.store.state().pause = Some(Duration::from_secs(600));
+    let found = problems(&site.client).await;
+    assert!(found.contains("the store does not answer in time"), "{found}");
+}

@@ -54,6 +54,8 @@ pub struct State {
     pub damages_upload: bool,
     /// The speed of each upload in bytes per second. 0 for no limit.
     pub upload_rate: u64,
+    /// The time for which each request waits before the store reads it.
+    pub pause: Option<Duration>,
     pub requests: u64,
     /// The number of uploads and deletions.
     pub changes: u64,
@@ -94,6 +96,10 @@ impl Store {
         self,
         request: Request<Incoming>,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
+        let pause = self.state().pause;
+        if let Some(pause) = pause {
+            sleep(pause).await;
+        }
         let (head, body) = request.into_parts();
         let mut body = body.collect().await.map(http_body_util::Collected::to_bytes).ok();
         if let Some(bytes) = body.as_mut().filter(|bytes| bytes.len() > 10_000)
