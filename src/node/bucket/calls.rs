@@ -11,7 +11,7 @@ use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::internal::{CheckBucketRequest, CheckBucketResponse};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::NodeId;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use uuid::Uuid;
 
 use super::history::History;
@@ -369,7 +369,10 @@ pub(crate) async fn describe(
     let excluded = state.topics().filter(|topic| topic.restore.is_none() && !is_uploaded(topic));
     response.excluded_topics = excluded.take(LISTED_MAX).map(|topic| topic.name.clone()).collect();
     response.problems = problems(context, &state, call).await;
-    if let Err(error) = add_times(context, bucket, &mut response).await {
+    // The store has a longer time limit than the call, so the client would only try again.
+    let added = timeout_at(call.deadline, add_times(context, bucket, &mut response)).await;
+    let late = |_| Err(BucketError::Unavailable("the store does not answer in time".to_owned()));
+    if let Err(error) = added.unwrap_or_else(late) {
         response.problems.insert(0, error.to_string());
     }
     response.problems.truncate(LISTED_MAX);
