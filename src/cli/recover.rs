@@ -94,6 +94,10 @@ async fn reopen(client: &Client, name: &str, output: &mut Output) -> anyhow::Res
     if !client.hand_over(request).await? {
         anyhow::bail!("the role of {name} has changed in the meantime; try again");
     }
-    let text = format!("{name} accepts records in this cluster");
+    let text = format!(
+        "{name} accepts records in this cluster\n\
+         if it was a copy, its open transactions are aborted, even if the lost cluster has \
+         committed them"
+    );
     output.result(&json!({"name": name, "id": topic.id}), &text)
 }
