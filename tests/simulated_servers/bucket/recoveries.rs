@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quipu::client::{GroupStart, OffsetSpec};
+use quipu::client::{Consumer, ConsumerConfig, Error, Event, GroupStart, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
@@ -210,4 +210,40 @@ async fn a_recovery_gives_the_assignment_of_a_member_a_new_generation() {
     let state = site.cluster.node(nodes[0]).engine().state();
     let group = state.groups().named(members::GROUP).unwrap();
     assert!(group.assignments[0].generation > former, "{group:?}");
+}
+
+/// Reads the records up to `end`, exclusive.
+async fn read_until(consumer: &mut Consumer, end: u64) {
+    loop {
+        let event = consumer.next().await.unwrap();
+        if matches!(event, Event::Record(record) if record.offset + 1 == end) {
+            return;
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn only_a_consumer_that_has_read_lost_records_gets_an_error_after_a_recovery() {
+    let (mut site, nodes) = start_with_outdated_copy().await;
+    let other = (1..=5).find(|node| !nodes.contains(node)).unwrap();
+    let client = site.cluster.node(other).client();
+    let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
+    let mut before = client.consumer(config.clone());
+    read_until(&mut before, 50).await;
+    // The stream ends now, and the consumer reconnects only at its next call.
+    site.cluster.node(other).kill();
+    site.cluster.node(other).start();
+    sleep(SETTLE_TIME).await;
+    recover(&mut site, &nodes).await;
+    produce(&site.cluster.client(), TOPIC, 50..110).await;
+    let event = before.next().await;
+    assert!(matches!(event, Err(Error::OffsetOutOfRange(_))), "{event:?}");
+
+    let mut after = client.consumer(config);
+    read_until(&mut after, 65).await;
+    site.cluster.node(other).kill();
+    site.cluster.node(other).start();
+    sleep(SETTLE_TIME).await;
+    produce(&site.cluster.client(), TOPIC, 110..111).await;
+    read_until(&mut after, 66).await;
 }
