@@ -152,7 +152,8 @@ fn start(source: &Source<'_>, count: usize) -> api::ConsumeAssign {
         Source::Topic(topic) => {
             let position = api::offset_spec::Spec::Boundary(api::LogBoundary::Earliest.into());
             let start = api::OffsetSpec { spec: Some(position), ..Default::default() };
-            let partition = api::PartitionStart { partition: 0, start: Some(start), end: None };
+            let partition =
+                api::PartitionStart { partition: 0, start: Some(start), ..Default::default() };
             api::ConsumeAssign {
                 topic: (*topic).to_owned(),
                 partitions: vec![partition],
@@ -162,8 +163,7 @@ fn start(source: &Source<'_>, count: usize) -> api::ConsumeAssign {
             }
         }
         Source::Bare { batches } => {
-            let message =
-                api::PartitionStart { partition: *batches as u32, start: None, end: None };
+            let message = api::PartitionStart { partition: *batches as u32, ..Default::default() };
             let partitions = vec![message; count / batches];
             api::ConsumeAssign { partitions, ..api::ConsumeAssign::default() }
         }

@@ -130,6 +130,7 @@ impl Session {
                 next_offset: *offset,
                 high_watermark: log.next_offset,
                 credit_used_bytes: cost_bytes,
+                leader_epoch: 0,
             };
             let in_flight_bytes = u64::try_from(self.credit_bytes - self.credit).unwrap();
             state.in_flight_bytes_max = state.in_flight_bytes_max.max(in_flight_bytes);

@@ -86,6 +86,8 @@ struct Position {
     next_offset: u64,
     high_watermark: u64,
     log_start_offset: u64,
+    /// See [`PartitionStart::leader_epoch`].
+    leader_epoch: u64,
 }
 
 /// A reader of one topic. It connects at the first call.
@@ -222,7 +224,9 @@ impl Consumer {
             Message::Data(data) => self.on_data(&data),
             Message::Gap(gap) => {
                 let partition = gap.assignment_id as u32;
-                self.position_mut(partition).next_offset = gap.to_offset;
+                let position = self.position_mut(partition);
+                position.next_offset = gap.to_offset;
+                position.leader_epoch = 0;
                 self.events.push_back(Event::Gap(Gap {
                     topic: self.topic.clone(),
                     partition,
@@ -264,6 +268,7 @@ impl Consumer {
             next_offset: assignment.next_offset,
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
+            leader_epoch: assignment.leader_epoch,
         };
         self.positions.extend(assignments.iter().map(|a| (a.partition, position(a))));
         if let Some(first) = assignments.into_iter().next() {
@@ -286,6 +291,7 @@ impl Consumer {
         let position = self.position_mut(partition);
         position.next_offset = data.next_offset.max(from);
         position.high_watermark = data.high_watermark;
+        position.leader_epoch = data.leader_epoch;
         self.message_bytes = data.credit_used_bytes;
         Ok(())
     }
@@ -297,16 +303,16 @@ impl Consumer {
     /// Returns the first request of a subscription: the configured start offsets, or the current
     /// offsets after a reconnect.
     fn assign(&self) -> ConsumeAssign {
-        let at = |partition, start| PartitionStart {
+        let at = |partition, start, leader_epoch| PartitionStart {
             partition,
             start: Some(api::OffsetSpec::from(start)),
             end: None,
+            leader_epoch,
         };
-        let resumed = self
-            .positions
-            .iter()
-            .map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
-        let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s));
+        let resumed = self.positions.iter().map(|(partition, p)| {
+            at(*partition, OffsetSpec::Offset(p.next_offset), p.leader_epoch)
+        });
+        let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s, 0));
         let partitions =
             if self.positions.is_empty() { configured.collect() } else { resumed.collect() };
         ConsumeAssign {

@@ -244,6 +244,17 @@ impl Topic {
         }
     }
 
+    /// Returns the offset from which new records have replaced lost ones, if the partition was
+    /// recovered after `leader_epoch`.
+    pub fn recovered_end(&self, partition: u32, leader_epoch: u64) -> Option<u64> {
+        if self.origin().is_some() {
+            // A link copies the lost records again, with their former offsets.
+            return None;
+        }
+        let recovery = self.partitions.get(partition as usize)?.recovery?;
+        (leader_epoch <= recovery.leader_epoch).then_some(recovery.log_end_offset)
+    }
+
     /// Returns the owner of the topic if it is another cluster.
     pub fn remote_owner(&self) -> Option<RemoteTopic> {
         match self.role.state {

@@ -90,14 +90,9 @@ pub(super) async fn offset_for_leader_epoch(
 /// `leader_epoch`.
 fn recovered_end(context: &Context, topic: &str, partition: u32, leader_epoch: i32) -> Option<i64> {
     let state = context.node().state();
-    let topic = state.topic_named(topic)?;
-    if topic.origin().is_some() {
-        // A link copies the lost records again, with their former offsets.
-        return None;
-    }
-    let recovery = topic.partitions.get(partition as usize)?.recovery?;
-    let is_earlier = (0..=epoch(recovery.leader_epoch)).contains(&leader_epoch);
-    is_earlier.then_some(recovery.log_end_offset as i64)
+    let leader_epoch = u64::try_from(leader_epoch).ok()?;
+    let end = state.topic_named(topic)?.recovered_end(partition, leader_epoch)?;
+    Some(end as i64)
 }
 
 /// Answers ListOffsets for one partition. The `timestamp` of the request is a time in milliseconds,

@@ -287,7 +287,7 @@ async fn assign(
     let from = |(partition, offset)| PartitionStart {
         partition,
         start: at(Spec::Offset(offset)),
-        end: None,
+        ..PartitionStart::default()
     };
     let look_up = async |partitions, boundary: LogBoundary| {
         let topic = topic.clone();
@@ -297,8 +297,11 @@ async fn assign(
     };
     let (partitions, start) = match start {
         Start::At(spec) => {
-            let start =
-                |partition| PartitionStart { partition, start: at(spec.clone()), end: None };
+            let start = |partition| PartitionStart {
+                partition,
+                start: at(spec.clone()),
+                ..PartitionStart::default()
+            };
             (partitions.into_iter().map(start).collect(), at(spec.clone()))
         }
         Start::Newest(count) => {

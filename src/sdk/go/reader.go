@@ -202,6 +202,7 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 			}
 			return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
 		case *pb.ConsumeResponse_Data:
+			r.positions[content.Data.Partition].LeaderEpoch = content.Data.LeaderEpoch
 			for _, record := range recordsOf(content.Data) {
 				if ctx.Err() != nil {
 					return ctx.Err()
@@ -223,8 +224,9 @@ func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
 		// A topic that is created again has other records at the same offsets.
 		r.assign.TopicId = assignment.TopicId
 		position := &pb.PartitionStart{
-			Partition: assignment.Partition,
-			Start:     offsetSpec(assignment.NextOffset),
+			Partition:   assignment.Partition,
+			Start:       offsetSpec(assignment.NextOffset),
+			LeaderEpoch: assignment.LeaderEpoch,
 		}
 		if assignment.EndOffset != nil {
 			position.End = offsetSpec(*assignment.EndOffset)

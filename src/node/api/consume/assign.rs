@@ -4,6 +4,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
 use super::multi_fetch::Position;
+use super::recovered;
 use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::convert::{OffsetSpec, parse_offset_spec};
@@ -21,6 +22,8 @@ struct Wanted {
     target: PartitionRef,
     start: OffsetSpec,
     end: Option<OffsetSpec>,
+    /// See [`PartitionStart::leader_epoch`].
+    leader_epoch: u64,
 }
 
 /// Looks up the partitions of a request, and the offsets at which reading begins and ends.
@@ -38,12 +41,21 @@ pub(super) async fn assign(
     let ends = ends(context, &request.topic, &wanted, call).await?;
     let mut assigned = Vec::with_capacity(wanted.len());
     for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
-        let position = Position {
+        let mut position = Position {
             next_offset: start.offset,
             high_watermark: start.high_watermark,
             log_start_offset: start.log_start_offset,
             end_offset,
+            leader_epoch: wanted.leader_epoch,
         };
+        if wanted.leader_epoch > 0
+            && recovered::is_unknown(context, &wanted.target, start.leader_epoch)
+        {
+            context.try_catch_up().await;
+        }
+        recovered::check(context, &wanted.target, position)?;
+        position.leader_epoch =
+            recovered::next_leader_epoch(context, &wanted.target, start.leader_epoch, None);
         assigned.push((wanted.target, position));
     }
     Ok(assigned)
@@ -101,8 +113,11 @@ async fn wait_for_addition(
     };
     let start = Some(OffsetSpec::Earliest.into());
     let partitions = (first..count).take(NAMED_PARTITIONS_MAX);
-    let partitions =
-        partitions.map(|partition| PartitionStart { partition, start: start.clone(), end: None });
+    let partitions = partitions.map(|partition| PartitionStart {
+        partition,
+        start: start.clone(),
+        ..PartitionStart::default()
+    });
     let request = ConsumeAssign {
         topic,
         topic_id: last.topic_id.to_string(),
@@ -123,6 +138,7 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
         high_watermark: position.high_watermark,
         log_start_offset: position.log_start_offset,
         end_offset: position.end_offset,
+        leader_epoch: position.leader_epoch,
         ..Assignment::default()
     }
 }
@@ -145,7 +161,11 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         }
         let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
         for partition in 0..count {
-            partitions.push(PartitionStart { partition, start: request.start.clone(), end: None });
+            partitions.push(PartitionStart {
+                partition,
+                start: request.start.clone(),
+                ..PartitionStart::default()
+            });
         }
     }
     if partitions.len() > NAMED_PARTITIONS_MAX {
@@ -162,7 +182,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         if all.iter().any(|other| other.target.partition == target.partition) {
             return Err(Error::field("partitions", "different from each other"));
         }
-        all.push(Wanted { target, start, end });
+        all.push(Wanted { target, start, end, leader_epoch: named.leader_epoch });
     }
     Ok(all)
 }

@@ -12,6 +12,7 @@ use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1::{ErrorReason, ResumePosition};
 use tokio::time::sleep;
 
+use super::recovered::recovered_end;
 use crate::api::Error;
 use crate::api::commands::{execute_in_generation, fence};
 use crate::api::context::Context;
@@ -54,7 +55,8 @@ pub(super) async fn fence_and_load(
     let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
     let GroupOffset { offset, high_watermark, .. } = progress;
     let is_replaced = |next_offset: u64| {
-        recovered_end(&context, target).is_some_and(|end| (offset..next_offset).contains(&end))
+        // The position of a member has no leader epoch, so any recovery counts.
+        recovered_end(&context, &target, 0).is_some_and(|end| (offset..next_offset).contains(&end))
     };
     let resumed = match resume {
         None => None,
@@ -70,14 +72,6 @@ pub(super) async fn fence_and_load(
     };
     let next_offset = resumed.unwrap_or(offset);
     Ok(FencedPartition { next_offset, is_resumed: resumed.is_some(), progress })
-}
-
-/// Returns the offset from which a partition has continued after its last recovery.
-fn recovered_end(context: &Context, target: PartitionRef) -> Option<u64> {
-    let state = context.node().state();
-    let topic = state.topic(target.topic_id.into())?;
-    let recovery = topic.partitions.get(target.partition as usize)?.recovery?;
-    Some(recovery.log_end_offset)
 }
 
 /// Fences all earlier generations, then reads the group's offset. Also returns the previous

@@ -19,6 +19,7 @@ use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::recovered;
 use crate::api::context::Context;
 use crate::api::convert::parse_filter;
 use crate::api::counters::add;
@@ -57,6 +58,8 @@ pub(super) struct Position {
     pub(super) log_start_offset: u64,
     /// The offset at which reading ends. `None` to wait for new records forever.
     pub(super) end_offset: Option<u64>,
+    /// A leader epoch in which `next_offset` was valid, or 0: see [`recovered`].
+    pub(super) leader_epoch: u64,
 }
 
 impl Position {
@@ -343,6 +346,17 @@ impl MultiFetcher {
     /// Processes the result of a read. Returns `None` if there is nothing to report.
     fn complete(&mut self, key: u64, found: Result<Found, Error>) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
+        if let Err(error) = recovered::check(&self.context, &part.target, part.position) {
+            part.at = ReadState::Failed;
+            return Some(FetchEvent::Failed(error));
+        }
+        // A recovery restarts the members of groups, so their positions need no leader epoch.
+        if self.group.is_none() {
+            let last = found.as_ref().ok().and_then(|(found, _)| found.batches.last());
+            let former = part.position.leader_epoch;
+            part.position.leader_epoch =
+                recovered::next_leader_epoch(&self.context, &part.target, former, last);
+        }
         match found {
             Ok(found) => self.deliver(key, found),
             Err(error) => {

@@ -413,6 +413,7 @@ impl Running {
                     high_watermark: position.high_watermark,
                     topic,
                     partition,
+                    leader_epoch: position.leader_epoch,
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;

@@ -25,7 +25,7 @@ const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Number of leader epochs that a partition skips, because its lost replicas may have used them.
 /// Kafka clients ignore a leader with a lower leader epoch than they have seen. The number is far
 /// below Raft's `term_jump_max`, above which a new replica ignores the heartbeats of its leader.
-const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
+pub(crate) const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
 
 /// Describes the copy of a partition on this node. The search for missing records ends after half
 /// of the call's time.

@@ -122,6 +122,7 @@ class Cursor:
         self._assign.topic_id = assignment.topic_id
         start = OffsetSpec(offset=assignment.next_offset)
         position = PartitionStart(partition=assignment.partition, start=start)
+        position.leader_epoch = assignment.leader_epoch
         if assignment.HasField("end_offset"):
             position.end.offset = assignment.end_offset
         self._positions[assignment.partition] = position
@@ -133,6 +134,7 @@ class Cursor:
             raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
         if response.HasField("data"):
             self._positions[response.data.partition].start.offset = response.data.next_offset
+            self._positions[response.data.partition].leader_epoch = response.data.leader_epoch
         for assignment in response.assigned.assignments:
             self._note_assignment(assignment)
         return records_of(response.data)
