@@ -234,8 +234,7 @@ fn checked(
 /// Returns true if a partition was recovered from a copy that ended before `offset`.
 fn is_after_recovery(state: &State, target: PartitionRef, offset: u64) -> bool {
     let Some(topic) = state.topic(target.topic_id.into()) else { return false };
-    let recovery = topic.partitions[target.partition as usize].recovery;
-    recovery.is_some_and(|recovery| recovery.log_end_offset < offset)
+    topic.recovered_end(target.partition, 0).is_some_and(|end| end < offset)
 }
 
 /// Returns the partition that an offset commit names. Fails if the group does not read the topic,
