@@ -957,8 +957,10 @@ type PromoteLinkResponse struct {
 	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets
 	// `webhook`.
 	QueuesWithoutWebhook []string `protobuf:"bytes,7,rep,name=queues_without_webhook,json=queuesWithoutWebhook,proto3" json:"queues_without_webhook,omitempty"`
-	// The consumer groups that `force` splits, because they also read topics that stay in the origin.
-	SplitGroups   []string `protobuf:"bytes,8,rep,name=split_groups,json=splitGroups,proto3" json:"split_groups,omitempty"`
+	// The consumer groups that may run in both clusters, because some of their topics may stay.
+	SplitGroups []string `protobuf:"bytes,8,rep,name=split_groups,json=splitGroups,proto3" json:"split_groups,omitempty"`
+	// Up to 1,000 partitions in which `force` aborts open transactions.
+	Aborted       []*AbortedRecords `protobuf:"bytes,9,rep,name=aborted,proto3" json:"aborted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1049,6 +1051,77 @@ func (x *PromoteLinkResponse) GetSplitGroups() []string {
 	return nil
 }
 
+func (x *PromoteLinkResponse) GetAborted() []*AbortedRecords {
+	if x != nil {
+		return x.Aborted
+	}
+	return nil
+}
+
+// Records of transactions that a forced move aborts. The origin may have committed them.
+type AbortedRecords struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The partition.
+	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	// The offset of the first record. Absent if the partition does not answer.
+	FirstOffset   *uint64 `protobuf:"varint,3,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AbortedRecords) Reset() {
+	*x = AbortedRecords{}
+	mi := &file_quipu_v1_link_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AbortedRecords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AbortedRecords) ProtoMessage() {}
+
+func (x *AbortedRecords) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_link_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AbortedRecords.ProtoReflect.Descriptor instead.
+func (*AbortedRecords) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *AbortedRecords) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *AbortedRecords) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *AbortedRecords) GetFirstOffset() uint64 {
+	if x != nil && x.FirstOffset != nil {
+		return *x.FirstOffset
+	}
+	return 0
+}
+
 // Request of DeleteLink.
 type DeleteLinkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1063,7 +1136,7 @@ type DeleteLinkRequest struct {
 
 func (x *DeleteLinkRequest) Reset() {
 	*x = DeleteLinkRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[10]
+	mi := &file_quipu_v1_link_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1075,7 +1148,7 @@ func (x *DeleteLinkRequest) String() string {
 func (*DeleteLinkRequest) ProtoMessage() {}
 
 func (x *DeleteLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[10]
+	mi := &file_quipu_v1_link_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1088,7 +1161,7 @@ func (x *DeleteLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteLinkRequest.ProtoReflect.Descriptor instead.
 func (*DeleteLinkRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteLinkRequest) GetName() string {
@@ -1121,7 +1194,7 @@ type DeleteLinkResponse struct {
 
 func (x *DeleteLinkResponse) Reset() {
 	*x = DeleteLinkResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[11]
+	mi := &file_quipu_v1_link_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1133,7 +1206,7 @@ func (x *DeleteLinkResponse) String() string {
 func (*DeleteLinkResponse) ProtoMessage() {}
 
 func (x *DeleteLinkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[11]
+	mi := &file_quipu_v1_link_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1146,7 +1219,7 @@ func (x *DeleteLinkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteLinkResponse.ProtoReflect.Descriptor instead.
 func (*DeleteLinkResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteLinkResponse) GetOriginError() *ErrorDetail {
@@ -1210,7 +1283,7 @@ type MirroredPartition struct {
 
 func (x *MirroredPartition) Reset() {
 	*x = MirroredPartition{}
-	mi := &file_quipu_v1_link_proto_msgTypes[12]
+	mi := &file_quipu_v1_link_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1295,7 @@ func (x *MirroredPartition) String() string {
 func (*MirroredPartition) ProtoMessage() {}
 
 func (x *MirroredPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[12]
+	mi := &file_quipu_v1_link_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1308,7 @@ func (x *MirroredPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirroredPartition.ProtoReflect.Descriptor instead.
 func (*MirroredPartition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MirroredPartition) GetTopic() string {
@@ -1351,7 +1424,7 @@ type SkippedRecords struct {
 
 func (x *SkippedRecords) Reset() {
 	*x = SkippedRecords{}
-	mi := &file_quipu_v1_link_proto_msgTypes[13]
+	mi := &file_quipu_v1_link_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1363,7 +1436,7 @@ func (x *SkippedRecords) String() string {
 func (*SkippedRecords) ProtoMessage() {}
 
 func (x *SkippedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[13]
+	mi := &file_quipu_v1_link_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1376,7 +1449,7 @@ func (x *SkippedRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkippedRecords.ProtoReflect.Descriptor instead.
 func (*SkippedRecords) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SkippedRecords) GetGroup() string {
@@ -1415,7 +1488,7 @@ type OriginGroup struct {
 
 func (x *OriginGroup) Reset() {
 	*x = OriginGroup{}
-	mi := &file_quipu_v1_link_proto_msgTypes[14]
+	mi := &file_quipu_v1_link_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1427,7 +1500,7 @@ func (x *OriginGroup) String() string {
 func (*OriginGroup) ProtoMessage() {}
 
 func (x *OriginGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[14]
+	mi := &file_quipu_v1_link_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1440,7 +1513,7 @@ func (x *OriginGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginGroup.ProtoReflect.Descriptor instead.
 func (*OriginGroup) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OriginGroup) GetId() string {
@@ -1477,7 +1550,7 @@ type DescribeLinkRequest struct {
 
 func (x *DescribeLinkRequest) Reset() {
 	*x = DescribeLinkRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[15]
+	mi := &file_quipu_v1_link_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1489,7 +1562,7 @@ func (x *DescribeLinkRequest) String() string {
 func (*DescribeLinkRequest) ProtoMessage() {}
 
 func (x *DescribeLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[15]
+	mi := &file_quipu_v1_link_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1502,7 +1575,7 @@ func (x *DescribeLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeLinkRequest.ProtoReflect.Descriptor instead.
 func (*DescribeLinkRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DescribeLinkRequest) GetName() string {
@@ -1544,7 +1617,7 @@ type DescribeLinkResponse struct {
 
 func (x *DescribeLinkResponse) Reset() {
 	*x = DescribeLinkResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[16]
+	mi := &file_quipu_v1_link_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1629,7 @@ func (x *DescribeLinkResponse) String() string {
 func (*DescribeLinkResponse) ProtoMessage() {}
 
 func (x *DescribeLinkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[16]
+	mi := &file_quipu_v1_link_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1642,7 @@ func (x *DescribeLinkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeLinkResponse.ProtoReflect.Descriptor instead.
 func (*DescribeLinkResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DescribeLinkResponse) GetLink() *Link {
@@ -1639,7 +1712,7 @@ type DescribeOriginRequest struct {
 
 func (x *DescribeOriginRequest) Reset() {
 	*x = DescribeOriginRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[17]
+	mi := &file_quipu_v1_link_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1651,7 +1724,7 @@ func (x *DescribeOriginRequest) String() string {
 func (*DescribeOriginRequest) ProtoMessage() {}
 
 func (x *DescribeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[17]
+	mi := &file_quipu_v1_link_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1664,7 +1737,7 @@ func (x *DescribeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeOriginRequest.ProtoReflect.Descriptor instead.
 func (*DescribeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DescribeOriginRequest) GetPageToken() string {
@@ -1726,7 +1799,7 @@ type OriginTopic struct {
 
 func (x *OriginTopic) Reset() {
 	*x = OriginTopic{}
-	mi := &file_quipu_v1_link_proto_msgTypes[18]
+	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1811,7 @@ func (x *OriginTopic) String() string {
 func (*OriginTopic) ProtoMessage() {}
 
 func (x *OriginTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[18]
+	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1824,7 @@ func (x *OriginTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginTopic.ProtoReflect.Descriptor instead.
 func (*OriginTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OriginTopic) GetName() string {
@@ -1842,7 +1915,7 @@ type PartitionAddition struct {
 
 func (x *PartitionAddition) Reset() {
 	*x = PartitionAddition{}
-	mi := &file_quipu_v1_link_proto_msgTypes[19]
+	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1854,7 +1927,7 @@ func (x *PartitionAddition) String() string {
 func (*PartitionAddition) ProtoMessage() {}
 
 func (x *PartitionAddition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[19]
+	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1867,7 +1940,7 @@ func (x *PartitionAddition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionAddition.ProtoReflect.Descriptor instead.
 func (*PartitionAddition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PartitionAddition) GetLogEnds() []uint64 {
@@ -1892,7 +1965,7 @@ type GroupName struct {
 
 func (x *GroupName) Reset() {
 	*x = GroupName{}
-	mi := &file_quipu_v1_link_proto_msgTypes[20]
+	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1977,7 @@ func (x *GroupName) String() string {
 func (*GroupName) ProtoMessage() {}
 
 func (x *GroupName) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[20]
+	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +1990,7 @@ func (x *GroupName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupName.ProtoReflect.Descriptor instead.
 func (*GroupName) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GroupName) GetId() string {
@@ -1967,7 +2040,7 @@ type DescribeOriginResponse struct {
 
 func (x *DescribeOriginResponse) Reset() {
 	*x = DescribeOriginResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[21]
+	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1979,7 +2052,7 @@ func (x *DescribeOriginResponse) String() string {
 func (*DescribeOriginResponse) ProtoMessage() {}
 
 func (x *DescribeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[21]
+	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1992,7 +2065,7 @@ func (x *DescribeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeOriginResponse.ProtoReflect.Descriptor instead.
 func (*DescribeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DescribeOriginResponse) GetClusterId() string {
@@ -2064,7 +2137,7 @@ type RemoteCluster struct {
 
 func (x *RemoteCluster) Reset() {
 	*x = RemoteCluster{}
-	mi := &file_quipu_v1_link_proto_msgTypes[22]
+	mi := &file_quipu_v1_link_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2149,7 @@ func (x *RemoteCluster) String() string {
 func (*RemoteCluster) ProtoMessage() {}
 
 func (x *RemoteCluster) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[22]
+	mi := &file_quipu_v1_link_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2162,7 @@ func (x *RemoteCluster) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoteCluster.ProtoReflect.Descriptor instead.
 func (*RemoteCluster) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RemoteCluster) GetClusterId() string {
@@ -2123,7 +2196,7 @@ type MovingTopic struct {
 
 func (x *MovingTopic) Reset() {
 	*x = MovingTopic{}
-	mi := &file_quipu_v1_link_proto_msgTypes[23]
+	mi := &file_quipu_v1_link_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2135,7 +2208,7 @@ func (x *MovingTopic) String() string {
 func (*MovingTopic) ProtoMessage() {}
 
 func (x *MovingTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[23]
+	mi := &file_quipu_v1_link_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2148,7 +2221,7 @@ func (x *MovingTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MovingTopic.ProtoReflect.Descriptor instead.
 func (*MovingTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MovingTopic) GetTopicId() string {
@@ -2198,7 +2271,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[24]
+	mi := &file_quipu_v1_link_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2210,7 +2283,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[24]
+	mi := &file_quipu_v1_link_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2223,7 +2296,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *HandOverRequest) GetStep() HandOverStep {
@@ -2272,7 +2345,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[25]
+	mi := &file_quipu_v1_link_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2357,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[25]
+	mi := &file_quipu_v1_link_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2370,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *HandOverResponse) GetAccepted() bool {
@@ -2324,7 +2397,7 @@ type KeepRecordsRequest struct {
 
 func (x *KeepRecordsRequest) Reset() {
 	*x = KeepRecordsRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[26]
+	mi := &file_quipu_v1_link_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2409,7 @@ func (x *KeepRecordsRequest) String() string {
 func (*KeepRecordsRequest) ProtoMessage() {}
 
 func (x *KeepRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[26]
+	mi := &file_quipu_v1_link_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2422,7 @@ func (x *KeepRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepRecordsRequest.ProtoReflect.Descriptor instead.
 func (*KeepRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeepRecordsRequest) GetClusterId() string {
@@ -2389,7 +2462,7 @@ type KeepRecordsResponse struct {
 
 func (x *KeepRecordsResponse) Reset() {
 	*x = KeepRecordsResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[27]
+	mi := &file_quipu_v1_link_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2474,7 @@ func (x *KeepRecordsResponse) String() string {
 func (*KeepRecordsResponse) ProtoMessage() {}
 
 func (x *KeepRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[27]
+	mi := &file_quipu_v1_link_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2487,7 @@ func (x *KeepRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepRecordsResponse.ProtoReflect.Descriptor instead.
 func (*KeepRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{28}
 }
 
 // The progress of a copied partition.
@@ -2435,7 +2508,7 @@ type CopyProgress struct {
 
 func (x *CopyProgress) Reset() {
 	*x = CopyProgress{}
-	mi := &file_quipu_v1_link_proto_msgTypes[28]
+	mi := &file_quipu_v1_link_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2447,7 +2520,7 @@ func (x *CopyProgress) String() string {
 func (*CopyProgress) ProtoMessage() {}
 
 func (x *CopyProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[28]
+	mi := &file_quipu_v1_link_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2460,7 +2533,7 @@ func (x *CopyProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyProgress.ProtoReflect.Descriptor instead.
 func (*CopyProgress) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CopyProgress) GetTopicId() string {
@@ -2506,7 +2579,7 @@ type ReportCopiesRequest struct {
 
 func (x *ReportCopiesRequest) Reset() {
 	*x = ReportCopiesRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[29]
+	mi := &file_quipu_v1_link_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2518,7 +2591,7 @@ func (x *ReportCopiesRequest) String() string {
 func (*ReportCopiesRequest) ProtoMessage() {}
 
 func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[29]
+	mi := &file_quipu_v1_link_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2531,7 +2604,7 @@ func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ReportCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReportCopiesRequest) GetClusterId() string {
@@ -2570,7 +2643,7 @@ type CopyLag struct {
 
 func (x *CopyLag) Reset() {
 	*x = CopyLag{}
-	mi := &file_quipu_v1_link_proto_msgTypes[30]
+	mi := &file_quipu_v1_link_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2655,7 @@ func (x *CopyLag) String() string {
 func (*CopyLag) ProtoMessage() {}
 
 func (x *CopyLag) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[30]
+	mi := &file_quipu_v1_link_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2668,7 @@ func (x *CopyLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyLag.ProtoReflect.Descriptor instead.
 func (*CopyLag) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CopyLag) GetHighWatermark() uint64 {
@@ -2630,7 +2703,7 @@ type ReportCopiesResponse struct {
 
 func (x *ReportCopiesResponse) Reset() {
 	*x = ReportCopiesResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[31]
+	mi := &file_quipu_v1_link_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2642,7 +2715,7 @@ func (x *ReportCopiesResponse) String() string {
 func (*ReportCopiesResponse) ProtoMessage() {}
 
 func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[31]
+	mi := &file_quipu_v1_link_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2655,7 +2728,7 @@ func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ReportCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReportCopiesResponse) GetLags() []*CopyLag {
@@ -2689,7 +2762,7 @@ type PullRequest struct {
 
 func (x *PullRequest) Reset() {
 	*x = PullRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[32]
+	mi := &file_quipu_v1_link_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2701,7 +2774,7 @@ func (x *PullRequest) String() string {
 func (*PullRequest) ProtoMessage() {}
 
 func (x *PullRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[32]
+	mi := &file_quipu_v1_link_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2714,7 +2787,7 @@ func (x *PullRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullRequest.ProtoReflect.Descriptor instead.
 func (*PullRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PullRequest) GetTopic() string {
@@ -2774,7 +2847,7 @@ type LogEnd struct {
 
 func (x *LogEnd) Reset() {
 	*x = LogEnd{}
-	mi := &file_quipu_v1_link_proto_msgTypes[33]
+	mi := &file_quipu_v1_link_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2786,7 +2859,7 @@ func (x *LogEnd) String() string {
 func (*LogEnd) ProtoMessage() {}
 
 func (x *LogEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[33]
+	mi := &file_quipu_v1_link_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2799,7 +2872,7 @@ func (x *LogEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEnd.ProtoReflect.Descriptor instead.
 func (*LogEnd) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LogEnd) GetOffset() uint64 {
@@ -2845,7 +2918,7 @@ type PullStart struct {
 
 func (x *PullStart) Reset() {
 	*x = PullStart{}
-	mi := &file_quipu_v1_link_proto_msgTypes[34]
+	mi := &file_quipu_v1_link_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2857,7 +2930,7 @@ func (x *PullStart) String() string {
 func (*PullStart) ProtoMessage() {}
 
 func (x *PullStart) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[34]
+	mi := &file_quipu_v1_link_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2870,7 +2943,7 @@ func (x *PullStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullStart.ProtoReflect.Descriptor instead.
 func (*PullStart) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PullStart) GetPosition() []byte {
@@ -2914,7 +2987,7 @@ type PullEntry struct {
 
 func (x *PullEntry) Reset() {
 	*x = PullEntry{}
-	mi := &file_quipu_v1_link_proto_msgTypes[35]
+	mi := &file_quipu_v1_link_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2926,7 +2999,7 @@ func (x *PullEntry) String() string {
 func (*PullEntry) ProtoMessage() {}
 
 func (x *PullEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[35]
+	mi := &file_quipu_v1_link_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2939,7 +3012,7 @@ func (x *PullEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullEntry.ProtoReflect.Descriptor instead.
 func (*PullEntry) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PullEntry) GetHeader() []byte {
@@ -2973,7 +3046,7 @@ type PullResponse struct {
 
 func (x *PullResponse) Reset() {
 	*x = PullResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[36]
+	mi := &file_quipu_v1_link_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2985,7 +3058,7 @@ func (x *PullResponse) String() string {
 func (*PullResponse) ProtoMessage() {}
 
 func (x *PullResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[36]
+	mi := &file_quipu_v1_link_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2998,7 +3071,7 @@ func (x *PullResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullResponse.ProtoReflect.Descriptor instead.
 func (*PullResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PullResponse) GetStart() *PullStart {
@@ -3091,7 +3164,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xd9\x02\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\x8d\x03\n" +
 	"\x13PromoteLinkResponse\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12,\n" +
 	"\x0fmissing_records\x18\x02 \x01(\x04H\x00R\x0emissingRecords\x88\x01\x01\x12\x1d\n" +
@@ -3101,8 +3174,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0eorigin_answers\x18\x05 \x01(\bR\roriginAnswers\x12 \n" +
 	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x124\n" +
 	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhook\x12!\n" +
-	"\fsplit_groups\x18\b \x03(\tR\vsplitGroupsB\x12\n" +
-	"\x10_missing_records\"?\n" +
+	"\fsplit_groups\x18\b \x03(\tR\vsplitGroups\x122\n" +
+	"\aaborted\x18\t \x03(\v2\x18.quipu.v1.AbortedRecordsR\aabortedB\x12\n" +
+	"\x10_missing_records\"}\n" +
+	"\x0eAbortedRecords\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12&\n" +
+	"\ffirst_offset\x18\x03 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01B\x0f\n" +
+	"\r_first_offset\"?\n" +
 	"\x11DeleteLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06forget\x18\x02 \x01(\bR\x06forget\"\x83\x01\n" +
@@ -3322,7 +3401,7 @@ func file_quipu_v1_link_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_link_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_link_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_quipu_v1_link_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_quipu_v1_link_proto_goTypes = []any{
 	(MirrorState)(0),               // 0: quipu.v1.MirrorState
 	(TopicRole)(0),                 // 1: quipu.v1.TopicRole
@@ -3337,35 +3416,36 @@ var file_quipu_v1_link_proto_goTypes = []any{
 	(*AlterLinkResponse)(nil),      // 10: quipu.v1.AlterLinkResponse
 	(*PromoteLinkRequest)(nil),     // 11: quipu.v1.PromoteLinkRequest
 	(*PromoteLinkResponse)(nil),    // 12: quipu.v1.PromoteLinkResponse
-	(*DeleteLinkRequest)(nil),      // 13: quipu.v1.DeleteLinkRequest
-	(*DeleteLinkResponse)(nil),     // 14: quipu.v1.DeleteLinkResponse
-	(*MirroredPartition)(nil),      // 15: quipu.v1.MirroredPartition
-	(*SkippedRecords)(nil),         // 16: quipu.v1.SkippedRecords
-	(*OriginGroup)(nil),            // 17: quipu.v1.OriginGroup
-	(*DescribeLinkRequest)(nil),    // 18: quipu.v1.DescribeLinkRequest
-	(*DescribeLinkResponse)(nil),   // 19: quipu.v1.DescribeLinkResponse
-	(*DescribeOriginRequest)(nil),  // 20: quipu.v1.DescribeOriginRequest
-	(*OriginTopic)(nil),            // 21: quipu.v1.OriginTopic
-	(*PartitionAddition)(nil),      // 22: quipu.v1.PartitionAddition
-	(*GroupName)(nil),              // 23: quipu.v1.GroupName
-	(*DescribeOriginResponse)(nil), // 24: quipu.v1.DescribeOriginResponse
-	(*RemoteCluster)(nil),          // 25: quipu.v1.RemoteCluster
-	(*MovingTopic)(nil),            // 26: quipu.v1.MovingTopic
-	(*HandOverRequest)(nil),        // 27: quipu.v1.HandOverRequest
-	(*HandOverResponse)(nil),       // 28: quipu.v1.HandOverResponse
-	(*KeepRecordsRequest)(nil),     // 29: quipu.v1.KeepRecordsRequest
-	(*KeepRecordsResponse)(nil),    // 30: quipu.v1.KeepRecordsResponse
-	(*CopyProgress)(nil),           // 31: quipu.v1.CopyProgress
-	(*ReportCopiesRequest)(nil),    // 32: quipu.v1.ReportCopiesRequest
-	(*CopyLag)(nil),                // 33: quipu.v1.CopyLag
-	(*ReportCopiesResponse)(nil),   // 34: quipu.v1.ReportCopiesResponse
-	(*PullRequest)(nil),            // 35: quipu.v1.PullRequest
-	(*LogEnd)(nil),                 // 36: quipu.v1.LogEnd
-	(*PullStart)(nil),              // 37: quipu.v1.PullStart
-	(*PullEntry)(nil),              // 38: quipu.v1.PullEntry
-	(*PullResponse)(nil),           // 39: quipu.v1.PullResponse
-	nil,                            // 40: quipu.v1.OriginTopic.ConfigEntry
-	(*ErrorDetail)(nil),            // 41: quipu.v1.ErrorDetail
+	(*AbortedRecords)(nil),         // 13: quipu.v1.AbortedRecords
+	(*DeleteLinkRequest)(nil),      // 14: quipu.v1.DeleteLinkRequest
+	(*DeleteLinkResponse)(nil),     // 15: quipu.v1.DeleteLinkResponse
+	(*MirroredPartition)(nil),      // 16: quipu.v1.MirroredPartition
+	(*SkippedRecords)(nil),         // 17: quipu.v1.SkippedRecords
+	(*OriginGroup)(nil),            // 18: quipu.v1.OriginGroup
+	(*DescribeLinkRequest)(nil),    // 19: quipu.v1.DescribeLinkRequest
+	(*DescribeLinkResponse)(nil),   // 20: quipu.v1.DescribeLinkResponse
+	(*DescribeOriginRequest)(nil),  // 21: quipu.v1.DescribeOriginRequest
+	(*OriginTopic)(nil),            // 22: quipu.v1.OriginTopic
+	(*PartitionAddition)(nil),      // 23: quipu.v1.PartitionAddition
+	(*GroupName)(nil),              // 24: quipu.v1.GroupName
+	(*DescribeOriginResponse)(nil), // 25: quipu.v1.DescribeOriginResponse
+	(*RemoteCluster)(nil),          // 26: quipu.v1.RemoteCluster
+	(*MovingTopic)(nil),            // 27: quipu.v1.MovingTopic
+	(*HandOverRequest)(nil),        // 28: quipu.v1.HandOverRequest
+	(*HandOverResponse)(nil),       // 29: quipu.v1.HandOverResponse
+	(*KeepRecordsRequest)(nil),     // 30: quipu.v1.KeepRecordsRequest
+	(*KeepRecordsResponse)(nil),    // 31: quipu.v1.KeepRecordsResponse
+	(*CopyProgress)(nil),           // 32: quipu.v1.CopyProgress
+	(*ReportCopiesRequest)(nil),    // 33: quipu.v1.ReportCopiesRequest
+	(*CopyLag)(nil),                // 34: quipu.v1.CopyLag
+	(*ReportCopiesResponse)(nil),   // 35: quipu.v1.ReportCopiesResponse
+	(*PullRequest)(nil),            // 36: quipu.v1.PullRequest
+	(*LogEnd)(nil),                 // 37: quipu.v1.LogEnd
+	(*PullStart)(nil),              // 38: quipu.v1.PullStart
+	(*PullEntry)(nil),              // 39: quipu.v1.PullEntry
+	(*PullResponse)(nil),           // 40: quipu.v1.PullResponse
+	nil,                            // 41: quipu.v1.OriginTopic.ConfigEntry
+	(*ErrorDetail)(nil),            // 42: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_link_proto_depIdxs = []int32{
 	5,  // 0: quipu.v1.CreateLinkRequest.access:type_name -> quipu.v1.OriginAccess
@@ -3373,55 +3453,56 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	3,  // 2: quipu.v1.ListLinksResponse.links:type_name -> quipu.v1.Link
 	5,  // 3: quipu.v1.AlterLinkRequest.access:type_name -> quipu.v1.OriginAccess
 	3,  // 4: quipu.v1.AlterLinkResponse.link:type_name -> quipu.v1.Link
-	41, // 5: quipu.v1.DeleteLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	0,  // 6: quipu.v1.MirroredPartition.state:type_name -> quipu.v1.MirrorState
-	41, // 7: quipu.v1.MirroredPartition.error:type_name -> quipu.v1.ErrorDetail
-	16, // 8: quipu.v1.MirroredPartition.skipped:type_name -> quipu.v1.SkippedRecords
-	3,  // 9: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
-	15, // 10: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
-	17, // 11: quipu.v1.DescribeLinkResponse.groups:type_name -> quipu.v1.OriginGroup
-	41, // 12: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	40, // 13: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
-	1,  // 14: quipu.v1.OriginTopic.role:type_name -> quipu.v1.TopicRole
-	22, // 15: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
-	21, // 16: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
-	23, // 17: quipu.v1.DescribeOriginResponse.groups:type_name -> quipu.v1.GroupName
-	25, // 18: quipu.v1.DescribeOriginResponse.partners:type_name -> quipu.v1.RemoteCluster
-	2,  // 19: quipu.v1.HandOverRequest.step:type_name -> quipu.v1.HandOverStep
-	26, // 20: quipu.v1.HandOverRequest.topics:type_name -> quipu.v1.MovingTopic
-	31, // 21: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
-	41, // 22: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
-	33, // 23: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
-	36, // 24: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
-	37, // 25: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
-	38, // 26: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
-	4,  // 27: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
-	7,  // 28: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
-	18, // 29: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
-	9,  // 30: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
-	11, // 31: quipu.v1.LinkService.PromoteLink:input_type -> quipu.v1.PromoteLinkRequest
-	13, // 32: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
-	20, // 33: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
-	27, // 34: quipu.v1.OriginService.HandOver:input_type -> quipu.v1.HandOverRequest
-	29, // 35: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
-	32, // 36: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
-	35, // 37: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
-	6,  // 38: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
-	8,  // 39: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
-	19, // 40: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
-	10, // 41: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
-	12, // 42: quipu.v1.LinkService.PromoteLink:output_type -> quipu.v1.PromoteLinkResponse
-	14, // 43: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
-	24, // 44: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
-	28, // 45: quipu.v1.OriginService.HandOver:output_type -> quipu.v1.HandOverResponse
-	30, // 46: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
-	34, // 47: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
-	39, // 48: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
-	38, // [38:49] is the sub-list for method output_type
-	27, // [27:38] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	13, // 5: quipu.v1.PromoteLinkResponse.aborted:type_name -> quipu.v1.AbortedRecords
+	42, // 6: quipu.v1.DeleteLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
+	0,  // 7: quipu.v1.MirroredPartition.state:type_name -> quipu.v1.MirrorState
+	42, // 8: quipu.v1.MirroredPartition.error:type_name -> quipu.v1.ErrorDetail
+	17, // 9: quipu.v1.MirroredPartition.skipped:type_name -> quipu.v1.SkippedRecords
+	3,  // 10: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
+	16, // 11: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
+	18, // 12: quipu.v1.DescribeLinkResponse.groups:type_name -> quipu.v1.OriginGroup
+	42, // 13: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
+	41, // 14: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
+	1,  // 15: quipu.v1.OriginTopic.role:type_name -> quipu.v1.TopicRole
+	23, // 16: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
+	22, // 17: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
+	24, // 18: quipu.v1.DescribeOriginResponse.groups:type_name -> quipu.v1.GroupName
+	26, // 19: quipu.v1.DescribeOriginResponse.partners:type_name -> quipu.v1.RemoteCluster
+	2,  // 20: quipu.v1.HandOverRequest.step:type_name -> quipu.v1.HandOverStep
+	27, // 21: quipu.v1.HandOverRequest.topics:type_name -> quipu.v1.MovingTopic
+	32, // 22: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
+	42, // 23: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
+	34, // 24: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
+	37, // 25: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
+	38, // 26: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
+	39, // 27: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
+	4,  // 28: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
+	7,  // 29: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
+	19, // 30: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
+	9,  // 31: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
+	11, // 32: quipu.v1.LinkService.PromoteLink:input_type -> quipu.v1.PromoteLinkRequest
+	14, // 33: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
+	21, // 34: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
+	28, // 35: quipu.v1.OriginService.HandOver:input_type -> quipu.v1.HandOverRequest
+	30, // 36: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
+	33, // 37: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
+	36, // 38: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
+	6,  // 39: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
+	8,  // 40: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
+	20, // 41: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
+	10, // 42: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
+	12, // 43: quipu.v1.LinkService.PromoteLink:output_type -> quipu.v1.PromoteLinkResponse
+	15, // 44: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
+	25, // 45: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
+	29, // 46: quipu.v1.OriginService.HandOver:output_type -> quipu.v1.HandOverResponse
+	31, // 47: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
+	35, // 48: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
+	40, // 49: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
+	39, // [39:50] is the sub-list for method output_type
+	28, // [28:39] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_link_proto_init() }
@@ -3433,15 +3514,16 @@ func file_quipu_v1_link_proto_init() {
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_link_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quipu_v1_link_proto_msgTypes[9].OneofWrappers = []any{}
-	file_quipu_v1_link_proto_msgTypes[12].OneofWrappers = []any{}
-	file_quipu_v1_link_proto_msgTypes[28].OneofWrappers = []any{}
+	file_quipu_v1_link_proto_msgTypes[10].OneofWrappers = []any{}
+	file_quipu_v1_link_proto_msgTypes[13].OneofWrappers = []any{}
+	file_quipu_v1_link_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_link_proto_rawDesc), len(file_quipu_v1_link_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

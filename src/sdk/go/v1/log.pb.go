@@ -1162,7 +1162,11 @@ type PartitionStart struct {
 	// The first offset.
 	Start *OffsetSpec `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// Replaces `ConsumeAssign.end` for this partition. Optional.
-	End           *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	End *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	// To continue an earlier stream with the same `topic_id`: the last `leader_epoch` of the
+	// partition in that stream, or 0 after a gap. The call then fails with OFFSET_OUT_OF_RANGE if a
+	// recovery has lost records before `start` since. Optional.
+	LeaderEpoch   uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1216,6 +1220,13 @@ func (x *PartitionStart) GetEnd() *OffsetSpec {
 		return x.End
 	}
 	return nil
+}
+
+func (x *PartitionStart) GetLeaderEpoch() uint64 {
+	if x != nil {
+		return x.LeaderEpoch
+	}
+	return 0
 }
 
 // Joins a consumer group. The server assigns partitions to the member and sends their records.
@@ -2266,7 +2277,9 @@ type Assignment struct {
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,10,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// The offset after the last record that the server sends, if `assign` has an end.
-	EndOffset     *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
+	EndOffset *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
+	// The value for `PartitionStart.leader_epoch` to continue at `next_offset`. 0 in a group.
+	LeaderEpoch   uint64 `protobuf:"varint,12,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2374,6 +2387,13 @@ func (x *Assignment) GetLogStartOffset() uint64 {
 func (x *Assignment) GetEndOffset() uint64 {
 	if x != nil && x.EndOffset != nil {
 		return *x.EndOffset
+	}
+	return 0
+}
+
+func (x *Assignment) GetLeaderEpoch() uint64 {
+	if x != nil {
+		return x.LeaderEpoch
 	}
 	return 0
 }
@@ -2554,7 +2574,9 @@ type ConsumeData struct {
 	// The name of the topic.
 	Topic string `protobuf:"bytes,6,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
-	Partition     uint32 `protobuf:"varint,7,opt,name=partition,proto3" json:"partition,omitempty"`
+	Partition uint32 `protobuf:"varint,7,opt,name=partition,proto3" json:"partition,omitempty"`
+	// The value for `PartitionStart.leader_epoch` to continue at `next_offset`. 0 in a group.
+	LeaderEpoch   uint64 `protobuf:"varint,9,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2641,6 +2663,13 @@ func (x *ConsumeData) GetTopic() string {
 func (x *ConsumeData) GetPartition() uint32 {
 	if x != nil {
 		return x.Partition
+	}
+	return 0
+}
+
+func (x *ConsumeData) GetLeaderEpoch() uint64 {
+	if x != nil {
+		return x.LeaderEpoch
 	}
 	return 0
 }
@@ -3580,11 +3609,12 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\vnext_offset\x18\x03 \x01(\x04R\n" +
 	"nextOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12(\n" +
-	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\"\x82\x01\n" +
+	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\"\xa5\x01\n" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
-	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\"\xe3\x02\n" +
+	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\x12!\n" +
+	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\"\xe3\x02\n" +
 	"\vConsumeJoin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x1f\n" +
@@ -3655,7 +3685,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12,\n" +
 	"\x12session_timeout_ms\x18\x03 \x01(\rR\x10sessionTimeoutMs\x122\n" +
 	"\x15heartbeat_interval_ms\x18\x04 \x01(\rR\x13heartbeatIntervalMs\x122\n" +
-	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\xfb\x02\n" +
+	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\x9e\x03\n" +
 	"\n" +
 	"Assignment\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x14\n" +
@@ -3673,7 +3703,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x10log_start_offset\x18\n" +
 	" \x01(\x04R\x0elogStartOffset\x12\"\n" +
 	"\n" +
-	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01B\r\n" +
+	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12!\n" +
+	"\fleader_epoch\x18\f \x01(\x04R\vleaderEpochB\r\n" +
 	"\v_end_offset\"I\n" +
 	"\x0fConsumeAssigned\x126\n" +
 	"\vassignments\x18\x01 \x03(\v2\x14.quipu.v1.AssignmentR\vassignments\"W\n" +
@@ -3683,7 +3714,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"deadlineMs\"b\n" +
 	"\vConsumeLost\x12%\n" +
 	"\x0eassignment_ids\x18\x01 \x03(\x04R\rassignmentIds\x12,\n" +
-	"\x06reason\x18\x02 \x01(\x0e2\x14.quipu.v1.LostReasonR\x06reason\"\xbd\x02\n" +
+	"\x06reason\x18\x02 \x01(\x0e2\x14.quipu.v1.LostReasonR\x06reason\"\xe0\x02\n" +
 	"\vConsumeData\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x120\n" +
 	"\arecords\x18\b \x03(\v2\x16.quipu.v1.StoredRecordR\arecords\x12/\n" +
@@ -3693,7 +3724,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12*\n" +
 	"\x11credit_used_bytes\x18\x05 \x01(\rR\x0fcreditUsedBytes\x12\x14\n" +
 	"\x05topic\x18\x06 \x01(\tR\x05topic\x12\x1c\n" +
-	"\tpartition\x18\a \x01(\rR\tpartition\"o\n" +
+	"\tpartition\x18\a \x01(\rR\tpartition\x12!\n" +
+	"\fleader_epoch\x18\t \x01(\x04R\vleaderEpoch\"o\n" +
 	"\n" +
 	"ConsumeGap\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x1f\n" +

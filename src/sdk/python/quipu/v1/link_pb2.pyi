@@ -176,7 +176,7 @@ class PromoteLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
 
 class PromoteLinkResponse(_message.Message):
-    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups")
+    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups", "aborted")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_MS_FIELD_NUMBER: _ClassVar[int]
@@ -185,6 +185,7 @@ class PromoteLinkResponse(_message.Message):
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     QUEUES_WITHOUT_WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     SPLIT_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedScalarFieldContainer[str]
     missing_records: int
     missing_ms: int
@@ -193,7 +194,18 @@ class PromoteLinkResponse(_message.Message):
     unconfirmed: bool
     queues_without_webhook: _containers.RepeatedScalarFieldContainer[str]
     split_groups: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ...) -> None: ...
+    aborted: _containers.RepeatedCompositeFieldContainer[AbortedRecords]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ..., aborted: _Optional[_Iterable[_Union[AbortedRecords, _Mapping]]] = ...) -> None: ...
+
+class AbortedRecords(_message.Message):
+    __slots__ = ("topic", "partition", "first_offset")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    partition: int
+    first_offset: int
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ...) -> None: ...
 
 class DeleteLinkRequest(_message.Message):
     __slots__ = ("name", "forget")

@@ -191,14 +191,16 @@ class FetchResponse(_message.Message):
     def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ...) -> None: ...
 
 class PartitionStart(_message.Message):
-    __slots__ = ("partition", "start", "end")
+    __slots__ = ("partition", "start", "end", "leader_epoch")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     partition: int
     start: OffsetSpec
     end: OffsetSpec
-    def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ConsumeJoin(_message.Message):
     __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "group_id")
@@ -347,7 +349,7 @@ class ConsumeJoined(_message.Message):
     def __init__(self, group_id: _Optional[str] = ..., member_id: _Optional[str] = ..., session_timeout_ms: _Optional[int] = ..., heartbeat_interval_ms: _Optional[int] = ..., disconnect_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset")
+    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset", "leader_epoch")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
@@ -359,6 +361,7 @@ class Assignment(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     topic: str
     topic_id: str
@@ -370,7 +373,8 @@ class Assignment(_message.Message):
     high_watermark: int
     log_start_offset: int
     end_offset: int
-    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: bool = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: bool = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssigned(_message.Message):
     __slots__ = ("assignments",)
@@ -395,7 +399,7 @@ class ConsumeLost(_message.Message):
     def __init__(self, assignment_ids: _Optional[_Iterable[int]] = ..., reason: _Optional[_Union[LostReason, str]] = ...) -> None: ...
 
 class ConsumeData(_message.Message):
-    __slots__ = ("assignment_id", "records", "batches", "next_offset", "high_watermark", "credit_used_bytes", "topic", "partition")
+    __slots__ = ("assignment_id", "records", "batches", "next_offset", "high_watermark", "credit_used_bytes", "topic", "partition", "leader_epoch")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -404,6 +408,7 @@ class ConsumeData(_message.Message):
     CREDIT_USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     records: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredRecord]
     batches: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredBatch]
@@ -412,7 +417,8 @@ class ConsumeData(_message.Message):
     credit_used_bytes: int
     topic: str
     partition: int
-    def __init__(self, assignment_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., credit_used_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, assignment_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., credit_used_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ConsumeGap(_message.Message):
     __slots__ = ("assignment_id", "from_offset", "to_offset")
