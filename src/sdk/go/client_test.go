@@ -414,8 +414,6 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 	t.Setenv("QUIPU_CA", "")
 	t.Setenv("QUIPU_TOKEN", "")
 	failures := make(chan error, 2)
-	failures <- status.Error(codes.Unavailable, "OUTCOME_UNKNOWN: no response")
-	failures <- status.Error(codes.PermissionDenied, "PERMISSION_DENIED: revoked")
 	node := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(stream); strings.HasSuffix(method, "/Write") {
 			return <-failures
@@ -428,11 +426,15 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 	defer node.Stop()
 	client, err := quipu.Connect(f.ctx, listener.Addr().String())
 	f.must(err)
-	err = client.Transact(f.ctx, func(tx *quipu.Tx) error {
-		tx.Send("orders", text("cup"))
-		return nil
-	})
-	f.fails(err, quipu.ErrOutcomeUnknown, "revoked")
+	for _, code := range []codes.Code{codes.PermissionDenied, codes.NotFound, codes.InvalidArgument} {
+		failures <- status.Error(codes.Unavailable, "OUTCOME_UNKNOWN: no response")
+		failures <- status.Error(code, "refused")
+		err = client.Transact(f.ctx, func(tx *quipu.Tx) error {
+			tx.Send("orders", text("cup"))
+			return nil
+		})
+		f.fails(err, quipu.ErrOutcomeUnknown, "refused")
+	}
 	f.must(client.Close())
 }
 

@@ -390,6 +390,16 @@ class WorkerTest(ClusterTest):
 
 
 class TransactionTest(ClusterTest):
+    def test_a_repetition_that_has_become_invalid_leaves_the_outcome_unknown(self) -> None:
+        for refusal in quipu.NotFoundError("deleted"), quipu.InvalidArgumentError("too large"):
+            errors = [quipu.OutcomeUnknownError("no response"), refusal]
+            with (
+                mock.patch.object(self.client._session.connection, "attempt", side_effect=errors),
+                self.assertRaises(quipu.OutcomeUnknownError),
+                self.client.transaction() as transaction,
+            ):
+                transaction.send(self.topic, "cup")
+
     def test_a_block_that_fails_stores_nothing(self) -> None:
         with self.assertRaises(KeyError), self.client.transaction() as transaction:
             transaction.send(self.topic, "lost")
