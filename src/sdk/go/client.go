@@ -214,6 +214,11 @@ func (c *Client) invoke(
 // hidesOutcome reports whether a node has refused records without checking whether it has them
 // already.
 func hidesOutcome(request any, err error) bool {
+	_, isTransaction := request.(*pb.WriteRequest)
+	if isTransaction && (errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidArgument)) {
+		// A topic or a group may have changed since the earlier attempt.
+		return true
+	}
 	switch request.(type) {
 	case *pb.ProduceRequest, *pb.WriteRequest:
 		hasMoved := reasonOf(err) == "READ_ONLY_MIRROR" || reasonOf(err) == "TOPIC_MOVED"
