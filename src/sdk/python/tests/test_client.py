@@ -212,6 +212,15 @@ class ProducerTest(ClusterTest):
         with self.assertLogs("quipu"), refusing:
             self.assertRaisesRegex(quipu.OutcomeUnknownError, "revoked", producer.send("").result)
 
+    def test_a_later_failure_does_not_hide_an_unknown_outcome(self) -> None:
+        producer = self.client.producer(self.topic)
+        for error in quipu.OutcomeUnknownError("no response"), quipu.UnavailableError("down"):
+            failing = mock.patch("quipu._producer.Sender._store", side_effect=error)
+            with self.assertLogs("quipu"), failing:
+                producer.send("cup")
+                self.assertRaises(quipu.OutcomeUnknownError, producer.flush)
+        self.assertRaisesRegex(quipu.OutcomeUnknownError, "2 records", producer.close)
+
     def test_a_producer_continues_after_it_has_given_up_a_batch(self) -> None:
         producer = self.client.producer(self.topic, delivery_timeout=5)
         connection = self.client._session.connection
