@@ -528,7 +528,7 @@ func (p *Producer) finish(b *batch, outcomes []outcome) {
 	var failure error
 	for _, o := range outcomes {
 		if o.err != nil {
-			failed, failure = failed+o.end-o.first, o.err
+			failed, failure = failed+o.end-o.first, errorToReport(failure, o.err)
 		}
 	}
 	if failed > 0 {
@@ -543,7 +543,7 @@ func (p *Producer) finish(b *batch, outcomes []outcome) {
 		p.unreported += failed
 		// The topic may have been created again with fewer partitions.
 		p.countedAt = time.Time{}
-		p.lastError = failure
+		p.lastError = errorToReport(p.lastError, failure)
 		b.reported = map[int]bool{}
 	}
 	b.encoded, b.starts = nil, nil
@@ -552,6 +552,15 @@ func (p *Producer) finish(b *batch, outcomes []outcome) {
 	delete(p.unfinished, b)
 	p.freeBytes += b.bytes
 	p.wakeSenders()
+}
+
+// errorToReport returns the error that stands for two failures. An unknown outcome has priority,
+// because any other error tells the application that none of the failed records is stored.
+func errorToReport(earlier, later error) error {
+	if errors.Is(earlier, ErrOutcomeUnknown) {
+		return earlier
+	}
+	return later
 }
 
 func (b *batch) wait(ctx context.Context) error {

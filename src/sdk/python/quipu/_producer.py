@@ -366,7 +366,10 @@ class Sender:
         with self.monitor.lock:
             if errors:
                 self._unreported += len(errors)
-                self._last_error = errors[0]
+                for error in errors:
+                    # Any other error would tell the caller of `flush` that no record is stored.
+                    if not isinstance(self._last_error, OutcomeUnknownError):
+                        self._last_error = error
             batch.outcomes = outcomes
             batch.records = []
             self._free_bytes += batch.bytes
