@@ -448,6 +448,30 @@ func TestASendWhoseContextHasEndedStoresNothing(t *testing.T) {
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"first", "last"})
 }
 
+func TestAMemberDoesNotContinueInAGroupThatWasCreatedAgain(t *testing.T) {
+	f := setUp(t)
+	f.fill(1)
+	config := f.group()
+	config.ProcessingTimeout = time.Second
+	groups := pb.NewGroupServiceClient(f.client)
+	for record, err := range f.client.Consume(f.ctx, config) {
+		if record.Topic != config.Topics[0] {
+			f.fails(err, quipu.ErrNotFound, "created again")
+			return
+		}
+		// The deletion succeeds when the node has removed the slow member.
+		for errorOf(groups.DeleteGroup(f.ctx, &pb.DeleteGroupRequest{Group: config.Group})) != nil {
+			f.must(f.ctx.Err())
+			time.Sleep(100 * time.Millisecond)
+		}
+		f.topic = f.newTopic(1, nil)
+		f.fill(1)
+		other := quipu.GroupConfig{Name: config.Group, Topics: []string{f.topic}}
+		f.must(f.client.CreateGroup(f.ctx, other))
+	}
+	t.Fatal("the loop has ended without an error")
+}
+
 func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
 	f := setUp(t)
 	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))

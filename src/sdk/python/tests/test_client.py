@@ -20,7 +20,7 @@ import quipu
 import quipu.aio
 from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
-from quipu.v1.group_pb2 import FetchOffsetsRequest, ResetOffsetsRequest
+from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
 from quipu.v1.log_pb2 import ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest, DeleteTopicRequest
@@ -454,6 +454,25 @@ class TransactionTest(ClusterTest):
         with mock.patch.object(connection, "call", fail_first_writes):
             self.client.transform(self.topic, copy, group=self.group)
         self.assertEqual(self.values(results), [b"%d" % number for number in range(300)])
+
+    def test_a_transform_does_not_continue_in_a_group_that_was_created_again(self) -> None:
+        self.fill(1)
+        results = self.new_topic()
+
+        def replace_group(record: quipu.Record, transaction: quipu.Transaction) -> None:
+            (member,) = self.client._session._members
+            former_id = member._join.member_id
+            with member.monitor.lock:  # The member needs the lock to join again.
+                member._stream.cancel()
+                self.client.call(DeleteGroupRequest(group=self.group, force=True))
+                self.client.create_group(self.group, self.topic)
+            wait_until(lambda: member._error or member._join.member_id != former_id)
+            transaction.send(results, record.value)
+            self.client.stop()
+
+        with self.assertRaisesRegex(quipu.NotFoundError, "created again"):
+            self.client.transform(self.topic, replace_group, group=self.group)
+        self.assertEqual(self.values(results), [])
 
     def test_a_transform_divides_results_that_exceed_one_request(self) -> None:
         self.fill(2000)
