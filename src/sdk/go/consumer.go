@@ -127,6 +127,8 @@ func unlessStopped(ctx context.Context, err error) error {
 type member struct {
 	client  *Client
 	resumes bool
+	// groupID is the id of the group that the first stream has joined. Only the goroutine uses it.
+	groupID string
 	// changed wakes the application, and idle wakes the goroutine when the application has finished
 	// its records.
 	changed, idle chan struct{}
@@ -246,6 +248,13 @@ func (m *member) finishLocked() {
 		m.commit()
 		wake(m.idle)
 	}
+}
+
+// failure returns the error that has ended the membership, or nil.
+func (m *member) failure() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.err
 }
 
 // offsetsInHand returns the commit of the taken records up to and including last, for a
@@ -391,6 +400,11 @@ func (m *member) readStream(pauses *retries) error {
 		if response == nil {
 			return err
 		}
+		if joined := response.GetJoined(); joined != nil {
+			if err := m.noteGroup(joined.GroupId); err != nil {
+				return err
+			}
+		}
 		records := recordsOf(response.GetData())
 		m.mu.Lock()
 		if m.stream == s {
@@ -402,6 +416,19 @@ func (m *member) readStream(pauses *retries) error {
 			pauses.reset()
 		}
 	}
+}
+
+// noteGroup returns an error if the member has joined another group of the same name. That group
+// may read other topics, and uses the same generations again.
+func (m *member) noteGroup(id string) error {
+	if m.groupID != "" && m.groupID != id {
+		failure := newError(ErrNotFound,
+			"group %q was deleted and created again: start the consumer again", m.join.Group)
+		failure.Reason = "UNKNOWN_GROUP"
+		return failure
+	}
+	m.groupID = id
+	return nil
 }
 
 // sendLeaveWhenDue asks the node to end a stream when the member leaves, and limits the wait for

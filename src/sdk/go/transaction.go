@@ -109,6 +109,9 @@ func (c *Client) Transform(
 				return false
 			}
 			if i == len(records)-1 || tx.bytes >= fullBytes {
+				if failure = m.failure(); failure != nil {
+					return false
+				}
 				tx.request.Offsets = []*pb.CommitOffsetsRequest{m.offsetsInHand(record)}
 				if err = c.commit(committing, call{timeout: math.MaxInt64}, tx); err != nil {
 					break

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ._connection import Connection, Retries, Stream, log
-from ._errors import ClosedError, InvalidArgumentError, QuipuError, is_temporary
+from ._errors import ClosedError, InvalidArgumentError, NotFoundError, QuipuError, is_temporary
 from ._monitor import Monitor
 from ._records import Gap, Record, records_of
 from .v1.group_pb2 import CommitOffsetsRequest, OffsetCommit
@@ -79,6 +79,7 @@ class Member:
             processing_timeout_ms=int(processing_timeout * 1000),
         )
         self.resumes = resumes
+        self._group_id = ""
         self._stream: Stream | None = None
         # The partitions of the open stream by assignment id, and those of earlier streams that the
         # node has not confirmed yet.
@@ -143,6 +144,8 @@ class Member:
         """Returns the commit of the taken records up to and including `last`, for a transaction."""
         with self.monitor.lock:
             assert self._in_hand, "the application has taken records"
+            if self._error:
+                raise self._error
             assignment = self._in_hand.assignment
             offset = OffsetCommit(
                 topic=assignment.topic,
@@ -275,6 +278,7 @@ class Member:
                 if response.HasField("data") or response.HasField("heartbeat"):
                     on_progress()
         finally:
+            stream.cancel()
             with self.monitor.lock:
                 self._forget_stream()
 
@@ -288,6 +292,11 @@ class Member:
     def _handle(self, response: ConsumeResponse, records: list[Record]) -> None:
         match response.WhichOneof("message"):
             case "joined":
+                if self._group_id not in ("", response.joined.group_id):
+                    # The new group may read other topics, and uses the same generations again.
+                    text = f"group {self._join.group!r} was deleted and created again"
+                    raise NotFoundError(f"{text}: start the consumer again", "UNKNOWN_GROUP")
+                self._group_id = response.joined.group_id
                 if response.joined.member_id != self._join.member_id:
                     self._former.clear()
                 self._join.member_id = response.joined.member_id
