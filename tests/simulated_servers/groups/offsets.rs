@@ -6,9 +6,9 @@ use quipu::partition::{Command, ResetOffsets};
 use quipu::proto::v1::offset_commit_outcome::Outcome;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, ErrorReason, FetchOffsetsRequest,
-    GroupOffset, LogBoundary, LostReason, OffsetCommit, OffsetSpec, ResetOffsetsRequest,
-    TopicPartitions,
+    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, DeleteGroupRequest, ErrorReason,
+    FetchOffsetsRequest, GroupOffset, LogBoundary, LostReason, OffsetCommit, OffsetSpec,
+    ResetOffsetsRequest, TopicPartitions,
 };
 use quipu_testing::members::{GROUP, Groups, Member, Response, TOPIC, group, outcome, reason};
 use quipu_testing::wait_for;
@@ -123,6 +123,28 @@ async fn invalid_commits_are_rejected_with_a_reason() {
     many.offsets = vec![many.offsets[0].clone(); 1001];
     let error = client.commit_offsets(many).await.unwrap_err();
     assert_eq!(reason(&error), "INVALID_FIELD");
+}
+
+#[apply(simulated)]
+async fn a_member_of_a_deleted_group_cannot_commit_in_a_new_group_of_that_name() {
+    let cluster = Cluster::start(1).await;
+    create_topic(&cluster, TOPIC, 1).await;
+    produce(&cluster, 0, 10).await;
+    let mut client = groups(&cluster, 0);
+    client.create_group(group()).await.unwrap();
+    let mut former = Member::join(cluster.nodes[0].address()).await;
+    former.wait_for_partitions(1).await;
+    let mut late = without_member(0, 9);
+    late.member_id.clone_from(&former.joined.member_id);
+    late.offsets[0].generation = former.assigned.values().next().unwrap().generation;
+
+    let delete = DeleteGroupRequest { group: GROUP.to_owned(), force: true };
+    client.delete_group(delete).await.unwrap();
+    client.create_group(group()).await.unwrap();
+    let mut member = Member::join(cluster.nodes[0].address()).await;
+    member.wait_for_partitions(1).await;
+    assert_eq!(commit(&mut client, late).await, Err(ErrorReason::PartitionNotAssigned));
+    assert_eq!(fetch(&mut client).await[0].next_offset, 0);
 }
 
 /// A reset drops records that were read, but not sent. They must not use credit.
