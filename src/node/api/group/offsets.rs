@@ -207,13 +207,19 @@ fn checked(
             let expected = "the one in which the member got the partition";
             return Err(Error::field("generation", expected));
         }
-        (Some(_), given) => {
+        (Some(member), given) => {
             let is_current = assigned.is_some_and(|assigned| assigned.generation <= given);
             // DURABILITY: the member may have read lost records, whose offsets new records have
             // now. The log accepts the former generation until a member fences the partition.
             if !is_current && is_after_recovery(state, target, offset.next_offset) {
                 let current = assigned.map_or(group.generation, |assigned| assigned.generation);
                 return Err(RequestError::Rejected(Rejection::IllegalGeneration { current }).into());
+            }
+            // DURABILITY: a deleted group of the same name had the same generations, so the log
+            // could accept the commit of its member, and this group would skip records.
+            let is_outdated = assigned.is_some_and(|assigned| given < assigned.generation);
+            if !is_outdated && group.member(member).is_none() {
+                return Err(Error::NotOwner);
             }
             given
         }

@@ -172,6 +172,8 @@ impl Changes {
             {
                 changes.refusal = Some(error);
             }
+            // An earlier attempt may have committed while the member still had the partition.
+            Err(Error::NotOwner) => changes.refusal = Some(Error::NotOwner),
             added => added?,
         }
         if changes.refusal.is_some() {
