@@ -47,6 +47,8 @@ struct Clients {
     confirmed: RefCell<BTreeSet<MessageId>>,
     /// The messages for which a consumer has sent `basic.ack`.
     acknowledged: RefCell<BTreeSet<MessageId>>,
+    /// The messages that have come without the flag `redelivered`.
+    delivered_as_new: RefCell<BTreeSet<MessageId>>,
     /// The auto-delete queues that have had a consumer.
     auto_deleted: RefCell<BTreeSet<String>>,
     checked_bindings: Cell<u64>,
@@ -70,6 +72,7 @@ pub async fn run() {
         last_number: Cell::default(),
         confirmed: RefCell::default(),
         acknowledged: RefCell::default(),
+        delivered_as_new: RefCell::default(),
         auto_deleted: RefCell::default(),
         checked_bindings: Cell::default(),
         is_calm: Cell::default(),
@@ -198,6 +201,9 @@ impl Clients {
 
     async fn consume(&self, mut client: Client) -> Result<()> {
         let mut rng = kernel::rng();
+        // Later acknowledgments prove nothing: a first delivery can hang in the network until
+        // another consumer has finished the second delivery.
+        let known = self.acknowledged.borrow().clone();
         client.consume(WORK, rng.between(1, 8) as u16).await?;
         // For each publisher, the last message that has come for the first time.
         let mut last_new = BTreeMap::new();
@@ -205,7 +211,8 @@ impl Clients {
             let delivery = client.delivery().await?;
             let id @ (session, number) = id_of(&delivery);
             if !delivery.is_redelivered {
-                assert!(!self.acknowledged.borrow().contains(&id), "{id:?} lacks `redelivered`");
+                let is_first = self.delivered_as_new.borrow_mut().insert(id);
+                assert!(is_first && !known.contains(&id), "{id:?} lacks `redelivered`");
                 let last = last_new.insert(session, number);
                 assert!(last < Some(number), "{id:?} comes after message {last:?}");
             }
