@@ -28,7 +28,7 @@ if __name__ == "__main__":
 RUN = os.environ["AMQP_RUN"]
 QUEUE = f"celery-{RUN}"
 WORKERS = [f"first@{RUN}", f"second@{RUN}"]
-WAIT_SECONDS = 60
+WAIT_SECONDS = 40
 
 app = Celery("celery_tasks", broker=os.environ["AMQP_URL"], backend="rpc://")
 app.conf.update(
@@ -135,7 +135,7 @@ def start_worker(name, url, processes):
     )
     processes.append(process)
     # A worker misses the commands that are sent before it has bound its queue.
-    wait_for(f"the ping of {name}", lambda: ask("ping", [name], 3), {name: {"ok": "pong"}})
+    wait_for(f"the ping of {name}", lambda: ask("ping", [name], 1), {name: {"ok": "pong"}})
 
 
 def workers_find_each_other(processes):
