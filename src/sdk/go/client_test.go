@@ -3,6 +3,7 @@ package quipu_test
 // These tests need the cluster in QUIPU_SERVER. `bash tests/run real_servers sdk::` starts one.
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -17,12 +18,14 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"quipu"
 	pb "quipu/v1"
@@ -436,6 +439,82 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 		f.fails(err, quipu.ErrOutcomeUnknown, "refused")
 	}
 	f.must(client.Close())
+}
+
+// connectThrough returns a client whose Produce calls reach the cluster only if produce forwards
+// them.
+func (f *fixture) connectThrough(produce func(forward func() error) error) *quipu.Client {
+	proxy := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		// An empty message keeps all fields as unknown ones.
+		var request, response emptypb.Empty
+		if err := stream.RecvMsg(&request); err != nil {
+			return err
+		}
+		method, _ := grpc.MethodFromServerStream(stream)
+		forward := func() error {
+			err := f.client.Invoke(f.ctx, method, &request, &response)
+			return cmp.Or(errors.Unwrap(err), err)
+		}
+		var err error
+		if method == pb.LogService_Produce_FullMethodName {
+			err = produce(forward)
+		} else {
+			err = forward()
+		}
+		if err != nil {
+			return err
+		}
+		return stream.SendMsg(&response)
+	}))
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	f.must(err)
+	go proxy.Serve(listener)
+	f.Cleanup(proxy.Stop)
+	f.Setenv("QUIPU_CA", "")
+	f.Setenv("QUIPU_TOKEN", "")
+	client, err := quipu.Connect(f.ctx, listener.Addr().String())
+	f.must(err)
+	f.Cleanup(func() { f.must(client.Close()) })
+	return client
+}
+
+func TestARepeatedBatchIsSplitOnlyIfItIsNotStored(t *testing.T) {
+	f := setUp(t)
+	for _, isStored := range []bool{false, true} {
+		topic := f.newTopic(1, nil)
+		var calls atomic.Int32
+		queued := make(chan struct{})
+		client := f.connectThrough(func(forward func() error) error {
+			if calls.Add(1) != 2 {
+				// The first record waits, so that the next two form one batch.
+				<-queued
+				return forward()
+			}
+			if isStored {
+				if err := forward(); err != nil {
+					return err
+				}
+			}
+			_, err := pb.NewTopicServiceClient(f.client).AlterTopic(f.ctx, &pb.AlterTopicRequest{
+				Name: topic, Set: map[string]string{"max.message.bytes": "2000"},
+			})
+			return cmp.Or(err, status.Error(codes.Unavailable, "OUTCOME_UNKNOWN: no response"))
+		})
+		producer, err := client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic})
+		f.must(err)
+		values := []string{"first", strings.Repeat("a", 1500), strings.Repeat("b", 1500)}
+		for _, value := range values {
+			f.must(errorOf(producer.Send(f.ctx, text(value))))
+			f.waitUntil(func() bool { return calls.Load() > 0 })
+		}
+		close(queued)
+		if isStored {
+			f.fails(producer.Close(), quipu.ErrOutcomeUnknown, "2 of the records")
+		} else {
+			f.must(producer.Close())
+		}
+		f.equal(f.replay(quipu.ReaderConfig{Topic: topic}), values)
+	}
 }
 
 func TestASendWhoseContextHasEndedStoresNothing(t *testing.T) {

@@ -21,9 +21,14 @@ import quipu.aio
 from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
-from quipu.v1.log_pb2 import ProduceRequest
+from quipu.v1.log_pb2 import InitProducerRequest, ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
-from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest, DeleteTopicRequest
+from quipu.v1.topic_pb2 import (
+    AddPartitionsRequest,
+    AlterTopicRequest,
+    DeleteRecordsRequest,
+    DeleteTopicRequest,
+)
 from quipu.v1.transaction_pb2 import WriteRequest
 from quipu.v1.user_pb2 import CreateUserRequest
 
@@ -204,6 +209,44 @@ class ProducerTest(ClusterTest):
         with mock.patch.object(connection, "attempt", lose_first_response):
             self.assertEqual(self.client.send(self.topic, "once"), (0, 0))
         self.assertEqual((len(lost), self.values(self.topic)), (1, [b"once"]))
+
+    def send_while_the_limit_falls(self, is_stored: bool, lost_fences: int = 0) -> quipu.Producer:
+        """Sends a batch whose first attempt gets no response, and checks that it is stored once."""
+        topic = self.new_topic()
+        producer = self.client.producer(topic)
+        connection = self.client._session.connection
+        attempt, lost = connection.attempt, []
+
+        def lower_limit(request, timeout):
+            if isinstance(request, ProduceRequest) and not lost:
+                lost.append(request)
+                if is_stored:
+                    self.client.call(request)
+                self.client.call(AlterTopicRequest(name=topic, set={"max.message.bytes": "2000"}))
+                raise quipu.OutcomeUnknownError("the connection broke")
+            response = attempt(request, timeout)
+            if isinstance(request, InitProducerRequest) and len(lost) <= lost_fences:
+                lost.append(request)
+                raise quipu.OutcomeUnknownError("the connection broke")
+            return response
+
+        values = [b"a" * 1500, b"b" * 1500]
+        with mock.patch.object(connection, "attempt", lower_limit):
+            # Sending begins only when the batch has both records.
+            with mock.patch.object(producer._sender._threads, "submit") as submit:
+                for value in values:
+                    producer.send(value)
+            submit.call_args.args[0]()
+        producer.send("next").result()
+        self.assertEqual(self.values(topic), [*values, b"next"])
+        return producer
+
+    def test_a_repeated_batch_is_split_only_if_it_is_not_stored(self) -> None:
+        self.send_while_the_limit_falls(is_stored=False).close()
+        for lost_fences in 0, 1:
+            with self.assertLogs("quipu"):
+                producer = self.send_while_the_limit_falls(is_stored=True, lost_fences=lost_fences)
+            self.assertRaisesRegex(quipu.OutcomeUnknownError, "2 records", producer.close)
 
     def test_a_refused_repetition_leaves_the_outcome_unknown(self) -> None:
         errors = [quipu.OutcomeUnknownError("no response"), quipu.PermissionDeniedError("revoked")]
