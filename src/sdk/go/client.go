@@ -215,12 +215,16 @@ func (c *Client) invoke(
 // already.
 func hidesOutcome(request any, err error) bool {
 	_, isTransaction := request.(*pb.WriteRequest)
-	if isTransaction && (errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidArgument)) {
+	if isTransaction && errors.Is(err, ErrNotFound) {
 		// A topic or a group may have changed since the earlier attempt.
 		return true
 	}
 	switch request.(type) {
 	case *pb.ProduceRequest, *pb.WriteRequest:
+		if errors.Is(err, ErrInvalidArgument) {
+			// The settings of a topic may have changed since the earlier attempt.
+			return true
+		}
 		hasMoved := reasonOf(err) == "READ_ONLY_MIRROR" || reasonOf(err) == "TOPIC_MOVED"
 		return hasMoved || errors.Is(err, ErrPermissionDenied)
 	}

@@ -438,17 +438,21 @@ func (p *Producer) moveToNewTopic(b *batch) error {
 // storeOrSplit stores the records of a batch from first to end.
 func (p *Producer) storeOrSplit(l *lane, b *batch, first, end int) []outcome {
 	baseOffset, err := p.store(l, b, first, end)
-	switch reasonOf(err) {
-	case "BATCH_TOO_LARGE", "KEY_REQUIRED", "RECORD_TOO_LARGE":
+	if hasReasonToSplit(err) && !errors.Is(err, ErrOutcomeUnknown) {
 		// One invalid record must not fail the others.
 		if middle := (first + end) / 2; middle > first {
 			outcomes := p.storeOrSplit(l, b, first, middle)
 			return append(outcomes, p.storeOrSplit(l, b, middle, end)...)
 		}
-	default:
-		l.needsFence = l.needsFence || err != nil
+	} else if err != nil {
+		l.needsFence = true
 	}
 	return []outcome{{first, end, baseOffset, err}}
+}
+
+func hasReasonToSplit(err error) bool {
+	reason := reasonOf(err)
+	return reason == "BATCH_TOO_LARGE" || reason == "KEY_REQUIRED" || reason == "RECORD_TOO_LARGE"
 }
 
 // store stores records in one call, and returns the offset of the first one.
@@ -464,7 +468,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 				"the cluster accepted no records for %v", p.config.DeliveryTimeout)
 		}
 		if l.needsFence {
-			if err := p.fence(l, b); err != nil {
+			if _, err := p.fence(l, b); err != nil {
 				return 0, err
 			}
 		}
@@ -481,6 +485,14 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 			}
 			continue
 		}
+		if hasReasonToSplit(err) && errors.Is(err, ErrOutcomeUnknown) {
+			// An earlier attempt may have stored the records under a higher limit. If not, the next
+			// refusal is certain, and the caller can split them. If the fence fails, the outcome
+			// stays unknown.
+			if isAbsent, _ := p.fence(l, b); isAbsent {
+				continue
+			}
+		}
 		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
 			// The partition has forgotten an idle producer. It would know the producer if an
 			// earlier attempt had stored this batch.
@@ -496,7 +508,8 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 }
 
 // fence begins a new epoch, so that a batch that was given up cannot arrive after later ones.
-func (p *Producer) fence(l *lane, b *batch) error {
+// It reports whether the partition certainly has no batch with the present sequence number.
+func (p *Producer) fence(l *lane, b *batch) (bool, error) {
 	request := &pb.InitProducerRequest{
 		Topic:      p.config.Topic,
 		Partition:  uint32(b.partition),
@@ -509,18 +522,21 @@ func (p *Producer) fence(l *lane, b *batch) error {
 	)
 	if errors.Is(err, ErrOutcomeUnknown) {
 		// Only the outcome of the fence is unknown. The records were not sent.
-		return newError(ErrUnavailable, "%s", describe(err))
+		return false, newError(ErrUnavailable, "%s", describe(err))
 	}
 	if err != nil {
-		return err
+		return false, err
 	}
+	// If the fence was repeated, its response may describe an empty epoch in between.
+	isAbsent := begun.ProducerEpoch == l.sequence.ProducerEpoch+1 &&
+		begun.GetFencedEndSequence() == l.sequence.BaseSequence
 	l.sequence = &pb.ProducerSequence{
 		ProducerId:    begun.ProducerId,
 		ProducerEpoch: begun.ProducerEpoch,
 		BaseSequence:  begun.NextSequence,
 	}
 	l.needsFence = false
-	return nil
+	return isAbsent, nil
 }
 
 func (p *Producer) finish(b *batch, outcomes []outcome) {

@@ -323,8 +323,9 @@ def _hides_outcome(request: Message, error: QuipuError) -> bool:
     """Returns True if a node has refused records without checking whether it has them already."""
     if not isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest):
         return False
-    is_invalid = isinstance(error, NotFoundError | InvalidArgumentError)
-    if is_invalid and isinstance(request, transaction_pb2.WriteRequest):
+    if isinstance(error, InvalidArgumentError):
+        return True  # The settings of a topic may have changed since the earlier attempt.
+    if isinstance(error, NotFoundError) and isinstance(request, transaction_pb2.WriteRequest):
         return True  # A topic or a group may have changed since the earlier attempt.
     has_moved = error.reason in ("READ_ONLY_MIRROR", "TOPIC_MOVED")
     return has_moved or isinstance(error, PermissionDeniedError)

@@ -7,6 +7,7 @@ number, by which the partition recognizes a repetition.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import random
 import time
@@ -326,6 +327,13 @@ class Sender:
                 if error.reason == "UNKNOWN_TOPIC_ID":
                     self._move_to_new_topic(batch)
                     continue
+                if isinstance(error, OutcomeUnknownError) and error.reason in _REASONS_TO_SPLIT:
+                    # An earlier attempt may have stored the records under a higher limit. If not,
+                    # the next refusal is certain, and the caller can split them. If the fence
+                    # fails, the outcome stays unknown.
+                    with contextlib.suppress(QuipuError):
+                        if self._fence(state, batch):
+                            continue
                 if error.reason != "UNKNOWN_PRODUCER_ID":
                     raise
                 # The partition has forgotten an idle producer. It would know the producer if an
@@ -335,8 +343,11 @@ class Sender:
             state.sequence.base_sequence = (state.sequence.base_sequence + len(records)) % 2**31
             return int(stored.base_offset)
 
-    def _fence(self, state: _Partition, batch: _Batch) -> None:
-        """Begins a new epoch, so that a batch that was given up cannot arrive after later ones."""
+    def _fence(self, state: _Partition, batch: _Batch) -> bool:
+        """Begins a new epoch, so that a batch that was given up cannot arrive after later ones.
+
+        Returns True if the partition certainly has no batch with the present sequence number.
+        """
         request = InitProducerRequest(
             topic=self._topic, partition=batch.partition, producer_id=state.sequence.producer_id
         )
@@ -345,12 +356,18 @@ class Sender:
         except OutcomeUnknownError as error:
             # Only the outcome of the fence is unknown. The records were not sent.
             raise UnavailableError(str(error), error.reason) from None
+        # If the fence was repeated, its response may describe an empty epoch in between.
+        is_absent: bool = (
+            begun.producer_epoch == state.sequence.producer_epoch + 1
+            and begun.fenced_end_sequence == state.sequence.base_sequence
+        )
         state.sequence = ProducerSequence(
             producer_id=begun.producer_id,
             producer_epoch=begun.producer_epoch,
             base_sequence=begun.next_sequence,
         )
         state.needs_fence = False
+        return is_absent
 
     def _call(self, request: ProduceRequest | InitProducerRequest, batch: _Batch) -> Any:
         timeout, began = self._delivery_timeout, batch.last_added_at
