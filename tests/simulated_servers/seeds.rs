@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, fmt, io, panic, thread};
 
 use anyhow::{Result, bail, ensure};
+use futures_util::future::LocalBoxFuture;
 use quipu_testing::rng::mix;
 use quipu_testing::{number_variable, seed, tls};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -51,6 +52,10 @@ macro_rules! simulated {
     };
 }
 
+/// The body of a test. With a generic type instead, each of the hundreds of tests would compile its
+/// own copy of the runtime and the logger, which takes minutes.
+type Scenario = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
+
 pub struct Seeds {
     /// The default number of seeds.
     pub count: u64,
@@ -62,6 +67,10 @@ impl Seeds {
     /// Runs a scenario with each seed, on all processors. Fails at the end if the scenario has
     /// panicked with any seed.
     pub fn run(&self, scenario: impl AsyncFnOnce() + Send + 'static) {
+        self.run_boxed(Box::new(|| Box::pin(async { scenario().await })));
+    }
+
+    fn run_boxed(&self, scenario: Scenario) {
         if let Some(seed) = number_variable(CHILD_SEED) {
             let _ = thread::spawn(move || simulate(seed, scenario)).join();
             unreachable!("a simulation ends the program");
@@ -148,7 +157,7 @@ fn run_child(test: &str, seed: u64) -> Result<Output> {
 }
 
 /// Runs a scenario in the calling thread, which must be new, and ends the program.
-fn simulate(seed: u64, scenario: impl AsyncFnOnce()) {
+fn simulate(seed: u64, scenario: Scenario) {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| kernel::halt(101, || print(panic))));
     let selected = env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
