@@ -29,6 +29,9 @@ RUN = os.environ["AMQP_RUN"]
 QUEUE = f"celery-{RUN}"
 WORKERS = [f"first@{RUN}", f"second@{RUN}"]
 WAIT_SECONDS = 40
+# After it has terminated a task, a worker forks a new process. That process closes the connection
+# on which the worker replies, so a reply can get lost. Later commands are repeated after this time.
+REPEAT_SECONDS = 5
 
 app = Celery("celery_tasks", broker=os.environ["AMQP_URL"], backend="rpc://")
 app.conf.update(
@@ -188,7 +191,8 @@ def workers_obey_commands(_events):
     expect("the registered tasks", ask("registered"), {worker: tasks for worker in WORKERS})
 
     def active():
-        return {worker: [task["name"] for task in tasks] for worker, tasks in ask("active").items()}
+        replies = ask("active", timeout=REPEAT_SECONDS)
+        return {worker: [task["name"] for task in tasks] for worker, tasks in replies.items()}
 
     results = [block.delay() for _ in WORKERS]
     wait_for("the active tasks", active, {worker: ["block"] for worker in WORKERS})
@@ -202,7 +206,11 @@ def workers_return_their_tasks_when_they_stop(events, processes):
     # A worker keeps a task unacknowledged until its countdown ends.
     for _ in WORKERS:
         add.apply_async((0, 0), countdown=3600)
-    wait_for("the scheduled tasks", lambda: sum(map(len, ask("scheduled").values())), 2)
+
+    def scheduled():
+        return sum(map(len, ask("scheduled", timeout=REPEAT_SECONDS).values()))
+
+    wait_for("the scheduled tasks", scheduled, 2)
     for name, process in zip(WORKERS, processes):
         stop_worker(name, process)
         expected = {"worker-online", "worker-heartbeat", "worker-offline"}
