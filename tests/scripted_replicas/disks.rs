@@ -464,7 +464,8 @@ fn a_segment_after_an_unknown_entry_has_no_checkpoint() {
     let leader = cluster.await_leader();
     let position = OriginPosition { log: LogId(Uuid::from_u128(9)), tip: Tip::EMPTY };
     let state = State::new().checkpoint();
-    let start = CopyStart { position, state, role_version: 1, common_end: 0 };
+    let start =
+        CopyStart { position, state, role_version: 1, common_end: 0, committed: Vec::new() };
     let mut tip = position.tip;
     let entries = (1..10).map(|index| {
         let unknown: &[u8] = b"\xfa\x07\x00";

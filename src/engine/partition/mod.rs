@@ -75,6 +75,7 @@ pub use self::handle::{
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
 pub use self::mirror::commits::CommitCheck;
+pub use self::mirror::interrupted::InterruptedTransactions;
 pub use self::mirror::origin::{
     LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part, select as select_records,
 };

@@ -494,7 +494,9 @@ impl Replica {
             return Some(Response::Rejected(Rejection::NotContinued));
         }
         let known = state.mirror().map(|mirror| mirror.position().log);
-        self.propose_copies(request_id, vec![start.to_entry(log_end, known)], group)
+        let mut entries = start.commit_entries(group.last_tip());
+        entries.push(start.to_entry(log_end, known));
+        self.propose_copies(request_id, entries, group)
     }
 
     /// Appends entries of the origin.

@@ -5,16 +5,18 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
 use quipu_client::{self as client, Client};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
 use quipu_engine::partition::{
-    CommitCheck, CopyError, CopyStart, Handle, LogEnd, OriginPosition, RequestError, decode_entry,
+    CommitCheck, CopyError, CopyStart, Handle, InterruptedTransactions, LogEnd, OriginPosition,
+    RequestError, decode_entry,
 };
 use quipu_engine::storage;
 use quipu_protocol::proto::v1::{
@@ -246,11 +248,15 @@ enum Failure {
     )]
     Diverged { from: u64, topic: String, partition: u32, link: String },
     #[error(
-        "the transaction at offset {offset} was open when the copy was interrupted, and the origin \
-         has deleted its outcome since; copy the topic again with `quipu topic delete {copy}` and \
-         `quipu link alter {link} --copy-again {topic}`"
+        "cannot confirm that the other cluster has the records of partition {partition} from \
+         offset {from} on, because the topic is compacted; save them with `quipu consume {topic} \
+         --partition {partition} --from {from} --until-end -o json > saved.json`, and store there \
+         only what is missing: an old record would replace a newer value of its key; then run \
+         here `quipu topic delete {topic}` and `quipu link alter {link} --copy-again {topic}`"
     )]
-    OutcomeDeleted { offset: u64, copy: String, topic: String, link: String },
+    NotComparable { from: u64, topic: String, partition: u32, link: String },
+    #[error("the new leader of the origin has entries that the former leader had deleted")]
+    NotDeleted,
 }
 
 impl Failure {
@@ -270,10 +276,12 @@ impl Failure {
             Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
                 MirrorState::Incompatible
             }
-            Self::Diverged { .. } | Self::OutcomeDeleted { .. } => MirrorState::Diverged,
-            Self::Partition(_) | Self::NotCommitted | Self::Closed | Self::Metadata(_) => {
-                MirrorState::Connecting
-            }
+            Self::Diverged { .. } | Self::NotComparable { .. } => MirrorState::Diverged,
+            Self::Partition(_)
+            | Self::NotCommitted
+            | Self::Closed
+            | Self::NotDeleted
+            | Self::Metadata(_) => MirrorState::Connecting,
         }
     }
 
@@ -283,8 +291,8 @@ impl Failure {
             Self::Origin(error) => error.reason(),
             Self::Partition(error) => Error::from(error.clone()).detail().reason(),
             Self::Metadata(error) => error.detail().reason(),
-            Self::Diverged { .. } | Self::OutcomeDeleted { .. } => ErrorReason::Diverged,
-            Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed => {
+            Self::Diverged { .. } | Self::NotComparable { .. } => ErrorReason::Diverged,
+            Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed | Self::NotDeleted => {
                 ErrorReason::Unspecified
             }
         };
@@ -320,7 +328,7 @@ impl Copy {
             tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
             let failed = (failure.state(), failure.detail());
             let is_lasting =
-                matches!(failure, Failure::Diverged { .. } | Failure::OutcomeDeleted { .. });
+                matches!(failure, Failure::Diverged { .. } | Failure::NotComparable { .. });
             self.context.copies().update(log, |status| {
                 status.is_open = false;
                 status.failure = Some(failed);
@@ -398,12 +406,27 @@ impl Copy {
             if !pause.is_zero() {
                 sleep(pause).await;
             }
-            if let Some(start) = response.start {
+            if let Some(piece) = response.start {
+                state.extend_from_slice(&piece.state);
+                if !piece.is_complete {
+                    continue;
+                }
                 // The start must follow all entries before it.
                 while let Some(copied) = in_flight.next().await {
                     self.note_copied(copied?);
                 }
-                position = self.start(start, &mut state, position, log_end).await?.or(position);
+                let common_end = position.map_or(log_end, |position| position.tip.end_offset);
+                let mut start = self.decode_start(&piece, state.split().freeze(), common_end)?;
+                let interrupted = self.find_interrupted(position, piece.log_start_offset).await?;
+                if let Some(offsets) = interrupted.offsets() {
+                    // The unread data of this stream could block another one on its connection.
+                    drop(responses);
+                    start.committed = self.find_committed(interrupted, offsets).await?;
+                    self.start(start, position, piece.log_start_offset).await?;
+                    (responses, position) = self.open(log_end).await?;
+                    continue;
+                }
+                position = Some(self.start(start, position, piece.log_start_offset).await?);
             }
             if response.entries.is_empty() {
                 continue;
@@ -424,36 +447,31 @@ impl Copy {
         }
     }
 
-    /// Collects the pieces of a state. Starts the copy after the last one, and returns its
-    /// position. `common_end` is the end of the records that the log had before.
+    /// Decodes a start from its last piece and the state of all pieces. `common_end` is the end of
+    /// the records that the local log has before the start.
+    fn decode_start(
+        &self,
+        piece: &PullStart,
+        state: Bytes,
+        common_end: u64,
+    ) -> Result<CopyStart, CopyError> {
+        let start = CopyStart::new(position_of(piece)?, state);
+        CopyStart { role_version: self.job.role_version, common_end, ..start }.check()
+    }
+
+    /// Appends a start to a copy at the position `before`, and returns the new position.
     async fn start(
         &self,
-        piece: PullStart,
-        state: &mut BytesMut,
+        start: CopyStart,
         before: Option<OriginPosition>,
-        common_end: u64,
-    ) -> Result<Option<OriginPosition>, Failure> {
-        state.extend_from_slice(&piece.state);
-        if !piece.is_complete {
-            return Ok(None);
-        }
-        let position = OriginPosition::from_bytes(&piece.position);
-        let position = position.ok_or(CopyError::Damaged("a position is invalid".to_owned()))?;
-        let start = CopyStart {
-            position,
-            state: state.split().freeze(),
-            role_version: self.job.role_version,
-            common_end,
-        };
-        let start = start.check()?;
-        if before.is_some_and(|before| !before.is_after_records()) {
-            self.check_transactions(piece.log_start_offset)?;
-        }
+        origin_log_start: u64,
+    ) -> Result<OriginPosition, Failure> {
+        let position = start.position;
         // A start in the middle of a copy skips the records that the origin has deleted before they
         // were copied. The gap is recorded before the start, so that no consumer skips it silently.
         let start_offset = position.tip.end_offset;
         let first_offset = before.map_or(start_offset, |before| before.tip.end_offset);
-        let end_offset = start_offset.min(piece.log_start_offset);
+        let end_offset = start_offset.min(origin_log_start);
         let missed = end_offset.saturating_sub(first_offset);
         if missed > 0 {
             let (topic, partition) = topic_of(self.job.handle.log()).expect("a copy has a topic");
@@ -473,25 +491,66 @@ impl Copy {
             self.context.copies().count(&self.job.link.name, 0, missed);
         }
         self.note_copied(position);
-        Ok(Some(position))
+        Ok(position)
     }
 
-    /// Checks that the copy can skip entries that the origin has deleted, usually by compaction.
-    ///
-    /// DURABILITY: these entries can have committed a transaction that is open in the copy. The
-    /// copy would treat the transaction as aborted, and hide records that the origin still has.
-    fn check_transactions(&self, origin_log_start: u64) -> Result<(), Failure> {
-        let status = self.job.handle.status();
-        // The records of open transactions lie between the high watermark and the committed end.
-        if status.high_watermark.max(origin_log_start) >= status.committed_end {
-            return Ok(());
+    /// Returns the transactions that are open at `position`, after which the origin has deleted
+    /// entries. Ignores the records that retention has deleted in the origin.
+    async fn find_interrupted(
+        &self,
+        position: Option<OriginPosition>,
+        origin_log_start: u64,
+    ) -> Result<InterruptedTransactions, Failure> {
+        let Some(position) = position else { return Ok(InterruptedTransactions::default()) };
+        if position.is_after_records() {
+            // The start before the compacted records has ended all transactions.
+            return Ok(InterruptedTransactions::default());
         }
-        Err(Failure::OutcomeDeleted {
-            offset: status.high_watermark,
-            copy: self.job.link.copy_name(&self.job.topic),
-            topic: self.job.topic.clone(),
-            link: self.job.link.name.clone(),
-        })
+        let reader = self.job.handle.reader().clone();
+        if reader.log_end_offset() < position.tip.end_offset {
+            return Err(Failure::NotCommitted);
+        }
+        // The first open transaction begins at the high watermark.
+        let offset = self.job.handle.status().high_watermark.max(origin_log_start);
+        let read = spawn_blocking(move || InterruptedTransactions::find(&reader, offset));
+        Ok(read.await.expect("reading headers does not panic")?)
+    }
+
+    /// Reads the origin's compacted records at `offsets`, and returns the producers whose
+    /// interrupted transactions have committed.
+    ///
+    /// DURABILITY: the next start aborts all other transactions. So this function fails unless it
+    /// has seen all records, or else the copy would hide records that the origin still has.
+    async fn find_committed(
+        &self,
+        mut interrupted: InterruptedTransactions,
+        offsets: Range<u64>,
+    ) -> Result<Vec<u64>, Failure> {
+        let origin = log_of(self.job.topic_id.into(), self.job.partition);
+        let position = OriginPosition::after_records(origin, offsets.start);
+        let deleted_before = self.job.handle.copied_deletions().await?;
+        // With this end, the origin fails if it may have removed a tombstone of the transactions.
+        let end = LogEnd { offset: offsets.end, ..LogEnd::default() };
+        let request = PullRequest { deleted_before, ..self.request(Some(position), Some(end)) };
+        let mut responses = self.client.pull(request).await?;
+        let mut next_offset = offsets.start;
+        while next_offset < offsets.end {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            if let Some(piece) = response.start {
+                // The origin has no further records before its start.
+                next_offset = position_of(&piece)?.tip.end_offset;
+            }
+            for entry in response.entries {
+                let entry = decode_entry(&entry.header, entry.payload)?;
+                if !entry.header.is_compacted() {
+                    // The next attempt can copy the ends of the transactions from that leader.
+                    return Err(Failure::NotDeleted);
+                }
+                interrupted.note(&entry)?;
+                next_offset = entry.header.end_offset();
+            }
+        }
+        Ok(interrupted.into_committed())
     }
 
     /// Builds a request for the origin's log. The origin continues after `position` in its own log,
@@ -589,12 +648,16 @@ impl Copy {
     }
 
     fn diverged(&self, from: u64) -> Failure {
-        Failure::Diverged {
-            from,
-            topic: self.job.topic.clone(),
-            partition: self.job.partition,
-            link: self.job.link.name.clone(),
+        let topic = self.job.topic.clone();
+        let partition = self.job.partition;
+        let link = self.job.link.name.clone();
+        let state = self.context.node().state();
+        let local = topic_of(self.job.handle.log()).and_then(|(id, _)| state.topic(id));
+        if local.is_some_and(Topic::is_compacted) {
+            // Compaction merges batches, so logs with the same history can look different.
+            return Failure::NotComparable { from, topic, partition, link };
         }
+        Failure::Diverged { from, topic, partition, link }
     }
 
     fn note_copied(&self, position: OriginPosition) {
@@ -632,4 +695,10 @@ impl Copy {
         });
         received_bytes
     }
+}
+
+/// Returns the position that the entries after a start follow.
+fn position_of(start: &PullStart) -> Result<OriginPosition, CopyError> {
+    OriginPosition::from_bytes(&start.position)
+        .ok_or_else(|| CopyError::Damaged("a position is invalid".to_owned()))
 }

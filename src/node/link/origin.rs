@@ -186,6 +186,9 @@ struct PullStream {
     phase: Phase,
     /// See [`api::PullRequest`].
     deleted_before: u64,
+    /// The end of the receiver's records if the request names it, or else 0. It lies after
+    /// `position` if the receiver reads records again.
+    receiver_end: u64,
     topic: String,
     lifetime: Lifetime,
 }
@@ -243,6 +246,7 @@ impl PullStream {
             position,
             phase,
             deleted_before,
+            receiver_end: end.as_ref().map_or(0, |end| end.offset),
             topic: topic.clone(),
             lifetime,
         };
@@ -304,7 +308,8 @@ impl PullStream {
         // would keep the deleted key forever. Compaction can have removed the tombstone during the
         // read, so this check comes after the read.
         let deleted_before = self.handle.compaction().await?.deleted_before;
-        if end > log_start && deleted_before > end.max(self.deleted_before) {
+        let has_records = end.max(self.receiver_end) > log_start;
+        if has_records && deleted_before > end.max(self.deleted_before) {
             let partition = topic_of(log).map_or(0, |(_, partition)| partition);
             return Err(Error::Diverged { topic: self.topic.clone(), partition });
         }

@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::kafka::transactions::Producer;
 use crate::links::faults::has_state;
 use crate::links::owners::promote;
-use crate::links::{link_to, pause, produce, wait_for_link};
+use crate::links::{link_to, pause, produce, records, wait_for_link};
 
 const TOPIC: &str = "prices";
 const KEYS: u32 = 20;
@@ -197,29 +197,50 @@ async fn a_copy_that_was_forgotten_does_not_continue_without_deletions() {
     wait_for_link(&clusters.client(1), "the copy continues", has_diverged).await;
 }
 
-/// The copy would hide the records of the transaction, although the origin has committed them.
+/// A transaction is open when the link is paused. Then the origin ends the transaction, and deletes
+/// the entry with that end.
 #[apply(simulated)]
-async fn a_copy_does_not_continue_without_the_end_of_a_transaction() {
+async fn a_copy_finds_the_outcome_that_compaction_has_deleted() {
     let mut clusters = Clusters::start().await;
     let origin = clusters.client(0);
     let copy = clusters.client(1);
-    // The record of the transaction has no key, so compaction begins later.
-    let topic = compacted("orders").config("cleanup.policy", "delete");
-    origin.create_topic(topic.partitions(1)).await.unwrap();
-    let mut producer = Producer::start(&clusters.nodes[0].addresses(), 600_000).await;
-    producer.write("paid").await;
+    let set_policy = async |policy: &str| {
+        let config = [("cleanup.policy".to_owned(), policy.to_owned())].into();
+        origin.alter_topic("orders", config, Vec::new()).await.unwrap();
+    };
+    origin.create_topic(compacted("orders").partitions(1)).await.unwrap();
     copy.create_link(link_to(&clusters.nodes[0], &["orders"])).await.unwrap();
-    wait_for_link(&copy, "not copied", has_state("orders", MirrorState::Live, 1)).await;
-    copy.alter_link(pause(true)).await.unwrap();
-    wait_for_link(&copy, "running", super::is_paused).await;
+    let mut producer = Producer::start(&clusters.nodes[0].addresses(), 600_000).await;
 
-    assert_eq!(producer.end(true).await, 0);
-    let policy = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
-    origin.alter_topic("orders", policy, Vec::new()).await.unwrap();
-    for _ in 0..ROUND {
-        produce(&origin, "orders", 0..1).await;
+    let mut expected = Vec::new();
+    let mut end = 0;
+    for (value, is_committed) in [("paid", true), ("cancelled", false), ("shipped", true)] {
+        // A compacted topic would refuse the record of the transaction, which has no key.
+        set_policy("delete").await;
+        producer.write(value).await;
+        end += 1;
+        wait_for_link(&copy, value, has_state("orders", MirrorState::Live, end.into())).await;
+        copy.alter_link(pause(true)).await.unwrap();
+        wait_for_link(&copy, "running", super::is_paused).await;
+
+        assert_eq!(producer.end(is_committed).await, 0);
+        if is_committed {
+            expected.push(value.to_owned());
+        }
+        set_policy("compact").await;
+        for _ in 0..ROUND {
+            produce(&origin, "orders", end..end + 1).await;
+            expected.push(end.to_string());
+            end += 1;
+        }
+        clusters.wait_for_deletion("orders", end.into()).await;
+        copy.alter_link(pause(false)).await.unwrap();
+        wait_for_link(&copy, "stopped", has_state("orders", MirrorState::Live, end.into())).await;
+
+        clusters.nodes[1].node(1).kill();
+        clusters.nodes[1].node(1).start();
+        let copied = records(&copy, "orders", expected.len()).await;
+        let values: Vec<_> = copied.into_iter().map(|record| record.value.unwrap()).collect();
+        assert_eq!(values, expected);
     }
-    clusters.wait_for_deletion("orders", ROUND.into()).await;
-    copy.alter_link(pause(false)).await.unwrap();
-    wait_for_link(&copy, "the copy continues", has_state("orders", MirrorState::Diverged, 1)).await;
 }

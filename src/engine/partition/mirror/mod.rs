@@ -12,6 +12,9 @@
 //! were copied. All other entries are local, such as membership changes and offset commits of local
 //! groups. They have no records, so all offsets are those of the origin.
 //!
+//! A start after deleted entries aborts all open transactions. So a *commit* precedes that start
+//! for each transaction that the deleted entries have committed: see [`interrupted`].
+//!
 //! The state of a mirror includes the state of the origin after the last copied entry. Both
 //! clusters compute it with the same function from the same entries. So records, the position of
 //! the copy, producers and group offsets are always durable together.
@@ -20,12 +23,14 @@
 //! 0 u8 1, start    1 u64 role version   9 u64 log end offset of the mirror   17 position
 //!                  69.. checkpoint of the origin
 //! 0 u8 2, entry    1 [u8; 80] header                    81.. payload
+//! 0 u8 3, commit   (the header of the entry names the producer)
 //!
 //! position: [u8; 16] log id   u64 index   u64 term   u64 end offset
 //!           i64 append time, ms   u32 chain
 //! ```
 
 pub(super) mod commits;
+pub(super) mod interrupted;
 pub(super) mod origin;
 pub(super) mod role;
 
@@ -45,6 +50,7 @@ use crate::storage::{
 
 const START: u8 = 1;
 const ENTRY: u8 = 2;
+const COMMIT: u8 = 3;
 /// Length of an encoded [`OriginPosition`].
 pub(super) const POSITION_BYTES: usize = 52;
 /// Maximum size of the state of an origin.
@@ -168,16 +174,37 @@ pub struct CopyStart {
     /// Offset after the last record that both logs have. The origin can have deleted records after
     /// it.
     pub common_end: u64,
+    /// The producers whose transactions are open at `common_end`, and whose commits the origin has
+    /// deleted.
+    pub committed: Vec<u64>,
 }
 
 impl CopyStart {
+    /// Creates the start of a copy that has all records before `position`.
+    pub fn new(position: OriginPosition, state: Bytes) -> Self {
+        let common_end = position.tip.end_offset;
+        Self { position, state, role_version: 0, common_end, committed: Vec::new() }
+    }
+
     /// Creates the start of a copy that gets compacted records first, from `offset` on. Tombstones
     /// before `deleted_before` are missing among them.
     pub fn before_records(log: LogId, offset: u64, deleted_before: u64) -> Self {
         let compaction = Compact { deleted_before, ..Compact::default() };
         let state = State { compaction, ..State::new() }.checkpoint();
-        let position = OriginPosition::after_records(log, offset);
-        Self { position, state, role_version: 0, common_end: offset }
+        Self::new(OriginPosition::after_records(log, offset), state)
+    }
+
+    /// Creates the entries that precede the start, and that commit the transactions of `committed`.
+    /// `last` is the end of the mirror's log.
+    pub(super) fn commit_entries(&self, last: Tip) -> Vec<Entry> {
+        let mut entries = Vec::with_capacity(self.committed.len());
+        for producer_id in &self.committed {
+            let mut entry = origin_entry(Bytes::from_static(&[COMMIT]));
+            entry.header.producer_id = *producer_id;
+            entry.header.flags = TRANSACTIONAL;
+            entries.push(entry.at_time(last.append_time_ms).with_records(last.end_offset, 0));
+        }
+        entries
     }
 
     /// Creates the entry of a mirror whose log ends at `log_end`. `known` is the log that it has
@@ -288,6 +315,7 @@ pub(super) fn level_of(entry: &Entry) -> Result<Level, CommandError> {
         match Payload::decode(payload)? {
             Payload::Start { state, .. } => return Ok(level.max(origin_state(state)?.level())),
             Payload::Entry(copied, rest) => (header, payload) = (copied, rest),
+            Payload::Commit => return Ok(level),
         }
         level = level.max(header.level());
     }
@@ -334,6 +362,7 @@ fn origin_entry(payload: Bytes) -> Entry {
 enum Payload<'a> {
     Start { role_version: u64, log_end: u64, position: OriginPosition, state: &'a [u8] },
     Entry(EntryHeader, &'a [u8]),
+    Commit,
 }
 
 impl<'a> Payload<'a> {
@@ -357,6 +386,7 @@ impl<'a> Payload<'a> {
                 });
                 Ok(Self::Entry(header?, bytes))
             }
+            COMMIT => Ok(Self::Commit),
             found => Err(CommandError::UnknownFormat { found }),
         }
     }
@@ -409,6 +439,10 @@ impl State {
         let next_offset = start.position.tip.end_offset;
         if next_offset < log_end {
             // The copy would repeat offsets that the log has already.
+            return false;
+        }
+        if !start.committed.is_empty() && start.common_end != log_end {
+            // DURABILITY: the log has got more records, which can be those of later transactions.
             return false;
         }
         if let Some(position) = self.mirror().map(Mirror::position)
@@ -464,6 +498,9 @@ impl State {
                 };
                 self.mirror = Some(Box::new(Mirror { position, state }));
             }
+            // Readers find the outcome in the header. The state gets it with the next checkpoint
+            // of the origin.
+            Payload::Commit => {}
             Payload::Entry(copied, payload) => {
                 let mirror = self.mirror.as_mut().ok_or(Rejection::NotContinued)?;
                 mirror.position.after(&copied)?;

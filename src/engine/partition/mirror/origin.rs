@@ -24,12 +24,7 @@ const READ_BYTES: usize = 1 << 20;
 /// As [`LogReader::checkpoint_before`].
 pub fn copy_start(reader: &LogReader, log: LogId) -> storage::Result<Option<CopyStart>> {
     let base = read_base(reader)?;
-    Ok(base.map(|base| CopyStart {
-        position: OriginPosition { log, tip: base.tip },
-        state: base.state,
-        role_version: 0,
-        common_end: base.tip.end_offset,
-    }))
+    Ok(base.map(|base| CopyStart::new(OriginPosition { log, tip: base.tip }, base.state)))
 }
 
 /// The next part of a log for a copy that lacks deleted entries.
@@ -210,9 +205,7 @@ pub(in crate::partition) fn copy_start_after(
             tip = entry.header.tip();
         }
     }
-    let position = OriginPosition { log, tip };
-    let common_end = tip.end_offset;
-    Ok(Some(CopyStart { position, state: state.checkpoint(), role_version: 0, common_end }))
+    Ok(Some(CopyStart::new(OriginPosition { log, tip }, state.checkpoint())))
 }
 
 /// Returns true if a log has the entry of this position up to `last_index`, or has deleted it with

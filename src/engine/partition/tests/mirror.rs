@@ -48,12 +48,7 @@ impl Origin {
     }
 
     fn start_at(&self, n: usize) -> CopyStart {
-        CopyStart {
-            position: self.positions[n],
-            state: self.states[n].checkpoint(),
-            role_version: 0,
-            common_end: self.positions[n].tip.end_offset,
-        }
+        CopyStart::new(self.positions[n], self.states[n].checkpoint())
     }
 }
 
@@ -249,7 +244,13 @@ fn an_entry_of_a_newer_version_is_not_copied() {
     let crc = crc32fast::hash(&checkpoint);
     checkpoint.extend_from_slice(&crc.to_le_bytes());
     let position = OriginPosition { log: ORIGIN, tip: Tip::EMPTY };
-    let start = CopyStart { position, state: checkpoint.into(), role_version: 0, common_end: 0 };
+    let start = CopyStart {
+        position,
+        state: checkpoint.into(),
+        role_version: 0,
+        common_end: 0,
+        committed: Vec::new(),
+    };
     assert!(matches!(start.clone().check(), Err(CopyError::Incompatible(_))));
     // The origin may have copied them itself.
     for mut entry in [unknown, start.to_entry(0, None)] {
@@ -348,7 +349,13 @@ fn a_copy_of_a_mirror_takes_over_the_producers_of_the_first_log() {
     };
     let state = middle.state.checkpoint();
     let mut last = TestMirror::new();
-    last.start(&CopyStart { position, state, role_version: 1, common_end: 0 });
+    last.start(&CopyStart {
+        position,
+        state,
+        role_version: 1,
+        common_end: 0,
+        committed: Vec::new(),
+    });
     last.append(set_role(2, None));
     assert_eq!(last.state.producers(), first.states[2].producers());
 }

@@ -211,6 +211,7 @@ impl Sink for Target<'_> {
             state,
             role_version: RESTORING_ROLE,
             common_end: 0,
+            committed: Vec::new(),
         };
         let start = start.check().map_err(|error| Error::Precondition(error.to_string()))?;
         Ok(self.handle.start_copy(start).await?)

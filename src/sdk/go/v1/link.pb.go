@@ -2752,6 +2752,7 @@ type PullRequest struct {
 	After []byte `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
 	// The end of the receiver's log, if it has records that are not from this log. The response
 	// continues there if both logs have the same records.
+	// Together with `after`, the offset only says that the receiver has records up to there.
 	End *LogEnd `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
 	// Records that delete their key can be missing in the copy before this offset, because the origin
 	// had deleted them.
