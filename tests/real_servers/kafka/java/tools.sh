@@ -20,8 +20,9 @@ run consumer.group.ConsumerGroupCommand --describe --group billing |
 run GroupsCommand --list | awk '/billing/ { print $1, $2 }'
 run ConfigCommand --alter --entity-type topics --entity-name orders \
     --add-config retention.ms=7200000
+# The line has the setting once more among its synonyms.
 run ConfigCommand --describe --entity-type topics --entity-name orders |
-    grep -o 'retention.ms=[0-9]*'
+    awk '/synonyms=.*retention.ms=/ { print $1 }'
 run LogDirsCommand --describe --topic-list orders | grep -oE 'from brokers .*'
 run VerifiableProducer --topic orders --max-messages 1000 --throughput -1 |
     awk -F '[:,]' '/tool_data/ { print "stored", $8 }'
