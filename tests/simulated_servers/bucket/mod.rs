@@ -43,7 +43,7 @@ pub fn configure(config: &mut ServerConfig) {
     config.limits.bucket.object_interval = Duration::from_secs(5);
 }
 
-async fn start_cluster(nodes: u64) -> Cluster {
+pub async fn start_cluster(nodes: u64) -> Cluster {
     Cluster::start_with(nodes, |config| {
         configure(config);
         config.storage.segment_bytes = 32 << 10;

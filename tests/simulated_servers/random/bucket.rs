@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use quipu::proto::v1::SetBucketRequest;
+use quipu::proto::v1::{DescribeBucketRequest, RestoreRequest, SetBucketRequest};
 use quipu::types::now_ms;
 use quipu_testing::wait_for;
 use quipu_testing::workloads::clients::{Shared, TOPIC};
@@ -16,7 +16,8 @@ use tokio::time::sleep;
 use super::Run;
 use super::faults::{COMMON, Fault, WITH_THREE_REPLICAS};
 use crate::bucket::store::{Store, URL};
-use crate::bucket::{Content, content, restore_copy, wait_for_backup};
+use crate::bucket::{Content, content, restore, start_cluster, wait_for_backup};
+use crate::cluster::Cluster;
 use crate::kernel;
 use crate::node::Node;
 
@@ -53,6 +54,21 @@ pub async fn run() -> Result<()> {
         assert_eq!(transfers::sum(&client).await?, 0);
     }
     Ok(())
+}
+
+/// Starts a cluster with the topics of a time. Only the topic of [`Fault::TopicChurn`] may have a
+/// loss, because that topic can be deleted while the store accepts no upload.
+async fn restore_copy(time_ms: i64) -> Cluster {
+    let copy = start_cluster(1).await;
+    let client = copy.client();
+    let url = URL.to_owned();
+    let request =
+        RestoreRequest { url, time_ms, is_copy: true, is_partial: true, ..Default::default() };
+    restore(&client, request).await;
+    let bucket = client.call(DescribeBucketRequest::default()).await.unwrap().bucket.unwrap();
+    let losses = bucket.last_restore.unwrap().losses;
+    assert!(losses.iter().all(|loss| loss.starts_with("churn/")), "{losses:?}");
+    copy
 }
 
 /// Lets the store fail from time to time, and makes the disks drop the uploaded records of all
