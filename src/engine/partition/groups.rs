@@ -263,6 +263,21 @@ impl Groups {
         }
     }
 
+    /// Returns the time until a queue needs a tick: see [`Queue::tick_wait_ms`]. On a mirror,
+    /// `origin` has the groups of the origin.
+    pub(super) fn tick_wait_ms(
+        &self,
+        queue: &GroupId,
+        origin: Option<&Self>,
+        leader: LeaderTime,
+    ) -> Option<u64> {
+        if origin.is_some_and(|origin| origin.by_id.contains_key(queue)) {
+            // The queue has moved there, so this partition would reject each tick.
+            return None;
+        }
+        self.queues.get(queue)?.tick_wait_ms(leader)
+    }
+
     pub(super) fn scan_start(&self, queue: &QueueRef, log_start: u64) -> ScanStart {
         let known = self.queues.get(&queue.group);
         ScanStart {

@@ -526,10 +526,10 @@ impl Handle {
         self.read(role).await
     }
 
-    /// Returns the time until a queue has a record for a call of a worker, unless new ones arrive
-    /// earlier. Returns `None` if none waits.
+    /// Returns zero if a queue has a record for a call of a worker. Otherwise, returns the time
+    /// after which the call must ask again, or `None` if only a new entry can change the answer.
     ///
-    /// Cancel safe: changes nothing.
+    /// Cancel safe: stores at most the time of the queue.
     ///
     /// # Errors
     /// [`RequestError`].

@@ -16,7 +16,7 @@ use super::groups::{QueueCall, QueueRef};
 use super::mirror::{CopyStart, Mirror, OriginPosition, copy_of, level_of};
 use super::producers::{AppendDecision, AppendResult, ProducerBatchId, UncommittedBatches};
 use super::queue::LeaderTime;
-use super::queue::command::{LeaseRecords, Leased, Upcoming};
+use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement, Upcoming};
 use super::state::{Applied, Effect, State};
 use super::transaction::EndTransaction;
 use super::transaction::coordinator::{Ask, Coordinate, Step};
@@ -73,7 +73,8 @@ pub enum Request {
     },
     /// Return the high watermark, confirmed by a quorum.
     ReadIndex,
-    /// Return the time until a queue has a record for a call of a worker.
+    /// Return the time after which a call of a worker must ask again, or 0 if the queue has a
+    /// record for the call.
     QueueWait(QueueCall),
     /// Return the position in the log of the origin, after the last entry of the log.
     OriginPosition,
@@ -393,6 +394,32 @@ impl Replica {
             None => &self.state,
         };
         state.groups().queue_wait_ms(call, state.log_start()..log_end, time)
+    }
+
+    /// Stores the time of a queue in the log if a tick is due. Otherwise, returns the time until
+    /// the next tick.
+    fn tick(&mut self, queue: GroupId, group: &mut Group, now: Clock) -> Option<u64> {
+        let leader_state = leading(&mut self.leader_state, group)?;
+        let state = leader_state.uncommitted.tip();
+        if state.role().seal.is_some() {
+            // DURABILITY: the other cluster has all entries up to the seal, and no later ones.
+            return None;
+        }
+        let origin = state.mirror().map(|mirror| mirror.state().groups());
+        let wait_ms = state.groups().tick_wait_ms(&queue, origin, leader_time(group, now))?;
+        if wait_ms > 0 {
+            return Some(wait_ms);
+        }
+        let tick = Command::SettleRecords(SettleRecords {
+            group: queue,
+            settlement: Some(Settlement::Extend(0)),
+            leader_ms: now.monotonic_ms,
+            ..SettleRecords::default()
+        });
+        // The commit wakes the workers, which then ask again. Without the tick, a lease can only
+        // become longer, so a failure needs no handling.
+        let _ = propose(leader_state, proposal(Kind::Control, tick.to_payload()), group, now);
+        None
     }
 
     /// Returns true if the end of a transaction needs no entry, because the log has it, or the
@@ -753,7 +780,9 @@ impl StateMachine for Replica {
             }
             Request::ReadIndex => self.read_index(request_id, group),
             Request::QueueWait(call) => {
-                Some(Response::QueueWait(self.queue_wait_ms(&call, group, now)))
+                let tick_ms = self.tick(call.queue.group, group, now);
+                let wait_ms = self.queue_wait_ms(&call, group, now);
+                Some(Response::QueueWait(wait_ms.into_iter().chain(tick_ms).min()))
             }
         };
         let response = match response {

@@ -134,6 +134,30 @@ async fn a_repeated_call_without_a_wait_gets_its_records_from_a_new_leader() {
     assert_eq!((lost.len(), again.unwrap().deliveries), (1, lost));
 }
 
+/// No leader lasts as long as the lease, and no other record makes a leader store the time.
+#[apply(simulated)]
+async fn a_lease_ends_although_the_leader_keeps_changing() {
+    let (_nodes, client) = start(3, 1).await;
+    send(&client, 0..1).await;
+    let started = tokio::time::Instant::now();
+    receive(&client, 1, 60_000).await;
+    let wait = async {
+        let call = ReceiveRequest { group: QUEUE.to_owned(), ..Default::default() };
+        while client.call(call.clone()).await.unwrap().deliveries.is_empty() {}
+    };
+    let change_leaders = async {
+        for _ in 0..6 {
+            tokio::time::sleep(Duration::from_secs(25)).await;
+            let next = leader(&client, TOPIC, 0).await % 3 + 1;
+            client.transfer_leadership(TOPIC, 0, next).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = wait => assert!(started.elapsed() >= Duration::from_secs(60)),
+        () = change_leaders => panic!("the lease has not ended"),
+    }
+}
+
 /// Sends and processes large records. A segment has room for 4 of them.
 async fn process_three_segments(client: &Client) {
     let large = "x".repeat(256 << 10);

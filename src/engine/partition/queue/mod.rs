@@ -33,6 +33,10 @@
 //! by the difference between two commands of the same leader. While the leader changes, it stands
 //! still, so a lease can become longer but not shorter. Only delivery times depend on the clock of
 //! the leader.
+//!
+//! A new leader continues at the time of the last command. In a quiet queue, each change of the
+//! leader would therefore start a lease again. So while workers wait, the leader stores the time
+//! with a command that changes nothing else: a *tick*.
 
 mod breaker;
 pub(super) mod by_group;
@@ -74,6 +78,10 @@ pub const TOO_LONG: &str = "maxlen";
 /// Delay after the first failure of a record. It doubles with each further one.
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 10 * 60 * 1_000;
+/// Time between the last command and a tick. Within these limits, it is a fifth of the time until
+/// the next record is due.
+const TICK_MS_MIN: u64 = 1_000;
+const TICK_MS_MAX: u64 = 60_000;
 
 /// The number of records of a queue in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -311,6 +319,19 @@ impl Queue {
         let last_ms = if is_same { self.state.leader_ms } else { 0 };
         self.state.leader_epoch = leader.epoch;
         self.state.leader_ms = leader.monotonic_ms.max(last_ms);
+    }
+
+    /// Returns the time until the next tick. Returns `None` if the queue needs no tick.
+    pub(super) fn tick_wait_ms(&self, leader: LeaderTime) -> Option<u64> {
+        let (due_ms, _) = self.open.first_due()?;
+        let now_ms = self.time_at(leader);
+        if due_ms <= now_ms {
+            // The next lease stores the time.
+            return None;
+        }
+        let stored_ms = self.state.now_ms;
+        let interval_ms = ((due_ms - stored_ms) / 5).clamp(TICK_MS_MIN, TICK_MS_MAX);
+        Some(interval_ms.saturating_sub(now_ms - stored_ms))
     }
 
     /// Makes records due whose delivery time has come.
