@@ -418,7 +418,8 @@ impl Replica {
         });
         // The commit wakes the workers, which then ask again. Without the tick, a lease can only
         // become longer, so a failure needs no handling.
-        let _ = propose(leader_state, proposal(Kind::Control, tick.to_payload()), group, now);
+        let _proposed =
+            propose(leader_state, proposal(Kind::Control, tick.to_payload()), group, now);
         None
     }
 
