@@ -89,9 +89,11 @@ impl Snapshot {
                 ..found
             };
             if has_filter {
-                // The queue looks for matching records in the background, at any time.
+                // The queue looks for matching records in the background, at any time. This scan
+                // also moves the queue past deleted records.
                 offset.next_offset = 0;
                 offset.lag = 0;
+                offset.skipped_records = 0;
             }
             self.add(&subject, &format!("offset of {name}"), offset);
         }
