@@ -230,6 +230,20 @@ async fn leadership_can_be_transferred_and_replicas_removed() {
     wait_for_values(cluster.leader(0), 10);
 }
 
+/// Each wait on a stopped replica ends at once. A fetch that took the replica for the leader would
+/// read and wait in a busy loop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_has_stopped_is_not_the_leader() {
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let former = cluster.leader(0);
+    for node in [1, 2, 3].map(NodeId) {
+        cluster.host(node).stop();
+    }
+    assert_eq!(former.wait_for_offset(0).await, 0);
+    assert!(!former.is_leader());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_full_disk_returns_only_written_entries() {
     let disks = [SimFs::new(), SimFs::new(), SimFs::new()];

@@ -602,7 +602,7 @@ impl Handle {
     /// Returns true if the replica is the leader and accepts appends.
     pub fn is_leader(&self) -> bool {
         let status = self.status();
-        status.role == Role::Leader && status.is_writable && !self.is_blocked()
+        status.role == Role::Leader && status.is_writable && self.is_running() && !self.is_blocked()
     }
 
     /// Returns the records that are committed now.
@@ -632,6 +632,12 @@ impl Handle {
         let archived = self.archive().await?.map(|archive| archive.archived());
         let status = ReplicaStatus { archived, ..self.status() };
         Ok(CommittedLog { status, ..self.committed() }.log_start_with(disk_start))
+    }
+
+    /// Returns false if the replica has stopped, for example after a failure of the disk. Its
+    /// status is then outdated.
+    pub fn is_running(&self) -> bool {
+        self.replica.published.has_changed().is_ok()
     }
 
     /// Returns true if the disk hangs and blocks the replica. Its status is then outdated.

@@ -110,9 +110,9 @@ pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -
 
 /// Returns true if a replica can serve a read from `offset` now.
 pub(super) fn has_offset(replica: &Handle, offset: i64) -> bool {
-    let is_running = replica.watch().has_changed().is_ok();
     let Ok(offset) = u64::try_from(offset) else { return false };
-    is_running && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
+    replica.is_running()
+        && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
 }
 
 fn health<'a>(
