@@ -30,6 +30,8 @@ const REPORT_START_AFTER: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest wait for a connection, after which the next server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for the threads of a finished command. A DNS lookup can block for much longer.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The value of --ca for the certificates of the operating system.
 pub(super) const SYSTEM_AUTHORITIES: &str = "system";
 /// The beginnings of tokens. Any other value of --token is the path of a file.
@@ -185,7 +187,9 @@ impl Args {
                 Err(error) => Err(explain_failure(&used, error).await),
             }
         });
-        runtime.shutdown_background();
+        // The client can still be opening a connection in the background. The TLS library aborts
+        // the process if a thread begins a handshake while the process exits.
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         done
     }
 }
@@ -417,4 +421,30 @@ pub(super) fn usage_error(message: &str) -> ! {
 /// Returns the number of edits after which a name is no longer similar to `name`.
 fn edits_max(name: &str) -> usize {
     name.chars().count() / 3 + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn no_task_runs_after_a_command() {
+        let cli = Cli::parse_from(["quipu", "topic", "list", "--server", "127.0.0.1:1"]);
+        let (started, has_started) = oneshot::channel();
+        let (finished, mut has_finished) = oneshot::channel();
+        let command = async move |_client: Client| {
+            tokio::spawn(async move {
+                started.send(()).unwrap();
+                // Like the computations of a handshake, this step cannot be cancelled.
+                std::thread::sleep(Duration::from_millis(100));
+                finished.send(()).unwrap();
+            });
+            Ok(has_started.await?)
+        };
+        cli.remote.run(command).unwrap();
+        assert_eq!(has_finished.try_recv(), Ok(()));
+    }
 }
