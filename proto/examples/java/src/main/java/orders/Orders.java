@@ -14,6 +14,8 @@ import java.util.Scanner;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicBoolean;
 import sun.misc.Signal;
 
@@ -24,6 +26,10 @@ public final class Orders {
     static final Set<Status.Code> TEMPORARY =
             Set.of(Status.Code.UNAVAILABLE, Status.Code.RESOURCE_EXHAUSTED,
                     Status.Code.DEADLINE_EXCEEDED);
+
+    // If the node has ended a stream, `write` blocks until all responses are read. So the thread
+    // that reads must not write. `read` also reports the error of a failed write.
+    static final ExecutorService SENDER = Executors.newSingleThreadExecutor();
 
     static <T> T repeat(Callable<T> call) throws Exception {
         while (true) {
@@ -62,8 +68,8 @@ public final class Orders {
         for (ConsumeResponse response; (response = stream.read()) != null; ) {
             if (response.hasJoined()) join.setMemberId(response.getJoined().getMemberId());
             if (stop.get()) {
-                stream.write(ConsumeRequest.newBuilder()
-                        .setLeave(ConsumeLeave.getDefaultInstance()).build());
+                SENDER.submit(() -> stream.write(ConsumeRequest.newBuilder()
+                        .setLeave(ConsumeLeave.getDefaultInstance()).build()));
             } else if (response.hasData()) {
                 var data = response.getData();
                 for (var record : data.getRecordsList()) {
@@ -74,8 +80,8 @@ public final class Orders {
                 var done = AssignmentCommit.newBuilder()
                         .setAssignmentId(data.getAssignmentId())
                         .setNextOffset(data.getNextOffset());
-                stream.write(ConsumeRequest.newBuilder()
-                        .setCommit(ConsumeCommit.newBuilder().addOffsets(done)).build());
+                SENDER.submit(() -> stream.write(ConsumeRequest.newBuilder()
+                        .setCommit(ConsumeCommit.newBuilder().addOffsets(done)).build()));
             }
         }
         return null;
@@ -96,6 +102,10 @@ public final class Orders {
         var join = ConsumeJoin.newBuilder().setGroup(args[2]).setClientId(args[3]);
         var stop = new AtomicBoolean();
         Signal.handle(new Signal("TERM"), signal -> stop.set(true));
-        repeat(() -> consume(channel, join, Double.parseDouble(args[4]), stop));
+        try {
+            repeat(() -> consume(channel, join, Double.parseDouble(args[4]), stop));
+        } finally {
+            SENDER.shutdownNow();
+        }
     }
 }
