@@ -55,10 +55,10 @@ write() {
     local first=0
     until [[ -e stop ]]; do
         seq --format "$1-%.0f" $first $((first + 99)) >"$1.next"
-        if "${@:2}" <"$1.next"; then
+        if "${@:2}" <"$1.next" >"$1.output" 2>&1; then
             cat "$1.next" >>acknowledged
         else
-            echo "$1 $first" >>failed
+            echo "$1-$first, status $?: $(paste --serial "$1.output")" >>failed
         fi
         first=$((first + 100))
         sleep 0.3
@@ -67,14 +67,13 @@ write() {
 
 start_load() {
     quipu topic create load --partitions 6
-    write grpc quipu produce load >/run/grpc.log 2>&1 &
+    write grpc quipu produce load &
     writers=$!
     write kafka kcat -P -t load \
         -b k8s.example.org:30401,k8s.example.org:30402,k8s.example.org:30403 \
         -X enable.idempotence=true -X security.protocol=SASL_SSL -X ssl.ca.location=tls/ca.crt \
         -X sasl.mechanism=SCRAM-SHA-512 -X sasl.username=admin \
-        -X sasl.password="$(cat tls/admin.token)" -X message.timeout.ms=60000 \
-        >/run/kafka.log 2>&1 &
+        -X sasl.password="$(cat tls/admin.token)" -X message.timeout.ms=60000 &
     writers+=" $!"
 }
 
@@ -86,7 +85,7 @@ check_load() {
     sort acknowledged | comm -23 - stored >lost
     [[ ! -s lost ]] || fail "acknowledged records are lost: $(head lost)"
     [[ ! $(uniq --repeated stored) ]] || fail 'records are stored twice'
-    [[ ! -s failed ]] || fail "sends have failed: $(cat failed; tail /run/{grpc,kafka}.log)"
+    [[ ! -s failed ]] || fail "sends have failed: $(cat failed)"
     grep --quiet grpc-1000 stored && grep --quiet kafka-1000 stored ||
         fail 'the clients have not written'
 }
