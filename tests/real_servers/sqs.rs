@@ -35,6 +35,16 @@ const PIP_INSTALL: &str = r#"
     }
 "#;
 
+/// The packages of the AWS SDK accept newer versions of each other, which appear every day. The
+/// date pins these versions, too.
+const NPM_INSTALL: &str = r#"
+    npm_install() {
+        test -e done ||
+            npm install --prefix . --before 2026-12-19 --loglevel error --no-fund --no-audit "$@"
+        touch done
+    }
+"#;
+
 pub(crate) async fn start(tls: &TlsConfig) -> (Cluster, Client) {
     let nodes = Cluster::start_with(3, |node| node.set_tls(tls)).await;
     let client = nodes.client();
@@ -57,9 +67,10 @@ pub(crate) fn prepare(shell: &mut Command, nodes: &Cluster, tls: &TlsConfig) {
     shell.env("AWS_ACCESS_KEY_ID", "shop").env("AWS_SECRET_ACCESS_KEY", "-");
 }
 
-/// Installs what a client needs. The script can call `pip_install PACKAGES`.
+/// Installs what a client needs. The script can call `pip_install` and `npm_install` with packages.
 pub(crate) async fn build(name: &str, script: &str) {
-    let built = programs::shell(name, &format!("{PIP_INSTALL}\n{script}"), TIMEOUT, |shell| {
+    let script = format!("{PIP_INSTALL}\n{NPM_INSTALL}\n{script}");
+    let built = programs::shell(name, &script, TIMEOUT, |shell| {
         shell.env("SOURCES", SOURCES).env("CA", optional().dir.unwrap().join("ca.crt"));
     })
     .await;
@@ -121,8 +132,7 @@ const JAVASCRIPT: Program = Program {
     name: "sqs-javascript",
     has_tls: true,
     build: r#"
-        test -e done || npm install --silent --no-fund --no-audit @aws-sdk/client-sqs@3.1193.0
-        touch done
+        npm_install @aws-sdk/client-sqs@3.1193.0
         cp "$SOURCES/worker.mjs" .
     "#,
     run: "exec node worker.mjs $1",

@@ -47,9 +47,7 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
     fan_out("sns-go", "./fan_out").await;
 
     let javascript = r#"
-        test -e done || npm install --prefix . --silent --no-fund --no-audit \
-            @aws-sdk/client-{sns@3.1183.0,sqs@3.1193.0}
-        touch done
+        npm_install @aws-sdk/client-{sns@3.1183.0,sqs@3.1193.0}
         cp "$SOURCES/../sns/fan_out.mjs" .
     "#;
     build("sns-javascript", javascript).await;
