@@ -69,13 +69,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in ["Coordinated", "TransactionEnd"] {
         config.type_attribute(format!("quipu.internal.v1.{message}"), "#[derive(Eq)]");
     }
-    // The servers and the Rust client use no generated code for services.
-    #[cfg(feature = "stubs")]
-    config.service_generator(
-        tonic_prost_build::configure()
-            .codec_path("crate::proto::codec::ExactCodec")
-            .service_generator(),
-    );
     config.compile_fds(descriptors)?;
     Ok(())
 }

@@ -7,14 +7,12 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use quipu::proto::v1::consume_request::Message as Request;
-use quipu::proto::v1::group_service_client::GroupServiceClient;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     ConsumeJoin, ConsumeRequest, CreateGroupRequest, CreateTopicRequest, DescribeGroupRequest,
     GroupMember, LogBoundary, OffsetSpec,
 };
+use quipu_testing::stubs::{GroupServiceClient, LogServiceClient, TopicServiceClient};
 use quipu_testing::{Addresses, Node};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

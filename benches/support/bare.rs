@@ -14,8 +14,8 @@ use quipu::proto::limits::{
 };
 use quipu::proto::v1 as api;
 use quipu::proto::v1::consume_response::Message;
-use quipu::proto::v1::log_service_server::{LogService, LogServiceServer};
 use quipu::proto::v1::produce_stream_response::Outcome;
+use quipu_testing::stubs::{LogService, LogServiceServer};
 use tokio_stream::Stream;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -49,16 +49,9 @@ pub(crate) fn run_process(_: &[String]) {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX);
-        let served = server_with(server, service).serve_with_incoming(incoming).await;
+        let served = server.serve_with_incoming(service, incoming).await;
         served.expect("the server runs");
     });
-}
-
-fn server_with(
-    mut server: Server,
-    service: LogServiceServer<Bare>,
-) -> tonic::transport::server::Router {
-    server.add_service(service)
 }
 
 struct Bare {

@@ -14,8 +14,8 @@ use quipu::proto::limits::{
 use quipu::proto::v1 as api;
 use quipu::proto::v1::consume_request::Message;
 use quipu::proto::v1::consume_response::Message as ResponseMessage;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::produce_stream_response::Outcome;
+use quipu_testing::stubs::LogServiceClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};

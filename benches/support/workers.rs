@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, OffsetSpec, Producer, ProducerConfig, Worker, WorkerConfig};
-use quipu::proto::v1::queue_service_client::QueueServiceClient;
 use quipu::proto::v1::work_request::Call;
 use quipu::proto::v1::work_response::Outcome;
 use quipu::proto::v1::{
     AckRequest, CreateGroupRequest, Delivery, GroupMode, ReceiveRequest, WorkRequest, WorkResponse,
 };
+use quipu_testing::stubs::QueueServiceClient;
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;

@@ -68,6 +68,10 @@ impl Decoder {
 }
 
 #[cfg(test)]
+#[path = "../protocol/batch/compact/samples.rs"]
+mod samples;
+
+#[cfg(test)]
 mod tests {
     use quipu_protocol::batch::compact::PlacedBatch;
     use quipu_protocol::batch::{self, BatchBuilder, Limits, payload_crc};
@@ -125,7 +129,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn compacted_records_keep_their_offsets(
-            (batches, mut expected) in quipu_protocol::batch::compact::samples::compacted(),
+            (batches, mut expected) in samples::compacted(),
             from in 0..480_u64,
         ) {
             let stored = |batch: PlacedBatch| StoredBatch {

@@ -6,3 +6,7 @@ pub mod filter;
 pub mod proto;
 pub mod tls;
 pub mod types;
+
+// For `batch/compact/samples.rs`, which other crates compile as well.
+#[cfg(test)]
+extern crate self as quipu_protocol;

@@ -6,8 +6,6 @@ use quipu::cluster::command::{
     CommandKind, CreateTopic, Id, Node as NodeRecord, Placement, RegisterNode, TopicConfig,
 };
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::cluster_service_client::ClusterServiceClient;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     AddPartitionsRequest, AlterTopicRequest, CreateTopicRequest, DeleteRecordsRequest,
     DeleteTopicRequest, DescribeTopicRequest, DrainNodeRequest, ErrorReason, FetchRequest,
@@ -15,6 +13,7 @@ use quipu::proto::v1::{
     MovePartitionRequest, ProduceRequest, RebalanceAction, RebalanceRequest, RemoveNodeRequest,
     ResumeNodeRequest, TransferLeadershipRequest,
 };
+use quipu_testing::stubs::{ClusterServiceClient, TopicServiceClient};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use uuid::Uuid;

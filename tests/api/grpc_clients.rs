@@ -9,12 +9,10 @@ use quipu::batch::key::partition_of;
 use quipu::batch::{BatchBuilder, Codec, Limits as BatchLimits, Record};
 use quipu::cluster::command::TopicConfig;
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::cluster_service_client::ClusterServiceClient;
 use quipu::proto::v1::consume_request::Message as ToServer;
 use quipu::proto::v1::consume_response::Message as ToClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::produce_stream_response::Outcome;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     ConsumeRequest, CreateTopicRequest, ErrorReason, FetchRequest, GetTopologyRequest,
     ProduceRequest, ProduceResponse, ProduceStreamRequest,
@@ -22,6 +20,7 @@ use quipu::proto::v1::{
 use quipu_testing::http2::{
     DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, call_to, frame, kinds_of,
 };
+use quipu_testing::stubs::{ClusterServiceClient, TopicServiceClient};
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -161,8 +160,7 @@ async fn blocked_produce_streams_do_not_block_other_calls() {
     let channel = cluster.nodes[0].channel().await;
     let mut streams = Vec::new();
     for _ in 0..8 {
-        let mut client =
-            quipu::proto::v1::log_service_client::LogServiceClient::new(channel.clone());
+        let mut client = quipu_testing::stubs::LogServiceClient::new(channel.clone());
         let (requests, queue) = mpsc::channel(64);
         let responses = client.produce_stream(ReceiverStream::new(queue)).await.unwrap();
         for request_id in 0..48 {

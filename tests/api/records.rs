@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use quipu::batch::Codec;
 use quipu::cluster::command::TopicConfig;
 use quipu::proto::v1::offset_spec::Spec;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     Acks, DeleteRecordsRequest, Durability, ErrorReason, FetchRequest, InitProducerRequest,
     ListOffsetsRequest, ProduceRequest, ProducerSequence,
 };
+use quipu_testing::stubs::TopicServiceClient;
 
 use crate::support::{Client, Cluster, batch_of, earliest, latest, reason, request, start_at};
 

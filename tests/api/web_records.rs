@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quipu::api::Limits;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{CreateTopicRequest, DeleteRecordsRequest, DeleteTopicRequest};
 use quipu_testing::http1::{Following, Response, get, post, read, request, send};
+use quipu_testing::stubs::TopicServiceClient;
 use quipu_testing::wait_for;
 use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt as _;

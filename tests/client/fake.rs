@@ -9,16 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use quipu::client::{Client, ClientConfig};
-use quipu::proto::v1::cluster_service_server::ClusterServiceServer;
-use quipu::proto::v1::group_service_server::GroupServiceServer;
-use quipu::proto::v1::log_service_server::{LogService, LogServiceServer};
-use quipu::proto::v1::topic_service_server::TopicServiceServer;
 use quipu::proto::v1::{self as api, ErrorReason};
+use quipu_testing::stubs::{
+    ClusterServiceServer, GroupServiceServer, LogService, LogServiceServer, TopicServiceServer,
+};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tonic::body::Body;
+use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
+use tower::{Service as _, service_fn};
 
 use crate::groups::Groups;
 use crate::subscribe;
@@ -180,14 +182,17 @@ async fn listener() -> TcpListener {
 }
 
 async fn serve(node: Node, listener: TcpListener) {
-    tonic::transport::Server::builder()
-        .add_service(LogServiceServer::new(node.clone()).max_decoding_message_size(8 << 20))
-        .add_service(TopicServiceServer::new(node.clone()))
-        .add_service(GroupServiceServer::new(node.clone()))
-        .add_service(ClusterServiceServer::new(node))
-        .serve_with_incoming(TcpListenerStream::new(listener))
-        .await
-        .unwrap();
+    let route = service_fn(move |request: http::Request<Body>| {
+        let node = node.clone();
+        match request.uri().path().split('/').nth(1) {
+            Some("quipu.v1.ClusterService") => ClusterServiceServer::new(node).call(request),
+            Some("quipu.v1.GroupService") => GroupServiceServer::new(node).call(request),
+            Some("quipu.v1.TopicService") => TopicServiceServer::new(node).call(request),
+            // A generated server answers the calls of other services with `UNIMPLEMENTED`.
+            _ => LogServiceServer::new(node).max_decoding_message_size(8 << 20).call(request),
+        }
+    });
+    Server::builder().serve_with_incoming(route, TcpListenerStream::new(listener)).await.unwrap();
 }
 
 pub(crate) fn values_of(batch: &api::StoredBatch) -> Vec<String> {

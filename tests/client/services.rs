@@ -1,8 +1,7 @@
 //! The administrative services of the fake cluster.
 
-use quipu::proto::v1::cluster_service_server::ClusterService;
-use quipu::proto::v1::topic_service_server::TopicService;
 use quipu::proto::v1::{self as api, ErrorReason};
+use quipu_testing::stubs::{ClusterService, TopicService};
 use tonic::{Request, Status};
 
 use crate::fake::{GrpcResult, Node, TOPIC, TOPIC_ID, status};

@@ -7,13 +7,13 @@ use quipu::batch::Record;
 use quipu::client::{Client, ClientConfig, ConsumerConfig, Error, OffsetSpec, ProducerConfig};
 use quipu::config::{self, KEYS, ServerConfig};
 use quipu::proto::v1::consume_request::Message;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     ConsumeJoin, ConsumeRequest, ConsumeResponse, CreateGroupRequest, CreateTopicRequest,
 };
 use quipu::server::Server;
 use quipu::tls::TlsConfig;
 use quipu_testing::servers::settings;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::{TIMEOUT, free_address, temp_dir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

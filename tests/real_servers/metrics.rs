@@ -12,7 +12,6 @@ use quipu::client::{
     OffsetSpec, ProducerConfig, deliver_at, expires_at,
 };
 use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, CreateTopicRequest, FetchRequest, GetMetricsRequest,
@@ -20,6 +19,7 @@ use quipu::proto::v1::{
     ProducerSequence, ReceiveRequest, Webhook, WriteRequest,
 };
 use quipu::server::metrics_catalog;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{Channel, admin_token, channel, client_config, optional, origin_access};
 use quipu_testing::{Servers, amqp, kafka, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

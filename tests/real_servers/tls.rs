@@ -6,10 +6,10 @@ use quipu::client::{
     Client, ClientConfig, Error, NewTopic, ProducerConfig, ProducerRecord, Tls, Token,
 };
 use quipu::proto::v1::ListTopicsRequest;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, connect_lazy};
 use quipu_testing::servers::settings;
+use quipu_testing::stubs::TopicServiceClient;
 pub(crate) use quipu_testing::tls::{admin_token, authorities, files};
 use quipu_testing::{Servers, TIMEOUT, free_address, temp_dir, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

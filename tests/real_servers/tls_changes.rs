@@ -13,15 +13,14 @@ use quipu::client::{
 };
 use quipu::config::ServerConfig;
 use quipu::proto::error::reason_of;
-use quipu::proto::internal::peer_service_client::PeerServiceClient;
 use quipu::proto::internal::{
     BootstrapClusterRequest, CopyRecordsRequest, DescribeReplicaRequest, GetIdentityRequest,
     HeartbeatRequest, ProposeRequest, TransferLeadershipRequest,
 };
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{self as api, ErrorReason, Permission, SilenceCause};
 use quipu::server::Server;
 use quipu::tls::{NodeTls, TlsConfig, TlsMode, connect_lazy, token_id};
+use quipu_testing::stubs::{PeerServiceClient, TopicServiceClient};
 use quipu_testing::tls::{admin_token, authorities, files, read, token};
 use quipu_testing::{Addresses, Node, Servers, TIMEOUT, command, free_address, temp_dir, wait_for};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};

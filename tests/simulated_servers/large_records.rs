@@ -6,9 +6,9 @@ use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, Produce
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, FetchRequest};
 use quipu_testing::kafka::{Client as KafkaClient, batch_of, fetch, produce, settle};
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::{leader, wait_for};
 use tonic::Request;

@@ -9,11 +9,11 @@ use quipu::client::{
 };
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::MetadataResponse;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, LogRecord, ProduceRequest, RecordBatch,
 };
 use quipu_testing::kafka::{Client as KafkaClient, metadata_of};
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{channel, origin_access};
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::timeout;

@@ -8,11 +8,11 @@ use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::client::{Error, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::partition::{Command, InitProducer};
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     ErrorReason, FetchRequest, InitProducerRequest, InitProducerResponse, LogRecord,
     ProduceRequest, ProduceResponse, ProducerSequence, RecordBatch,
 };
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls;
 use quipu_testing::transactions::records;
 use tokio::time::sleep;

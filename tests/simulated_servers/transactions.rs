@@ -9,11 +9,11 @@ use quipu::client::{
     Client, Commit, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, NewTopic, OffsetSpec,
 };
 use quipu::proto::error::detail_of;
-use quipu::proto::v1::transaction_service_client::TransactionServiceClient;
 use quipu::proto::v1::{
     self as api, CommitOffsetsRequest, CreateGroupRequest, ErrorReason, OffsetCommit, WriteRequest,
     WriteResponse,
 };
+use quipu_testing::stubs::TransactionServiceClient;
 use quipu_testing::tls::{Channel, channel, client_config, origin_access};
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::timeout;

@@ -13,11 +13,11 @@ use quipu::client::{
     Client, GroupConsumer, GroupConsumerConfig, GroupEvent, JobOutcome, OffsetSpec, ProducerConfig,
     WorkerConfig,
 };
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, FetchRequest, GroupMode, ProduceRequest,
 };
 use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{channel, origin_access};
 use quipu_testing::{Cluster, Load, Node, TIMEOUT, leader, wait_for};
 use tokio::time::timeout;

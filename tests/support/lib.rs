@@ -45,6 +45,7 @@ pub mod servers;
 pub mod shards;
 pub mod share;
 pub mod sim_fs;
+pub mod stubs;
 pub mod subscriptions;
 pub mod tls;
 pub mod transactions;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use quipu::batch::{Scratch, verify_stored};
 use quipu::peer::{FORWARD_HEADER, FORWARD_OFF};
 use quipu::proto::v1::FetchRequest;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use tonic::Request;
 
+use crate::stubs::LogServiceClient;
 use crate::tls::channel;
 
 /// Reads a partition up to `end` from the replica of one node. Calls `found` with the offset, the

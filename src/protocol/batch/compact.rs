@@ -230,7 +230,7 @@ impl NextBatch {
     }
 }
 
-#[cfg(feature = "testing")]
-pub mod samples;
+#[cfg(test)]
+pub(super) mod samples;
 #[cfg(test)]
 mod tests;

@@ -3,12 +3,8 @@
 //! Every field of type `RecordBatch` is plain [`bytes::Bytes`]. The encoding is identical, so a
 //! batch is a slice of the receive buffer, and its checksum covers the bytes that the producer has
 //! encoded. [`crate::batch`] validates the contents of such a slice.
-//!
-//! The feature `stubs` adds the clients and servers that tonic generates for the services.
 
 pub mod access;
-#[cfg(feature = "stubs")]
-pub mod codec;
 pub mod error;
 mod finding;
 #[cfg(feature = "server")]

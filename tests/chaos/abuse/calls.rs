@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu::proto::v1::group_service_client::GroupServiceClient;
-use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateTopicRequest, DeleteTopicRequest, FetchRequest, OffsetCommit,
     ProduceRequest, ProducerSequence,
 };
 use quipu_testing::Rng;
+use quipu_testing::stubs::{GroupServiceClient, LogServiceClient, TopicServiceClient};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 

@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu_testing::files_in;
+use quipu_testing::stubs::LogServiceClient;
 
 use super::{Fault, Schedule, log_fault};
 use crate::cluster::Cluster;

@@ -4,11 +4,11 @@
 use anyhow::{Context as _, Result, ensure};
 use quipu::batch::Record;
 use quipu::client::{Error, NewTopic, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateGroupRequest, FetchRequest, GroupMode, OffsetCommit, Topic,
 };
 use quipu_testing::Wait;
+use quipu_testing::stubs::LogServiceClient;
 use tonic_types::StatusExt as _;
 
 use super::{Fault, Schedule, log_fault};

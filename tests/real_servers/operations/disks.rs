@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use quipu::client::Error;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ConsumeJoin, CreateTopicRequest};
 use quipu_testing::load::TOPIC;
 use quipu_testing::members::{self, GROUP, Member};
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::{Cluster, Load, wait_for};
 use tokio::time::timeout;

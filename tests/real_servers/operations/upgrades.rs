@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quipu::proto::v1::InitProducerRequest;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::types::{Level, now_ms};
 use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};
 use tonic::transport::Endpoint;
 

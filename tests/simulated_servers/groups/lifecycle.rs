@@ -112,9 +112,6 @@ async fn a_pattern_includes_new_topics_from_their_start() {
     member.wait_for(|member, _| (member.next[&assignment] == 3).then_some(())).await;
     let delete = quipu::proto::v1::DeleteTopicRequest { name: TOPIC.into(), ..Default::default() };
     let topics = channel(cluster.nodes[0].address());
-    quipu::proto::v1::topic_service_client::TopicServiceClient::new(topics)
-        .delete_topic(delete)
-        .await
-        .unwrap();
+    quipu_testing::stubs::TopicServiceClient::new(topics).delete_topic(delete).await.unwrap();
     member.wait_for_partitions(0).await;
 }

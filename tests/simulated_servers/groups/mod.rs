@@ -10,8 +10,8 @@ mod rebalance;
 pub mod simple;
 
 use quipu::client::NewTopic;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu_testing::members::{Groups, produce_through};
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{Channel, channel};
 
 use crate::cluster::Cluster;

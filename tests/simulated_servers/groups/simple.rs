@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::client::{Client, Error, OffsetSpec};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     AssignmentCommit, CommitOffsetsRequest, ConsumeCommit, ConsumeData, ConsumeJoin,
     ConsumeRequest, ConsumeResponse, CreateGroupRequest, DeleteRecordsRequest, FindProblemsRequest,
     OffsetCommit, ProduceRequest, ResetOffsetsRequest, WriteRequest,
 };
 use quipu_testing::members::{GROUP, Member, Request, Response, TOPIC, WorkLog, group, reason};
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::wait_for;
 use tokio::io::copy_bidirectional;

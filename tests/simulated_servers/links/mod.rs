@@ -16,12 +16,12 @@ use quipu::client::{
     NewTopic, OffsetSpec, Producer, ProducerConfig, ProducerRecord, Record,
 };
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
 use quipu_testing::amqp::Confirm;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{self, is_required, origin_access};
 use quipu_testing::{leader, transactions, wait_for};
 use tokio::time::sleep;

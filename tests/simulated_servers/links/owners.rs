@@ -9,14 +9,12 @@ use quipu::client::{
     Client, ErrorReason, GroupConsumerConfig, GroupEvent, GroupStart, JobOutcome, NewTopic,
     OffsetSpec, ProducerConfig, ProducerRecord, WorkerConfig,
 };
-use quipu::proto::v1::cluster_service_client::ClusterServiceClient;
-use quipu::proto::v1::link_service_client::LinkServiceClient;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, DeleteLinkRequest, DeleteRecordsRequest,
     DescribeLinkResponse, DescribeOriginRequest, GetTopologyRequest, GroupMode, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest, TopicRole,
 };
+use quipu_testing::stubs::{ClusterServiceClient, LinkServiceClient, TopicServiceClient};
 use quipu_testing::{tls, wait_for};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

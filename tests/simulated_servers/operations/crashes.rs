@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use prost::Message as _;
 use quipu::client::NewTopic;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     InitProducerRequest, LogRecord as RecordData, ProduceRequest, ProducerSequence, RecordBatch,
 };
 use quipu_testing::Wait;
 use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::{Load, leader};
 use tonic::{Request, Status};

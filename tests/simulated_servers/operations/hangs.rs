@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::produce_stream_response::Outcome;
 use quipu::proto::v1::{
     ErrorReason, FetchRequest, LogRecord, ProduceRequest, ProduceStreamRequest, RecordBatch,
 };
 use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::{leader, wait_for};
 use tokio::time::timeout;

@@ -8,12 +8,11 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec};
 use quipu::proto::error::was_sent;
-use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::queue_service_client::QueueServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, GroupMode, LogRecord, ProduceRequest, ReceiveRequest, RecordBatch,
 };
 use quipu_testing::TIMEOUT;
+use quipu_testing::stubs::{LogServiceClient, QueueServiceClient};
 use quipu_testing::tls::{Channel, channel, client_config};
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -3,9 +3,6 @@
 use std::time::Duration;
 
 use quipu::proto::error::reason_of;
-use quipu::proto::v1::cluster_service_client::ClusterServiceClient;
-use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     ConsumeRequest, CreateTopicRequest, DescribeClusterRequest, DescribeClusterResponse,
     DescribeTopicRequest, ErrorReason, FetchRequest, ListTopicsRequest, ProduceStreamRequest,
@@ -13,6 +10,7 @@ use quipu::proto::v1::{
 use quipu_testing::http1::get_text;
 use quipu_testing::leader;
 use quipu_testing::load::{Load, TOPIC};
+use quipu_testing::stubs::{ClusterServiceClient, LogServiceClient, TopicServiceClient};
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::wait_for;
 use tokio::net::TcpStream;

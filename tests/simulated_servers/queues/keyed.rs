@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use quipu::client::{Client, GroupStart, OffsetSpec};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
 use quipu_testing::queues::{
     QUEUE, TOPIC, ack, create_group, create_topic, next, receive_now, send_one, value,
 };
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::transactions::records;
 use tokio::time::sleep;

@@ -7,13 +7,13 @@ use std::ops::Range;
 use quipu::client::{
     Client, Error, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord, Worker, WorkerConfig,
 };
-use quipu::proto::v1::queue_service_client::QueueServiceClient;
 use quipu::proto::v1::work_request::Call;
 use quipu::proto::v1::work_response::Outcome;
 use quipu::proto::v1::{
     AckRequest, AckResponse, CreateGroupRequest, Delivery, ErrorReason, GroupMode, ReceiveRequest,
     WorkRequest, WorkResponse,
 };
+use quipu_testing::stubs::QueueServiceClient;
 use quipu_testing::{TIMEOUT, leader, tls};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -13,12 +13,12 @@ use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, Output, Record, TransformConfig,
 };
 use quipu::proto::error::{Code, reason_of};
-use quipu::proto::v1::queue_service_client::QueueServiceClient;
 use quipu::proto::v1::{
     AckRequest, ConsumeJoin, CreateGroupRequest, Delivery, GroupMode, ReceiveRequest,
 };
 use quipu_testing::load::{Load, numbers, read_topic};
 use quipu_testing::members::WorkLog;
+use quipu_testing::stubs::QueueServiceClient;
 use quipu_testing::workloads::clients::Shared;
 use quipu_testing::workloads::workers::create;
 use quipu_testing::{Rng, TIMEOUT, tls};

@@ -13,8 +13,6 @@ use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use prost::Message as _;
 use quipu::client::{Client, GroupConsumerConfig, GroupEvent, NewTopic, OffsetSpec};
-use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
     AlterLinkRequest, CreateLinkRequest, DeleteRecordsRequest, LogRecord, MirrorState,
     ProduceRequest, PromoteLinkRequest, RecordBatch,
@@ -22,6 +20,7 @@ use quipu::proto::v1::{
 use quipu_testing::load::{Load, Sent, numbers, read_all};
 use quipu_testing::members::reason;
 use quipu_testing::queues::create_group_of;
+use quipu_testing::stubs::{LogServiceClient, TopicServiceClient};
 use quipu_testing::workloads::clients::Shared;
 use quipu_testing::{load::TOPIC, tls, wait_for};
 use tokio::task::spawn_local;

@@ -103,7 +103,7 @@ async fn a_member_that_commits_only_its_records_is_not_slow() {
         group: "stream".to_owned(),
         ..Default::default()
     });
-    let mut log = api::log_service_client::LogServiceClient::new(quipu_testing::tls::channel(
+    let mut log = quipu_testing::stubs::LogServiceClient::new(quipu_testing::tls::channel(
         servers.addresses()[0],
     ));
     let mut responses = log

@@ -8,8 +8,6 @@ use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::proto::v1::ProduceRequest;
 pub use quipu::proto::v1::consume_request::Message as Request;
 pub use quipu::proto::v1::consume_response::Message as Response;
-use quipu::proto::v1::group_service_client::GroupServiceClient;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     Assignment, AssignmentCommit, AssignmentCommitOutcome, ConsumeCommit, ConsumeJoin,
@@ -23,6 +21,7 @@ use tonic::{Status, Streaming};
 use tonic_types::StatusExt as _;
 
 use crate::TIMEOUT;
+use crate::stubs::{GroupServiceClient, LogServiceClient};
 use crate::tls::{Channel, channel};
 
 pub type Groups = GroupServiceClient<Channel>;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     AssignmentCommit, ConsumeCommit, ConsumeJoin, ConsumeLeave, ConsumeRequest,
 };
@@ -15,6 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{Request, Response};
+use crate::stubs::LogServiceClient;
 use crate::tls::Channel;
 
 /// Time without a message after which a member gives up its stream. It stands for the keepalive of

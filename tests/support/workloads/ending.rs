@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, Result};
 use quipu::client::OffsetSpec;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS};
 
 use super::checker::{BatchInfo, FinalState};
 use super::clients::{Forward, Shared, TOPIC, fetch};
 use super::history::{Event, Poll};
 use super::{HOSTS, TIMEOUT};
+use crate::stubs::LogServiceClient;
 use crate::{Rng, Wait};
 
 /// The id of the first reader after the end of the workload.

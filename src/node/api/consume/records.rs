@@ -237,6 +237,10 @@ fn convert(
 }
 
 #[cfg(test)]
+#[path = "../../../protocol/batch/compact/samples.rs"]
+mod samples;
+
+#[cfg(test)]
 mod tests {
     use quipu_engine::storage::Entry;
     use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
@@ -349,7 +353,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn clients_without_codecs_get_compacted_records_without_gaps(
-            (batches, mut expected) in quipu_protocol::batch::compact::samples::compacted(),
+            (batches, mut expected) in samples::compacted(),
             start in 0..480_u64,
         ) {
             let mut scratch = Scratch::default();

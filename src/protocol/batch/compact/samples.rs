@@ -1,15 +1,17 @@
-//! Compacted batches for tests.
-
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
+//! Generates compacted batches for property tests.
+//!
+//! The unit tests of the client and of the node include this file by its path. Exporting it behind
+//! a feature would make `cargo test` compile every crate of the program a second time.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-
-use super::{Merger, PlacedBatch};
-use crate::batch::{BatchBuilder, Codec, Limits, Record, Scratch, payload_crc, verify_stored};
+use quipu_protocol::batch::compact::{Merger, PlacedBatch};
+use quipu_protocol::batch::{
+    BatchBuilder, Codec, Limits, Record, Scratch, payload_crc, verify_stored,
+};
 
 /// The offset of a record, its key, its value and its event time.
-pub type Found = (u64, Option<Vec<u8>>, Option<Vec<u8>>, Option<i64>);
+pub(crate) type Found = (u64, Option<Vec<u8>>, Option<Vec<u8>>, Option<i64>);
 
 pub(super) const CODECS: [Codec; 2] = [Codec::None, Codec::Lz4];
 
@@ -79,7 +81,7 @@ pub(super) fn merge(
 }
 
 /// Returns batches that compaction has written, and their records.
-pub fn compacted() -> impl Strategy<Value = (Vec<PlacedBatch>, Vec<Found>)> {
+pub(crate) fn compacted() -> impl Strategy<Value = (Vec<PlacedBatch>, Vec<Found>)> {
     let keys = vec(vec(any::<Option<u8>>(), 1..40), 1..12);
     let kept = vec(any::<bool>(), 480);
     let codec = prop::sample::select(&CODECS[..]);

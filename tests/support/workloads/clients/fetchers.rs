@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu::batch::{Limits, Scratch, verify};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{FetchRequest, FetchResponse};
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
@@ -12,6 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::{CALL_TIMEOUT, PARTITIONS, Shared, TOPIC};
+use crate::stubs::LogServiceClient;
 use crate::workloads::checker::BatchInfo;
 use crate::workloads::history::{Event, Poll};
 use crate::workloads::value::Value;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, InitProducerRequest, ProduceRequest, ProducerSequence};
 use tokio::time::timeout;
 use tonic::Status;
@@ -12,6 +11,7 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{CALL_TIMEOUT, Shared, TOPIC};
+use crate::stubs::LogServiceClient;
 use crate::workloads::history::{Append, Event};
 use crate::workloads::value::Value;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Rng;
+use crate::stubs::LogServiceClient;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::client::{Acks, DeliveryFuture, Error, Producer, ProducerConfig};
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, ProduceRequest};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -13,7 +13,7 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 /// Encodes `T` and decodes `U`.
 #[derive(Debug)]
-pub struct ExactCodec<T, U>(PhantomData<(T, U)>);
+pub(super) struct ExactCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for ExactCodec<T, U> {
     fn default() -> Self {
@@ -42,7 +42,7 @@ where
 
 /// Encodes `T`.
 #[derive(Debug)]
-pub struct ExactEncoder<T>(PhantomData<T>);
+pub(super) struct ExactEncoder<T>(PhantomData<T>);
 
 impl<T> Default for ExactEncoder<T> {
     fn default() -> Self {
@@ -58,30 +58,5 @@ impl<T: Message> Encoder for ExactEncoder<T> {
         buffer.reserve(item.encoded_len());
         item.encode_raw(buffer);
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use futures_util::FutureExt as _;
-    use http_body::Body as _;
-    use tonic::codec::EncodeBody;
-
-    use super::*;
-    use crate::proto::v1::ProduceRequest;
-
-    #[test]
-    fn messages_are_encoded_as_prost_does() {
-        let batch = Bytes::from(vec![7; 100_000]);
-        let request = ProduceRequest { topic: "cords".into(), batch, ..ProduceRequest::default() };
-        let messages = tokio_stream::iter([Ok(request.clone()), Ok(request.clone())]);
-        let encoder = ExactEncoder::default();
-        let mut body = Box::pin(EncodeBody::new_client(encoder, messages, None, None));
-        for _ in 0..2 {
-            let frame = std::future::poll_fn(|cx| body.as_mut().poll_frame(cx)).now_or_never();
-            let data = frame.flatten().unwrap().unwrap().into_data().unwrap();
-            assert_eq!(data[5..], request.encode_to_vec());
-        }
     }
 }
