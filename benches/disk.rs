@@ -1,23 +1,9 @@
 //! The disk work of three nodes, compared with plain files that are written and synced as often.
 //!
-//! `cargo bench --bench disk` also counts how many bytes each node writes for a stored byte. The
-//! partitions keep all records, so no file is used again.
+//! `cargo bench -p quipu-benches --bench disk` also counts how many bytes each node writes for a
+//! stored byte. The partitions keep all records, so no file is used again.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
-
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench runs other servers")]
-#[path = "rivals/peers.rs"]
-mod peers;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "support/processes.rs"]
-mod processes;
-#[allow(dead_code, reason = "other benches measure streams")]
-#[path = "support/stream.rs"]
-mod stream;
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -26,12 +12,14 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use comparison::{Comparison, Scoreboard, TimedLap, Work, median};
-use directory::BenchDirectory;
-use peers::{Load, send};
-use processes::Nodes;
 use quipu::client::{Producer, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work, median};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::noise::random_bytes;
+use quipu_benches::peers::{Load, send};
+use quipu_benches::processes;
+use quipu_benches::processes::Nodes;
 use rustix::fs::{FallocateFlags, fallocate};
 
 const NODES: usize = 3;
@@ -46,7 +34,7 @@ const FILE_BYTES: u64 = 64 << 20;
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let nodes = Nodes::start(&runtime, directory.path(), NODES as u64);
     let request = CreateTopicRequest {
@@ -94,7 +82,7 @@ fn write_files(root: &Path, synced_bytes: usize) -> Work {
     let started = Instant::now();
     let per_thread = LOAD.streams / SYNC_THREADS;
     let write = |thread: usize| {
-        let chunk = stream::noise::random_bytes(synced_bytes);
+        let chunk = random_bytes(synced_bytes);
         let mut files: Vec<_> = (0..per_thread).map(|_| (None::<File>, 0)).collect();
         let mut written = 0;
         for n in 0.. {

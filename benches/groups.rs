@@ -1,7 +1,7 @@
 //! The cost of idle consumer groups: a thousand groups with ten members each, on one node.
 //!
-//! Run it with `cargo bench --bench groups`. The members send only heartbeats. The bench measures
-//! the processor time of the server after all members have their partitions.
+//! Run it with `cargo bench -p quipu-benches --bench groups`. The members send only heartbeats. The
+//! bench measures the processor time of the server after all members have their partitions.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -148,6 +148,7 @@ async fn run(node: &Node) {
 fn main() {
     let dir = tempfile::tempdir().expect("a directory can be created");
     let mut node = Node::with_defaults(1, &dir.path().join("data"), Addresses::free());
+    node.program = quipu_benches::processes::program();
     node.start();
     node.wait_until_ready();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -1,35 +1,22 @@
 //! Copies between two clusters: their speed compared with a local produce of the same records, the
 //! lag of new records, the pause of a planned promotion, and the cost of idle copies.
 //!
-//! `cargo bench --bench link` starts all nodes that it needs and ends with a table of figures.
-//! `-- speed`, `lag`, `promotion` and `idle` select parts.
+//! `cargo bench -p quipu-benches --bench link` starts all nodes that it needs and ends with a table
+//! of figures. `-- speed`, `lag`, `promotion` and `idle` select parts.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
-
-#[allow(dead_code, reason = "other benches compare sides")]
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench runs other servers")]
-#[path = "rivals/peers.rs"]
-mod peers;
-#[allow(dead_code, reason = "other benches start other processes")]
-#[path = "support/processes.rs"]
-mod processes;
-#[allow(dead_code, reason = "another bench reads")]
-#[path = "support/stream.rs"]
-mod stream;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use comparison::Scoreboard;
-use directory::BenchDirectory;
-use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{AlterLinkRequest, CreateLinkRequest, MirrorState, PromoteLinkRequest};
+use quipu_benches::comparison::Scoreboard;
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::noise::random_bytes;
+use quipu_benches::processes::Nodes;
+use quipu_benches::{peers, processes};
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
@@ -51,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let selected: Vec<_> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     let is_selected = |name: &str| selected.is_empty() || selected.iter().any(|word| word == name);
@@ -132,7 +119,7 @@ impl Clusters {
         self.pause(true).await;
         self.create_topic("copied", PARTITIONS).await;
         let producer = self.clients[0].producer(ProducerConfig::new("copied")).await.unwrap();
-        let value = stream::noise(RECORD_BYTES);
+        let value = random_bytes(RECORD_BYTES);
         let record = Record { value: Some(&value), ..Record::default() };
         let started = Instant::now();
         for _ in 0..RECORDS {

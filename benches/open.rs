@@ -1,12 +1,9 @@
 //! Opens a data directory with one large log, and one with very many empty logs. Also measures
 //! look-ups in the large log.
 //!
-//! `cargo bench --bench open` prints a table and, as its last line, the same figures as JSON. Each
-//! stage runs in a process of its own, so crashes are real and memory is measured per stage.
-//! `QUIPU_BENCH_GB` sets the size of the large log; the default is 10.
-
-#[path = "support/directory.rs"]
-mod directory;
+//! `cargo bench -p quipu-benches --bench open` prints a table and, as its last line, the same
+//! figures as JSON. Each stage runs in a process of its own, so crashes are real and memory is
+//! measured per stage. `QUIPU_BENCH_GB` sets the size of the large log; the default is 10.
 
 use std::env;
 use std::fs;
@@ -19,12 +16,12 @@ use std::sync::mpsc::sync_channel;
 use std::time::Instant;
 
 use bytes::Bytes;
-use directory::BenchDirectory;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{
     Access, Config, DataDir, Entry, Kind, Log, LogReader, Result, SyncRequest, Tip,
 };
 use quipu::types::LogId;
+use quipu_benches::directory::BenchDirectory;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -75,7 +72,7 @@ fn main() {
         // No destructor runs, so this is a crash unless the stage closed its files.
         process::exit(0);
     }
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let figures: Vec<Figure> = STAGES.iter().flat_map(|(name, _)| run(name, &directory)).collect();
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "target");
     figures.iter().for_each(print);

@@ -1,16 +1,10 @@
 //! Three replicas in one process, compared with a loop that writes and syncs the same bytes three
 //! times. Also measures the cost of ten thousand idle partitions.
 //!
-//! `cargo bench --bench replication` ends with a table of ratios. The replicas have real files and
-//! threads; channels replace the network.
+//! `cargo bench -p quipu-benches --bench replication` ends with a table of ratios. The replicas
+//! have real files and threads; channels replace the network.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
-#![allow(dead_code, unreachable_pub, reason = "the cluster is shared with the tests")]
-
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -18,9 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use comparison::{Comparison, Scoreboard, median};
 use criterion::Criterion;
-use directory::BenchDirectory;
 use quipu::partition::{Acks, Handle, Replica, Request, Response};
 use quipu::raft::{
     Clock, Config, Durability, Frame, FrameHeader, HardState, InitialState, Input, Membership,
@@ -28,6 +20,8 @@ use quipu::raft::{
 };
 use quipu::storage::{self, Entry, Tip};
 use quipu::types::{NodeId, ReplicaId};
+use quipu_benches::comparison::{Comparison, Scoreboard, median};
+use quipu_benches::directory::BenchDirectory;
 use quipu_testing::block_until;
 use quipu_testing::partitions::{Partitions, Setup, batch, partition, real_files};
 use quipu_testing::shards::CLUSTER;
@@ -48,7 +42,7 @@ fn main() {
         .without_plots()
         .configure_from_args();
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     if std::env::args().any(|arg| arg == "busy") {
         return busy_among_idle(directory.path());
     }

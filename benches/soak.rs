@@ -1,26 +1,21 @@
 //! A soak test: three nodes receive records for a long time at half of their highest rate, while
 //! retention deletes old ones. Shows whether memory, files and mappings stay constant.
 //!
-//! `cargo bench --bench soak` takes half an hour, or `QUIPU_SOAK_SECONDS` seconds. It fails if the
-//! memory of a node grows by more than a twentieth from the second to the last
+//! `cargo bench -p quipu-benches --bench soak` takes half an hour, or `QUIPU_SOAK_SECONDS` seconds.
+//! It fails if the memory of a node grows by more than a twentieth from the second to the last
 //! third of the time. It also fails if the files or mappings keep growing.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "support/processes.rs"]
-mod processes;
-
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use directory::BenchDirectory;
-use processes::{Nodes, Process, Resources};
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::processes;
+use quipu_benches::processes::{Nodes, Process, Resources};
 use serde_json::Value;
 
 const TOPIC: &str = "soak";
@@ -45,7 +40,7 @@ fn main() {
         return;
     }
     let seconds = env::var("QUIPU_SOAK_SECONDS").map_or(SECONDS, |text| text.parse().unwrap());
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let nodes = Nodes::start(&runtime, directory.path(), 3);
     let request = CreateTopicRequest {
@@ -68,7 +63,7 @@ fn main() {
 
 /// Runs `quipu bench produce` in a process of its own, and returns its report.
 fn produce(nodes: &Nodes, root: &Path, seconds: u64, rate: Option<u32>) -> Value {
-    let program: PathBuf = env!("CARGO_BIN_EXE_quipu").into();
+    let program = processes::program();
     let mut arguments: Vec<String> = ["-o", "json", "bench", "produce"].map(String::from).into();
     let mut option = |name: &str, value: String| arguments.extend([format!("--{name}"), value]);
     option("server", nodes.addresses.join(","));

@@ -1,12 +1,7 @@
 //! The log engine compared with its raw system calls and copies.
 //!
-//! `cargo bench --bench storage` ends with a table of ratios. Appends run in the steady state of a
-//! server: segments are recycled, so both sides write into existing files.
-
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
+//! `cargo bench -p quipu-benches --bench storage` ends with a table of ratios. Appends run in the
+//! steady state of a server: segments are recycled, so both sides write into existing files.
 
 use std::fs::{self, File};
 use std::hint::black_box;
@@ -18,14 +13,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use comparison::{Comparison, Lap, Scoreboard};
 use criterion::Criterion;
-use directory::BenchDirectory;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{
     Access, Config, DataDir, Entry, HEADER_BYTES, Kind, Log, LogReader, SyncRequest, Syncer, Tip,
 };
 use quipu::types::LogId;
+use quipu_benches::comparison::{Comparison, Lap, Scoreboard};
+use quipu_benches::directory::BenchDirectory;
 use uuid::Uuid;
 
 const KIB: usize = 1024;
@@ -50,7 +45,7 @@ fn main() {
     let mut board = Scoreboard::default();
     // All comparisons share a directory: the discards after removed files would slow down the next
     // syncs.
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let mut bench = Bench { criterion: &mut criterion, board: &mut board, root: directory.path() };
     bench.append_without_sync(64 * KIB, 0.85);
     bench.append_without_sync(KIB, 0.60);

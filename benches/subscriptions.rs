@@ -1,30 +1,23 @@
 //! Filters and webhooks, each compared with the nearest feature that does without them.
 //!
-//! `cargo bench --bench subscriptions` starts all servers that it needs.
+//! `cargo bench -p quipu-benches --bench subscriptions` starts all servers that it needs.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
-
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "support/processes.rs"]
-mod processes;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use comparison::{Comparison, Scoreboard, TimedLap, Work};
-use directory::BenchDirectory;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, ReceiveRequest, Webhook};
+use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::processes;
+use quipu_benches::processes::Nodes;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -45,7 +38,7 @@ static PROCESSED: AtomicU64 = AtomicU64::new(0);
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = Runtime::new().unwrap();
     let nodes = Nodes::start_with(&runtime, directory.path(), 3, &["--webhook-allow=loopback"]);
     let client = &nodes.client(&runtime);

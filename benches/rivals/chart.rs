@@ -1,6 +1,6 @@
 //! Draws the races of one run as bars, for the README and the manual.
 
-use crate::comparison::{Line, Scoreboard};
+use quipu_benches::comparison::{Line, Scoreboard};
 
 /// The races of Kafka's Java client with its defaults, each with its heading.
 const FLOODS: [(&str, &str); 2] = [

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use quipu_benches::comparison::{Scoreboard, TimedLap};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::processes::Nodes;
 use tokio::runtime::Runtime;
 
-use crate::comparison::{Scoreboard, TimedLap};
-use crate::directory::BenchDirectory;
-use crate::processes::Nodes;
 use crate::{LOAD, LONG_LAP, comparison, kafka};
 
 const ROUNDS: usize = 3;

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::peers::{Driver, Load, installed};
-use crate::processes::{Process, free_addresses};
+use quipu_benches::peers::{Driver, Load, installed};
+use quipu_benches::processes::{Process, free_addresses};
 
 const BROKERS: usize = 3;
 /// A cluster id in Kafka's format. Each bench has brokers of its own.
@@ -57,7 +57,7 @@ pub(crate) fn drive_java(
     root: &Path,
     (load, numbers): (&str, &[usize]),
 ) -> Option<Driver> {
-    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/rivals/drivers/java-clients");
+    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("rivals/drivers/java-clients");
     Driver::start(&driver, load, numbers, &servers.join(","), processes, root)
 }
 

@@ -7,12 +7,12 @@
 use std::path::Path;
 
 use quipu::client::NewTopic;
+use quipu_benches::comparison::{Scoreboard, TimedLap};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::peers::{Driver, installed};
+use quipu_benches::processes::Nodes;
 use tokio::runtime::Runtime;
 
-use crate::comparison::{Scoreboard, TimedLap};
-use crate::directory::BenchDirectory;
-use crate::peers::{Driver, installed};
-use crate::processes::Nodes;
 use crate::{LOAD, ROUNDS, comparison};
 
 /// Number of records in a lap.

@@ -1,52 +1,39 @@
 //! Three nodes that sync before they acknowledge, compared with other servers.
 //!
-//! `cargo bench --bench rivals` starts all servers that it needs, and runs all [`PARTS`]. Names
-//! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of
-//! each race, and draws the races in SVG files in `target`. Other servers are included if
-//! `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records during a
-//! part, which needs up to 50 GB of disk space.
+//! `cargo bench -p quipu-benches --bench rivals` starts all servers that it needs, and runs all
+//! [`PARTS`]. Names select parts: `-- streams queues`. The bench ends with a table of ratios to the
+//! first side of each race, and draws the races in SVG files in `target`. Other servers are
+//! included if `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records
+//! during a part, which needs up to 50 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
 mod chart;
-#[path = "../support/comparison.rs"]
-mod comparison;
 mod defaults;
-#[path = "../support/directory.rs"]
-mod directory;
 mod kafka;
 mod libraries;
-mod nats;
-mod peers;
 mod perftest;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "../support/processes.rs"]
-mod processes;
 mod rabbitmq;
 mod redis;
-#[allow(dead_code, reason = "other benches measure streams")]
-#[path = "../support/stream.rs"]
-mod stream;
-#[path = "../support/workers.rs"]
-mod workers;
 
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use comparison::{Comparison, Scoreboard, TimedLap, Work};
-use directory::BenchDirectory;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use nats::Setup;
-use peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send, send_with};
-use processes::{Nodes, Process};
 use quipu::batch::Record;
 use quipu::client::{ConsumerConfig, NewTopic, OffsetSpec, Producer, ProducerConfig};
 use quipu::proto::v1::{CreateTopicRequest, ErrorReason};
+use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::nats::Setup;
+use quipu_benches::peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send, send_with};
+use quipu_benches::processes::{Nodes, Process};
+use quipu_benches::workers::Workers;
+use quipu_benches::{nats, peers, processes};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
-use workers::Workers;
 
 /// Retention size of each of the sixteen partitions.
 const FEW_KEPT_BYTES: usize = 16 << 20;
@@ -97,12 +84,12 @@ fn main() {
     let runs_all = !PARTS.iter().any(|(name, _)| is_named(*name));
     for (name, measure) in PARTS {
         if runs_all || is_named(name) {
-            measure(&mut board, &BenchDirectory::new(), &runtime);
+            measure(&mut board, &BenchDirectory::create(), &runtime);
         }
     }
     board.print();
     for (name, image) in chart::draw(&board) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target").join(name);
         std::fs::write(&path, image).unwrap();
         println!("a chart is in {}", path.display());
     }

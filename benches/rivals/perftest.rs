@@ -10,12 +10,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use quipu_benches::comparison::{Latency, Scoreboard, TimedLap, Work, median};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::peers::installed;
+use quipu_benches::processes::Nodes;
 use tokio::runtime::Runtime;
 
-use crate::comparison::{Latency, Scoreboard, TimedLap, Work, median};
-use crate::directory::BenchDirectory;
-use crate::peers::installed;
-use crate::processes::Nodes;
 use crate::{LOAD, LONG_LAP, comparison, rabbitmq};
 
 const ROUNDS: usize = 3;

@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::peers::{Driver, Load, installed};
-use crate::processes::{Process, free_addresses};
+use quipu_benches::peers::{Driver, Load, installed};
+use quipu_benches::processes::{Process, free_addresses};
 
 const NODES: usize = 3;
 const START_TIME_MAX: Duration = Duration::from_secs(120);

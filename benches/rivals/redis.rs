@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::peers::{Driver, Load, installed};
-use crate::processes::{Process, free_addresses};
+use quipu_benches::peers::{Driver, Load, installed};
+use quipu_benches::processes::{Process, free_addresses};
 
 /// Starts a server with a directory below `root`, and a driver that appends to its streams.
 /// Acknowledged records are on disk if `is_synced`, otherwise within a second. Returns `None` if

@@ -20,8 +20,7 @@ const REST: Duration = Duration::from_millis(300);
 const IDLE_MIN: f64 = 0.9;
 
 /// Takes few long samples, because servers that write to a disk have slow seconds now and then.
-#[allow(dead_code, reason = "benches without servers take other samples")]
-pub(crate) fn of_servers() -> Criterion {
+pub fn of_servers() -> Criterion {
     Criterion::default()
         .sample_size(10)
         .warm_up_time(Duration::from_millis(500))
@@ -31,35 +30,34 @@ pub(crate) fn of_servers() -> Criterion {
 }
 
 /// A comparison, and the work of one lap.
-pub(crate) struct Comparison {
+pub struct Comparison {
     /// First part of the benchmark ids.
-    pub(crate) group: &'static str,
+    pub group: &'static str,
     /// The parameters, the second part.
-    pub(crate) parameters: String,
+    pub parameters: String,
     /// The number of operations in a lap. In a race, it only sets the scale of `bytes`.
-    pub(crate) operations: u64,
+    pub operations: u64,
     /// The payload of these operations in bytes. 0 if no throughput is measured.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The minimum speed of Quipu relative to the floor.
-    pub(crate) target: f64,
+    pub target: f64,
 }
 
 /// Does one lap and returns the measured time.
-pub(crate) type Lap<'a> = &'a mut dyn FnMut() -> Duration;
+pub type Lap<'a> = &'a mut dyn FnMut() -> Duration;
 
 /// The work of a lap with a fixed duration.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Work {
-    pub(crate) operations: u64,
-    pub(crate) took: Duration,
+pub struct Work {
+    pub operations: u64,
+    pub took: Duration,
     /// The latency of single operations, if the lap measures it.
-    pub(crate) latency: Option<Latency>,
+    pub latency: Option<Latency>,
 }
 
 impl Work {
     /// Creates the work of a lap that measures no latency.
-    #[allow(dead_code, reason = "most benches compare two sides")]
-    pub(crate) fn new(operations: u64, took: Duration) -> Self {
+    pub fn new(operations: u64, took: Duration) -> Self {
         Self { operations, took, latency: None }
     }
 
@@ -70,9 +68,9 @@ impl Work {
 
 /// The median and the 99th percentile of the time that an operation takes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Latency {
-    pub(crate) median: Duration,
-    pub(crate) p99: Duration,
+pub struct Latency {
+    pub median: Duration,
+    pub p99: Duration,
 }
 
 impl Latency {
@@ -96,21 +94,21 @@ impl Latency {
 
 /// Does as much work as possible in a lap of the given duration. Returns `None` after a permanent
 /// failure.
-pub(crate) type TimedLap<'a> = &'a mut dyn FnMut() -> Option<Work>;
+pub type TimedLap<'a> = &'a mut dyn FnMut() -> Option<Work>;
 
 /// The results so far.
 #[derive(Default)]
-pub(crate) struct Scoreboard {
+pub struct Scoreboard {
     lines: Vec<Line>,
     figures: Vec<Figure>,
 }
 
 /// The result of one side of a comparison.
-pub(crate) struct Line {
+pub struct Line {
     id: String,
     /// The median time for an operation; `None` if the side failed.
-    pub(crate) nanos: Option<f64>,
-    pub(crate) latency: Option<Latency>,
+    pub nanos: Option<f64>,
+    pub latency: Option<Latency>,
     bytes_per_second: Option<f64>,
     ratio: Option<f64>,
     target: Option<f64>,
@@ -127,8 +125,7 @@ struct Figure {
 impl Scoreboard {
     /// Runs one benchmark for each side, in turns. The first side is the floor. The target applies
     /// to all other sides whose name starts with `quipu`.
-    #[allow(dead_code, reason = "another bench races")]
-    pub(crate) fn compare(
+    pub fn compare(
         &mut self,
         criterion: &mut Criterion,
         comparison: &Comparison,
@@ -160,8 +157,7 @@ impl Scoreboard {
     /// compaction.
     ///
     /// A side that fails has no more laps, and the table shows that.
-    #[allow(dead_code, reason = "most benches compare two sides")]
-    pub(crate) fn race(
+    pub fn race(
         &mut self,
         comparison: &Comparison,
         sides: &mut [(&str, TimedLap<'_>)],
@@ -220,27 +216,19 @@ impl Scoreboard {
     }
 
     /// Returns the result of a side in a race like `keys/partitions=256`.
-    #[allow(dead_code, reason = "one bench draws a chart")]
-    pub(crate) fn line(&self, race: &str, side: &str) -> Option<&Line> {
+    pub fn line(&self, race: &str, side: &str) -> Option<&Line> {
         self.lines.iter().find(|line| line.id == format!("{race}/{side}"))
     }
 
     /// Records a single measured value and its limit.
-    #[allow(dead_code, reason = "most benches have a floor for everything")]
-    pub(crate) fn note_figure(
-        &mut self,
-        id: &'static str,
-        unit: &'static str,
-        value: f64,
-        at_most: f64,
-    ) {
+    pub fn note_figure(&mut self, id: &'static str, unit: &'static str, value: f64, at_most: f64) {
         self.figures.push(Figure { id, value, unit, at_most });
     }
 
     /// Prints a table of all sides with the time per operation, the throughput, and the speed
     /// relative to the floor. If `QUIPU_BENCH_JSON` names a file, the results are also written
     /// there.
-    pub(crate) fn print(&self) {
+    pub fn print(&self) {
         let header = ["median of interleaved laps", "each", "MB/s", "of floor", "target"];
         println!(
             "\n{:<52}{:>12}{:>9}{:>10}{:>8}",
@@ -334,7 +322,7 @@ fn run_lap_each(sides: &mut [(&str, Lap<'_>)], laps: &mut [Vec<Duration>]) {
 }
 
 /// Returns the median of some durations or other numbers.
-pub(crate) fn median<T: PartialOrd + Copy>(values: &mut [T]) -> T {
+pub fn median<T: PartialOrd + Copy>(values: &mut [T]) -> T {
     values.sort_unstable_by(|a, b| a.partial_cmp(b).expect("the values must be numbers"));
     values[values.len() / 2]
 }

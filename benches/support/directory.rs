@@ -9,16 +9,16 @@ use tempfile::TempDir;
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// A directory that is removed when this is dropped.
-pub(crate) struct BenchDirectory(TempDir);
+pub struct BenchDirectory(TempDir);
 
 impl BenchDirectory {
     /// Creates a directory under `$QUIPU_BENCH_DIR`, or else under cargo's target directory.
     ///
     /// # Panics
     /// Panics if the file system is in memory, because syncs cost nothing there.
-    pub(crate) fn new() -> Self {
+    pub fn create() -> Self {
         let chosen = env::var_os("QUIPU_BENCH_DIR");
-        let root = chosen.map_or_else(|| env!("CARGO_TARGET_TMPDIR").into(), PathBuf::from);
+        let root = chosen.map_or_else(|| quipu_testing::cache_dir("benches"), PathBuf::from);
         fs::create_dir_all(&root).expect("the bench directory can be created");
         let kind = rustix::fs::statfs(&root).expect("the bench directory has a file system").f_type;
         let is_memory = kind.cast_unsigned() == TMPFS_MAGIC;
@@ -28,7 +28,7 @@ impl BenchDirectory {
     }
 
     /// Returns the path of the directory.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         self.0.path()
     }
 }

@@ -26,12 +26,12 @@ const PROGRAM: &str = "QUIPU_BENCH_PROGRAM";
 const TICKS_PER_SECOND: u64 = 100;
 
 /// A role of this executable, by name. It gets the remaining arguments.
-pub(crate) type Role<'a> = (&'a str, fn(&[String]));
+pub type Role<'a> = (&'a str, fn(&[String]));
 
 /// Runs the role of this process if it is a child, and then does not return.
 ///
 /// The first argument is the name of the role.
-pub(crate) fn run_role(roles: &[Role<'_>]) {
+pub fn run_role(roles: &[Role<'_>]) {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let Some((role, rest)) = arguments.split_first() else { return };
     let role_found = roles.iter().find(|(name, _)| name == role);
@@ -48,11 +48,11 @@ pub(crate) fn run_role(roles: &[Role<'_>]) {
 }
 
 /// A process that is killed when this is dropped.
-pub(crate) struct Process(quipu_testing::Process);
+pub struct Process(quipu_testing::Process);
 
 impl Process {
     /// Starts a program without Quipu's environment variables. Its output goes to `log`.
-    pub(crate) fn start<A: AsRef<OsStr>>(program: &Path, arguments: &[A], log: &Path) -> Self {
+    pub fn start<A: AsRef<OsStr>>(program: &Path, arguments: &[A], log: &Path) -> Self {
         let mut command = command(this_executable());
         // Cargo sets it for the compiler. Redis has the same allocator.
         command.env_remove("MALLOC_CONF");
@@ -61,7 +61,7 @@ impl Process {
     }
 
     /// Starts a program with pipes for its input and output.
-    pub(crate) fn start_with_pipes<A: AsRef<OsStr>>(
+    pub fn start_with_pipes<A: AsRef<OsStr>>(
         program: &Path,
         arguments: &[A],
         log: &Path,
@@ -72,7 +72,7 @@ impl Process {
     }
 
     /// Starts this executable in one of its roles.
-    pub(crate) fn start_role(role: &str, arguments: &[&str], log: &Path) -> (Self, Pipes) {
+    pub fn start_role(role: &str, arguments: &[&str], log: &Path) -> (Self, Pipes) {
         let mut command = Command::new(this_executable());
         command.arg(role).args(arguments);
         Self::with_pipes(command, log)
@@ -87,14 +87,13 @@ impl Process {
     }
 
     /// Suspends or resumes the process.
-    #[allow(dead_code, reason = "one bench runs other servers")]
-    pub(crate) fn suspend(&self, is_suspended: bool) {
+    pub fn suspend(&self, is_suspended: bool) {
         self.0.signal(if is_suspended { Signal::STOP } else { Signal::CONT });
     }
 }
 
 /// Returns the resources that a node uses now.
-pub(crate) fn resources(node: &Node) -> Resources {
+pub fn resources(node: &Node) -> Resources {
     let dir = PathBuf::from(format!("/proc/{}", node.process().0.id()));
     let status = fs::read_to_string(dir.join("status")).expect("the process runs");
     let bytes = |name: &str| {
@@ -113,23 +112,23 @@ pub(crate) fn resources(node: &Node) -> Resources {
 }
 
 /// The resources of a process.
-pub(crate) struct Resources {
+pub struct Resources {
     /// Resident memory without files.
-    pub(crate) own_bytes: u64,
+    pub own_bytes: u64,
     /// Resident memory of mapped files.
-    pub(crate) mapped_bytes: u64,
-    pub(crate) files: usize,
-    pub(crate) mappings: usize,
+    pub mapped_bytes: u64,
+    pub files: usize,
+    pub mappings: usize,
 }
 
 impl Resources {
-    pub(crate) fn resident_bytes(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         self.own_bytes + self.mapped_bytes
     }
 }
 
 /// Sends lines to a process and receives lines from it.
-pub(crate) struct Pipes {
+pub struct Pipes {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
     log: PathBuf,
@@ -137,7 +136,7 @@ pub(crate) struct Pipes {
 
 impl Pipes {
     /// Sends a line.
-    pub(crate) fn write_line(&mut self, line: &str) {
+    pub fn write_line(&mut self, line: &str) {
         writeln!(self.input, "{line}").expect("the process reads its input");
     }
 
@@ -145,12 +144,12 @@ impl Pipes {
     ///
     /// # Panics
     /// Panics if the process has ended.
-    pub(crate) fn read_line(&mut self) -> String {
+    pub fn read_line(&mut self) -> String {
         self.try_read_line().unwrap_or_else(|log| panic!("the process has ended: {log}"))
     }
 
     /// Waits for the next line. Returns the log of the process if it has ended.
-    pub(crate) fn try_read_line(&mut self) -> Result<String, String> {
+    pub fn try_read_line(&mut self) -> Result<String, String> {
         let mut line = String::new();
         match self.output.read_line(&mut line).expect("the process writes text") {
             0 => Err(fs::read_to_string(&self.log).unwrap_or_default()),
@@ -168,25 +167,25 @@ fn open_log(path: &Path) -> File {
 }
 
 /// Returns addresses with free ports.
-pub(crate) fn free_addresses<const N: usize>() -> [String; N] {
+pub fn free_addresses<const N: usize>() -> [String; N] {
     [(); N].map(|()| free_address().to_string())
 }
 
 /// Quipu nodes that form one cluster.
-pub(crate) struct Nodes {
+pub struct Nodes {
     nodes: Cluster,
     /// The addresses for clients.
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 impl Nodes {
     /// Starts `count` nodes with directories below `root`, and waits until they form one cluster.
-    pub(crate) fn start(runtime: &Runtime, root: &Path, count: u64) -> Self {
+    pub fn start(runtime: &Runtime, root: &Path, count: u64) -> Self {
         Self::start_with(runtime, root, count, &[])
     }
 
     /// Like [`Self::start`], with options of `quipu serve`.
-    pub(crate) fn start_with(runtime: &Runtime, root: &Path, count: u64, options: &[&str]) -> Self {
+    pub fn start_with(runtime: &Runtime, root: &Path, count: u64, options: &[&str]) -> Self {
         fs::create_dir_all(root).expect("a directory can be created");
         let mut nodes = Cluster::with_defaults(root, count);
         for node in nodes.iter_mut() {
@@ -198,13 +197,13 @@ impl Nodes {
     }
 
     /// Creates a client of all nodes.
-    pub(crate) fn client(&self, runtime: &Runtime) -> Client {
+    pub fn client(&self, runtime: &Runtime) -> Client {
         let _inside = runtime.enter();
         self.nodes.client()
     }
 
     /// Returns the processor time that all nodes have used.
-    pub(crate) fn processor_time(&self) -> Duration {
+    pub fn processor_time(&self) -> Duration {
         let ticks = |node: &Node| {
             let stat = fs::read_to_string(format!("/proc/{}/stat", node.process().0.id()));
             let stat = stat.expect("the process runs");
@@ -220,8 +219,7 @@ impl Nodes {
     }
 
     /// Returns the number of bytes that each node has written to the disk, and of its syncs.
-    #[allow(dead_code, reason = "one bench measures the disk")]
-    pub(crate) fn disk_work(&self) -> Vec<[u64; 2]> {
+    pub fn disk_work(&self) -> Vec<[u64; 2]> {
         let number = |text: &str, name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name));
             line.and_then(|line| line.trim().parse().ok()).expect("the value is a number")
@@ -236,18 +234,17 @@ impl Nodes {
     }
 
     /// Returns the resources that each node uses now.
-    pub(crate) fn resources(&self) -> Vec<Resources> {
+    pub fn resources(&self) -> Vec<Resources> {
         self.nodes.iter().map(resources).collect()
     }
 
-    #[allow(dead_code, reason = "some benches measure pauses")]
-    pub(crate) fn kill(&mut self, node: u64) {
+    pub fn kill(&mut self, node: u64) {
         self.nodes.node(node).kill();
     }
 }
 
 /// Starts a single node. Returns it with the time until it was ready.
-pub(crate) fn start_alone(dir: &Path) -> (Node, Duration) {
+pub fn start_alone(dir: &Path) -> (Node, Duration) {
     let mut node = Node::with_defaults(1, dir, Addresses::free());
     prepare(&mut node);
     let started = Instant::now();
@@ -260,7 +257,13 @@ pub(crate) fn start_alone(dir: &Path) -> (Node, Duration) {
 fn prepare(node: &mut Node) {
     let this = this_executable().into_os_string().into_string().expect("the path is text");
     node.wrapper = vec![this, BECOME.to_owned()];
-    if let Some(program) = std::env::var_os(PROGRAM) {
-        node.program = program.into();
+    node.program = program();
+}
+
+/// Returns the path of the `quipu` program that the benches measure.
+pub fn program() -> PathBuf {
+    match std::env::var_os(PROGRAM) {
+        Some(path) => path.into(),
+        None => quipu_testing::program().with_file_name("quipu-measured"),
     }
 }

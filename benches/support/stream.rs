@@ -1,12 +1,8 @@
 //! Streams of batches to and from a server. Quipu and the bare server have the same client.
 
-#[path = "../../src/cli/bench/noise.rs"]
-pub(crate) mod noise;
-
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-pub(crate) use noise::random_bytes as noise;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES,
@@ -20,16 +16,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::noise::random_bytes as noise;
+
 /// Size of a batch, which has records of 1 KiB.
-pub(crate) const BATCH_BYTES: usize = 64 << 10;
-pub(crate) const RECORDS: u32 = 64;
+pub const BATCH_BYTES: usize = 64 << 10;
+pub const RECORDS: u32 = 64;
 
 /// Size of the keys and lengths of a record and its value in a batch, in bytes.
 const FRAMING_BYTES: usize = 6;
 const CREDIT_BYTES: u32 = 64 << 20;
 
 /// Creates a batch of [`BATCH_BYTES`] bytes with records of 1 KiB.
-pub(crate) fn batch() -> Bytes {
+pub fn batch() -> Bytes {
     let mut builder = BatchBuilder::new(Limits::default());
     let value = noise(BATCH_BYTES / RECORDS as usize - FRAMING_BYTES);
     for _ in 0..RECORDS {
@@ -42,7 +40,7 @@ pub(crate) fn batch() -> Bytes {
 }
 
 /// Connects a client with the settings of Quipu's own clients.
-pub(crate) async fn connect(address: &str) -> LogServiceClient<Channel> {
+pub async fn connect(address: &str) -> LogServiceClient<Channel> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).expect("the address must be valid");
     let endpoint = endpoint
@@ -56,13 +54,13 @@ pub(crate) async fn connect(address: &str) -> LogServiceClient<Channel> {
 }
 
 /// The duration of a lap, and the times between consecutive responses.
-pub(crate) struct Produced {
-    pub(crate) took: Duration,
-    pub(crate) waits: Vec<Duration>,
+pub struct Produced {
+    pub took: Duration,
+    pub waits: Vec<Duration>,
 }
 
 /// Stores the same batch `count` times over one stream, at most `in_flight` of them unanswered.
-pub(crate) async fn produce(
+pub async fn produce(
     client: &mut LogServiceClient<Channel>,
     topic: &str,
     batch: &Bytes,
@@ -104,7 +102,7 @@ pub(crate) async fn produce(
 }
 
 /// The source of the batches for a read.
-pub(crate) enum Source<'a> {
+pub enum Source<'a> {
     /// The first records of partition 0 of a topic.
     Topic(&'a str),
     /// A bare server, with this number of batches in a message.
@@ -112,7 +110,7 @@ pub(crate) enum Source<'a> {
 }
 
 /// Reads `count` batches over one stream.
-pub(crate) async fn consume(
+pub async fn consume(
     client: &mut LogServiceClient<Channel>,
     source: &Source<'_>,
     count: usize,

@@ -22,16 +22,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::comparison::Work;
+use crate::noise::random_bytes;
 use crate::peers::Load;
 use crate::processes::Nodes;
-use crate::stream::noise::random_bytes;
 
-pub(crate) const TOPIC: &str = "jobs";
-pub(crate) const QUEUE: &str = "workers";
+pub const TOPIC: &str = "jobs";
+pub const QUEUE: &str = "workers";
 
 /// A queue with a client for each worker.
-pub(crate) struct Workers {
-    pub(crate) clients: Vec<Client>,
+pub struct Workers {
+    pub clients: Vec<Client>,
     /// The address of each partition's leader.
     leaders: Vec<String>,
     load: Load,
@@ -39,7 +39,7 @@ pub(crate) struct Workers {
 
 impl Workers {
     /// Creates the queue, with a replica on each node.
-    pub(crate) fn create(runtime: &Runtime, nodes: &Nodes, load: Load) -> Self {
+    pub fn create(runtime: &Runtime, nodes: &Nodes, load: Load) -> Self {
         let clients: Vec<_> = (0..load.connections).map(|_| nodes.client(runtime)).collect();
         let topic = NewTopic::new(TOPIC).partitions(load.streams as u32);
         let topic = runtime.block_on(clients[0].create_topic(topic)).unwrap();
@@ -56,7 +56,7 @@ impl Workers {
     }
 
     /// Lets each worker store, receive and acknowledge records for `time`.
-    pub(crate) async fn work(&self, time: Duration, asks_ahead: bool) -> Work {
+    pub async fn work(&self, time: Duration, asks_ahead: bool) -> Work {
         let started = Instant::now();
         let mut tasks = JoinSet::new();
         for (client, n) in self.clients.iter().zip((0..self.leaders.len()).cycle()) {
@@ -70,7 +70,7 @@ impl Workers {
     }
 
     /// Stores a backlog. Then measures how long workers with the default settings need for it.
-    pub(crate) async fn drain(&self, records: u64) -> Work {
+    pub async fn drain(&self, records: u64) -> Work {
         let producer = self.clients[0].producer(ProducerConfig::new(TOPIC)).await.unwrap();
         let value = random_bytes(self.load.record_bytes);
         for _ in 0..records {

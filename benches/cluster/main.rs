@@ -1,44 +1,30 @@
 //! Three nodes that sync before they acknowledge, compared with a bare loop that writes, sends and
 //! syncs the same bytes, and with NATS JetStream.
 //!
-//! `cargo bench --bench cluster` starts all servers that it needs and ends with a table of ratios.
-//! NATS is included if `benches/rivals/drivers/setup.sh` has installed it.
+//! `cargo bench -p quipu-benches --bench cluster` starts all servers that it needs and ends with a
+//! table of ratios. NATS is included if `benches/rivals/drivers/setup.sh` has installed it.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[path = "rivals/nats.rs"]
-mod nats;
-#[allow(dead_code, reason = "another bench runs other servers")]
-#[path = "rivals/peers.rs"]
-mod peers;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "support/processes.rs"]
-mod processes;
-#[path = "support/quorum.rs"]
 mod quorum;
-#[allow(dead_code, reason = "another bench reads")]
-#[path = "support/stream.rs"]
-mod stream;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use comparison::{Comparison, Scoreboard, median};
 use criterion::Criterion;
-use directory::BenchDirectory;
-use nats::Setup;
-use peers::{Load, send};
-use processes::Nodes;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::client::{Client, Producer, ProducerConfig};
 use quipu::proto::v1::{CreateTopicRequest, Topic};
+use quipu_benches::comparison::{Comparison, Scoreboard, median};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::nats::Setup;
+use quipu_benches::noise::random_bytes;
+use quipu_benches::peers::{Load, send};
+use quipu_benches::processes::Nodes;
+use quipu_benches::stream::{BATCH_BYTES, Produced, connect, produce};
+use quipu_benches::{comparison, nats, processes, stream};
 use quorum::Quorum;
-use stream::{BATCH_BYTES, Produced, connect, noise, produce};
 use tokio::runtime::Runtime;
 
 const KEPT_BYTES: usize = 256 << 20;
@@ -57,7 +43,7 @@ fn main() {
     processes::run_role(&[(quorum::ROLE, quorum::run_process)]);
     let mut criterion = comparison::of_servers();
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let nodes = Nodes::start(&runtime, directory.path(), 3);
     let bench = Bench { runtime: &runtime, nodes: &nodes, client: nodes.client(&runtime) };
@@ -184,7 +170,7 @@ impl Bench<'_> {
 /// Creates a batch of one small record.
 fn small_batch() -> Bytes {
     let mut builder = BatchBuilder::new(Limits::default());
-    let value = noise(SMALL_BYTES);
+    let value = random_bytes(SMALL_BYTES);
     let record = Record { value: Some(&value), ..Record::default() };
     builder.append(&record).unwrap();
     builder.build(Codec::None).unwrap()
@@ -196,7 +182,7 @@ fn medians(mut times: Vec<Duration>) -> Duration {
 }
 
 async fn send_each(producer: &Producer) -> Vec<Duration> {
-    let value = noise(SMALL_BYTES);
+    let value = random_bytes(SMALL_BYTES);
     let record = Record { value: Some(&value), ..Record::default() };
     let mut times = Vec::with_capacity(WAITS);
     for _ in 0..WAITS {

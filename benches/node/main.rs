@@ -1,32 +1,23 @@
 //! One node compared with a bare tonic server that exchanges the same messages, and the resources
 //! of idle nodes.
 //!
-//! `cargo bench --bench node` starts all servers that it needs and ends with a table of ratios.
+//! `cargo bench -p quipu-benches --bench node` starts all servers that it needs and ends with a
+//! table of ratios.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
-#[path = "support/bare.rs"]
 mod bare;
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench has clusters and conversations")]
-#[path = "support/processes.rs"]
-mod processes;
-#[allow(dead_code, reason = "another bench times each answer")]
-#[path = "support/stream.rs"]
-mod stream;
 
 use std::path::Path;
 use std::time::Duration;
 
-use comparison::{Comparison, Scoreboard, median};
 use criterion::Criterion;
-use directory::BenchDirectory;
-use processes::Nodes;
 use quipu::proto::v1::CreateTopicRequest;
-use stream::{BATCH_BYTES, Source, connect, consume, produce};
+use quipu_benches::comparison::{Comparison, Scoreboard, median};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::processes::Nodes;
+use quipu_benches::stream::{BATCH_BYTES, Source, connect, consume, produce};
+use quipu_benches::{comparison, processes, stream};
 use tokio::runtime::Runtime;
 
 /// Number of batches in a lap.
@@ -52,7 +43,7 @@ fn main() {
     processes::run_role(&[(bare::ROLE, bare::run_process)]);
     let mut criterion = comparison::of_servers();
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     streams(&mut criterion, &mut board, &runtime, directory.path());
     criterion.final_summary();

@@ -15,6 +15,8 @@ use quipu::proto::limits::{
 use quipu::proto::v1 as api;
 use quipu::proto::v1::consume_response::Message;
 use quipu::proto::v1::produce_stream_response::Outcome;
+use quipu_benches::processes::Process;
+use quipu_benches::stream::{RECORDS, batch};
 use quipu_testing::stubs::{LogService, LogServiceServer};
 use tokio_stream::Stream;
 use tonic::transport::Server;
@@ -22,8 +24,6 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::BATCHES;
-use crate::processes::Process;
-use crate::stream::{RECORDS, batch};
 
 /// The role of a process that runs a bare server.
 pub(crate) const ROLE: &str = "bare-tonic";

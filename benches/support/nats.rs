@@ -10,17 +10,17 @@ const SERVERS: usize = 3;
 
 /// The settings of the servers that differ from their defaults.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Setup {
+pub struct Setup {
     /// Number of replicas of each stream, and of servers.
-    pub(crate) replicas: usize,
+    pub replicas: usize,
     /// True if records are on disk when they are acknowledged. By default they are in memory, and
     /// on disk two minutes later.
-    pub(crate) is_synced: bool,
+    pub is_synced: bool,
 }
 
 /// Starts servers with directories below `root`, and a driver that publishes to them. Returns
 /// `None` if the servers are not installed or fail.
-pub(crate) fn start(root: &Path, setup: Setup, load: Load) -> Option<Driver> {
+pub fn start(root: &Path, setup: Setup, load: Load) -> Option<Driver> {
     let [server, driver] = installed("NATS", ["python/bin/nats-server", "release/quipu-peers"])?;
     let Setup { replicas, is_synced } = setup;
     assert!(replicas == 1 || replicas == SERVERS, "{replicas} replicas are not compared");

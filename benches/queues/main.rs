@@ -2,45 +2,29 @@
 //! unfinished records continues after the death of its leader, and queues without workers. The
 //! bench `rivals` compares queues with other servers.
 //!
-//! `cargo bench --bench queues` starts all servers that it needs. `-- sqs` only compares the two
-//! protocols, and `-- alone` leaves that out.
+//! `cargo bench -p quipu-benches --bench queues` starts all servers that it needs. `-- sqs` only
+//! compares the two protocols, and `-- alone` leaves that out.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
-#[path = "support/comparison.rs"]
-mod comparison;
-#[path = "support/directory.rs"]
-mod directory;
-#[allow(dead_code, reason = "another bench compares with other servers")]
-#[path = "rivals/peers.rs"]
-mod peers;
-#[allow(dead_code, reason = "another bench measures nodes alone")]
-#[path = "support/processes.rs"]
-mod processes;
-#[path = "support/sqs.rs"]
 mod sqs;
-#[allow(dead_code, reason = "other benches measure streams")]
-#[path = "support/stream.rs"]
-mod stream;
-#[allow(dead_code, reason = "another bench compares with other servers")]
-#[path = "support/workers.rs"]
-mod workers;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use comparison::{Comparison, Scoreboard, TimedLap, Work};
-use directory::BenchDirectory;
 use futures_util::StreamExt as _;
-use peers::Load;
-use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, ReceiveRequest};
-use stream::noise::random_bytes;
+use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
+use quipu_benches::directory::BenchDirectory;
+use quipu_benches::noise::random_bytes;
+use quipu_benches::peers::Load;
+use quipu_benches::processes;
+use quipu_benches::processes::Nodes;
+use quipu_benches::workers::{QUEUE, TOPIC, Workers};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
-use workers::{QUEUE, TOPIC, Workers};
 
 const WORKERS: usize = 16;
 const LOAD: Load =
@@ -58,7 +42,7 @@ const OPEN_RECORDS: usize = 98_000;
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
+    let directory = BenchDirectory::create();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let root = directory.path();
     let has = |word| std::env::args().any(|argument| argument == word);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::processes::Process;
+use quipu_benches::processes::Process;
 
 /// The role of a process that runs a follower.
 pub(crate) const ROLE: &str = "bare-follower";

@@ -10,26 +10,26 @@ use quipu::client::{Consumer, DeliveryFuture, Producer};
 use tokio::task::JoinSet;
 
 use crate::comparison::{Latency, Work};
+use crate::noise::random_bytes as noise;
 use crate::processes::{Pipes, Process};
-use crate::stream::noise::random_bytes as noise;
 
 /// The time for which pauses are measured, and the time after which a server is killed.
-pub(crate) const PAUSE_LAP: Duration = Duration::from_secs(25);
-pub(crate) const KILL_AFTER: Duration = Duration::from_secs(3);
+pub const PAUSE_LAP: Duration = Duration::from_secs(25);
+pub const KILL_AFTER: Duration = Duration::from_secs(3);
 
 /// The load of a comparison.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Load {
+pub struct Load {
     /// Number of streams, which correspond to partitions.
-    pub(crate) streams: usize,
-    pub(crate) connections: usize,
-    pub(crate) record_bytes: usize,
+    pub streams: usize,
+    pub connections: usize,
+    pub record_bytes: usize,
     /// Number of unacknowledged records on all connections together.
-    pub(crate) in_flight: usize,
+    pub in_flight: usize,
 }
 
 /// The servers, and the driver that publishes to them.
-pub(crate) struct Driver {
+pub struct Driver {
     driver: Pipes,
     /// The servers, and then the driver.
     processes: Vec<Process>,
@@ -37,7 +37,7 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Starts the driver for one kind of server. Returns `None` and prints the reason if it fails.
-    pub(crate) fn start(
+    pub fn start(
         program: &Path,
         kind: &str,
         numbers: &[usize],
@@ -72,12 +72,12 @@ impl Driver {
 
     /// Publishes for `time`, and waits until all records are acknowledged. Returns `None` and
     /// prints the reason if the driver ended, for example because a server timed out.
-    pub(crate) fn publish(&mut self, time: Duration) -> Option<Work> {
+    pub fn publish(&mut self, time: Duration) -> Option<Work> {
         self.run("lap", time.as_millis())
     }
 
     /// Like [`Self::publish`], for any command of `drivers/src/main.rs`.
-    pub(crate) fn run(&mut self, command: &str, number: u128) -> Option<Work> {
+    pub fn run(&mut self, command: &str, number: u128) -> Option<Work> {
         self.suspend(false);
         self.driver.write_line(&format!("{command} {number}"));
         let work = self.hear_work();
@@ -87,7 +87,7 @@ impl Driver {
 
     /// Publishes for [`PAUSE_LAP`], and kills the first server after [`KILL_AFTER`]. Returns the
     /// longest time in which a connection received no acknowledgement.
-    pub(crate) fn longest_pause(&mut self) -> Option<Work> {
+    pub fn longest_pause(&mut self) -> Option<Work> {
         self.suspend(false);
         self.driver.write_line(&format!("pause {}", PAUSE_LAP.as_millis()));
         std::thread::sleep(KILL_AFTER);
@@ -117,17 +117,12 @@ impl Driver {
 ///
 /// Records have no keys. A producer distributes them as by default, one batch to each partition in
 /// turn.
-pub(crate) async fn send(producers: &[Producer], load: Load, time: Duration) -> Work {
+pub async fn send(producers: &[Producer], load: Load, time: Duration) -> Work {
     send_with(producers, load, time, false).await
 }
 
 /// Like [`send`]. If `has_keys`, each record has its number as its key.
-pub(crate) async fn send_with(
-    producers: &[Producer],
-    load: Load,
-    time: Duration,
-    has_keys: bool,
-) -> Work {
+pub async fn send_with(producers: &[Producer], load: Load, time: Duration, has_keys: bool) -> Work {
     let started = Instant::now();
     let tasks: JoinSet<u64> = (0..)
         .zip(producers)
@@ -140,11 +135,7 @@ pub(crate) async fn send_with(
 }
 
 /// Sends one record at a time, and waits until each consumer has it. Counts the deliveries.
-pub(crate) async fn fan_out(
-    producer: &Producer,
-    consumers: &mut [Consumer],
-    time: Duration,
-) -> Work {
+pub async fn fan_out(producer: &Producer, consumers: &mut [Consumer], time: Duration) -> Work {
     let started = Instant::now();
     let value = noise(1024);
     let record = Record { value: Some(&value), ..Record::default() };
@@ -162,7 +153,7 @@ pub(crate) async fn fan_out(
 
 /// Sends one record after another to a partition until `end`. Returns the longest time without an
 /// acknowledgement. The client retries.
-pub(crate) async fn longest_pause(producer: Producer, partition: u32, end: Instant) -> Duration {
+pub async fn longest_pause(producer: Producer, partition: u32, end: Instant) -> Duration {
     let record = Record { value: Some(b"hello"), ..Record::default() };
     let mut acknowledged = Instant::now();
     let mut longest = Duration::ZERO;
@@ -205,8 +196,8 @@ async fn acknowledged(waiting: &mut VecDeque<DeliveryFuture>) {
 }
 
 /// Returns the paths of another server's programs. Prints how to install them if one is missing.
-pub(crate) fn installed<const N: usize>(name: &str, programs: [&str; N]) -> Option<[PathBuf; N]> {
-    let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/peers");
+pub fn installed<const N: usize>(name: &str, programs: [&str; N]) -> Option<[PathBuf; N]> {
+    let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/peers");
     let found = programs.map(|program| peers.join(program));
     let missing = found.iter().find(|path| !path.exists());
     if let Some(missing) = missing {

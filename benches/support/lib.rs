@@ -1,0 +1,16 @@
+//! The code that the benchmarks share: it starts servers, generates load and compares results.
+//!
+//! `src/docs/reference/benchmarks.md` describes each benchmark and its latest results.
+
+#![allow(missing_docs, reason = "only benchmarks use this crate")]
+#![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
+
+pub mod comparison;
+pub mod directory;
+pub mod nats;
+#[path = "../../src/cli/bench/noise.rs"]
+pub mod noise;
+pub mod peers;
+pub mod processes;
+pub mod stream;
+pub mod workers;
