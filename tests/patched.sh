@@ -1,4 +1,4 @@
-# The function `copy_with_patch`, for the scripts that build a changed version of the project.
+# Functions for the scripts that build a changed version of the project.
 
 # Makes DIRECTORY a copy of the working tree with PATCH applied: `copy_with_patch DIRECTORY PATCH`.
 #
@@ -16,4 +16,23 @@ copy_with_patch() {
     "${staging[@]}" apply --cached "$patch"
     tree=$("${staging[@]}" write-tree)
     git -C "$copy" read-tree --reset -u "$tree"
+}
+
+# Runs cargo in such a copy: `cargo_in DIRECTORY COMMAND ARGUMENT...`.
+#
+# All copies share the project's target directory, so that no dependency is compiled again. Cargo
+# would mistake the crates of a copy for those of the project, and overwrite them. A profile setting
+# that is unique to the copy, the number of codegen units, gives their files different names.
+cargo_in() {
+    local crate units settings=()
+    units=$((300 + $(cksum <<<"$1" | cut -d ' ' -f 1) % 100))
+    for crate in quipu quipu-{protocol,engine,client,node,cli,testing,engine-testing}; do
+        settings+=(--config "profile.checked.package.$crate.codegen-units=$units")
+    done
+    # Compiling takes longer than the tests of a copy, so only the engine is optimized.
+    for crate in quipu quipu-{client,node,cli,testing}; do
+        settings+=(--config "profile.checked.package.$crate.opt-level=0")
+    done
+    cargo "$2" --locked --profile checked --manifest-path "$1/Cargo.toml" --target-dir target \
+        "${settings[@]}" "${@:3}"
 }

@@ -15,6 +15,6 @@ pub mod wait;
 
 /// For the simulated file system, which unit tests share with the other tests.
 #[cfg(test)]
-extern crate self as quipu;
+extern crate self as quipu_engine;
 
 const _: () = assert!(usize::BITS == 64, "Quipu maps whole segments and needs 64-bit addresses");

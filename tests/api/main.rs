@@ -1,5 +1,7 @@
-//! Invalid input and floods for the API, over gRPC, HTTP and SQS. The servers run in the test's
-//! process, so that a test can see that a refused call has changed nothing.
+//! Tests that start servers in their own process, and can therefore inspect the servers' state.
+//!
+//! `security` covers permissions and TLS, and `client` runs the Rust client against a fake cluster.
+//! Most other modules send invalid input or floods over gRPC, HTTP and SQS:
 //!
 //! | Input or fault | Test |
 //! |---|---|
@@ -22,12 +24,17 @@
 
 mod admin;
 mod bad_input;
+mod client;
 mod consume;
 mod floods;
 mod forward;
 mod grpc_clients;
+mod limits;
 mod methods;
+mod metrics;
+mod peers;
 mod records;
+mod security;
 mod sqs;
 mod states;
 mod streams;

@@ -1,4 +1,4 @@
-//! The API of SQS. `tests/real_servers/sqs.rs` has real clients.
+//! The API of SQS. `tests/system/sqs.rs` has real clients.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

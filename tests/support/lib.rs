@@ -2,12 +2,14 @@
 //!
 //! What a test needs, and what it uses for that:
 //!
-//! * Nodes with simulated time, network and disks: the `Cluster` of `tests/simulated_servers`. Only
+//! * Nodes with simulated time, network and disks: the `Cluster` of `tests/simulation`. Only
 //!   that program has the simulation.
 //! * Real processes that it can kill, suspend and upgrade: [`Cluster`], whose nodes are processes
 //!   of the `quipu` program.
 //! * To look into a running node, or a setting without an option: [`Servers`], which run in the
 //!   test's process.
+//! * A server with scripted faults, for tests of clients: [`fake`].
+//! * To send a single gRPC call to a chosen node: [`stubs`].
 //! * To wait until something happens: [`wait_for`].
 //! * To wait until all nodes know a change of the metadata: [`Cluster::settle`],
 //!   [`Servers::settle`].
@@ -23,8 +25,7 @@
 
 pub mod amqp;
 mod cluster;
-mod delegate;
-mod files;
+pub mod fake;
 pub mod http1;
 pub mod http2;
 pub mod image;
@@ -32,31 +33,26 @@ pub mod kafka;
 pub mod kernel;
 pub mod load;
 pub mod load_balancer;
-pub mod logs;
 pub mod members;
 mod node;
-pub mod partitions;
 pub mod preload;
 mod process;
 pub mod queues;
 pub mod replicas;
-pub mod rng;
 pub mod servers;
-pub mod shards;
 pub mod share;
-pub mod sim_fs;
 pub mod stubs;
 pub mod subscriptions;
 pub mod tls;
+pub mod traffic;
 pub mod transactions;
-mod wait;
+pub mod users;
 pub mod workloads;
 
+pub use quipu_engine_testing::*;
+
 pub use self::cluster::{Cluster, leader};
-pub use self::files::{cache_dir, copy_directory, files_in, temp_dir};
 pub use self::load::Load;
 pub use self::node::{Addresses, Node, seeds};
 pub use self::process::{Process, command, free_address, program};
-pub use self::rng::{Rng, number_variable, seed};
 pub use self::servers::Servers;
-pub use self::wait::{TIMEOUT, Wait, block_until, wait_for};

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use quipu_engine_testing::build_dir;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpSocket;
 
-use crate::files::build_dir;
 use crate::{Wait, tls};
 
 /// Ports below the range from which the system assigns ports to other sockets.

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::wait_for;
 use quipu::batch;
 use quipu::client::{Client, GroupStart, OffsetSpec, ProducerConfig, deliver_at};
 use quipu::proto::v1::{
     AckRequest, CreateGroupRequest, CreateTopicRequest, Delivery, GroupMode, NackRequest,
     ReceiveRequest,
 };
+
+use crate::wait_for;
 
 pub const TOPIC: &str = "orders";
 pub const QUEUE: &str = "billing";

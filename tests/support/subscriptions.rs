@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use crate::queues::{TOPIC, ack, receive_now, value};
-use crate::wait_for;
 use quipu::client::{Client, OffsetSpec, ProducerConfig, ProducerRecord};
 use quipu::proto::v1::{self as api, Delivery, GroupMode};
 use serde_json::Value;
+
+use crate::queues::{TOPIC, ack, receive_now, value};
+use crate::wait_for;
 
 pub const EU: &str = "region = 'eu'";
 pub const KEYS: u64 = 7;

@@ -5,9 +5,10 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{fs, io};
 
-use quipu::client::{ClientConfig, Tls, Token};
+use quipu::client::{Client, ClientConfig, Tls, Token};
 use quipu::proto::v1::OriginAccess;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy, create};
 use rustls::pki_types::pem::PemObject as _;
@@ -18,6 +19,8 @@ use tokio_rustls::client::TlsStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 use tonic::{Request, Status};
+
+use crate::wait_for;
 
 /// Part of every token in tests. No log, metric or error may contain it.
 pub const SECRET: &str = "5ec4e75ec4e75ec4";
@@ -53,6 +56,25 @@ pub fn files(root: &Path, name: &str) -> TlsConfig {
 pub fn read(tls: &TlsConfig, name: &str) -> String {
     let dir = tls.dir.as_ref().expect("the cluster uses TLS");
     fs::read_to_string(dir.join(name)).expect("the file exists")
+}
+
+/// Replaces a file of a cluster.
+pub fn write(tls: &TlsConfig, name: &str, text: &str) {
+    fs::write(tls.dir.as_ref().unwrap().join(name), text).unwrap();
+}
+
+/// Waits until new connections to a node have a certificate that a client with `tls` trusts.
+pub async fn wait_for_certificate(address: SocketAddr, tls: &Tls, token: &Token) {
+    let config = ClientConfig {
+        tls: Some(tls.clone()),
+        token: Some(token.clone()),
+        timeout: Duration::from_secs(5),
+        ..ClientConfig::new([address.to_string()])
+    };
+    wait_for("the new certificate", async || {
+        Client::new(config.clone()).unwrap().list_topics("").await.ok()
+    })
+    .await;
 }
 
 pub fn authorities(tls: &TlsConfig) -> Tls {

@@ -1,6 +1,6 @@
 package quipu_test
 
-// These tests need the cluster in QUIPU_SERVER. `bash tests/run real_servers sdk::` starts one.
+// These tests need the cluster in QUIPU_SERVER. `bash tests/run system sdk::` starts one.
 
 import (
 	"cmp"
@@ -33,7 +33,7 @@ import (
 
 func TestMain(m *testing.M) {
 	if os.Getenv("QUIPU_SERVER") == "" || os.Getenv("QUIPU_CA") == "" {
-		fmt.Println("the tests need a cluster with TLS: run `bash tests/run real_servers sdk::`")
+		fmt.Println("the tests need a cluster with TLS: run `bash tests/run system sdk::`")
 		os.Exit(1)
 	}
 	slog.SetDefault(slog.New(slog.DiscardHandler))

@@ -3,8 +3,7 @@
 use std::io::IoSlice;
 
 use quipu::storage::fs::{Fs as _, OpenMode};
-
-use super::sim_fs::SimFs;
+use quipu_engine_testing::sim_fs::SimFs;
 
 /// An edit consists of a position, a length byte and the new bytes.
 const POSITION_BYTES: usize = 2;

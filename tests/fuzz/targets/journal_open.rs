@@ -8,9 +8,9 @@ use std::sync::Arc;
 use quipu::storage::fs::Fs;
 use quipu::storage::{Change, Error, Journal, RecordKind, Result};
 use quipu::types::LogId;
+use quipu_engine_testing::sim_fs::SimFs;
 
 use super::edits;
-use super::sim_fs::SimFs;
 
 const DIR: &str = "/meta";
 const KINDS: [RecordKind; 3] = [RecordKind::HardState, RecordKind::LogStart, RecordKind::Watermark];

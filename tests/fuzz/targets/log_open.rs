@@ -2,10 +2,10 @@
 //! Only appended entries may be returned. A second recovery must have the same result.
 
 use quipu::storage::Entry;
+use quipu_engine_testing::sim_fs::SimFs;
 
 use super::edits;
 use super::sample::{Sample, check_append, log_id, open_dir, open_log, ranges, read, scrub};
-use super::sim_fs::SimFs;
 
 thread_local! {
     static SAMPLE: Sample = Sample::new();

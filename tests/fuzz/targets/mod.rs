@@ -1,8 +1,8 @@
 //! The fuzz targets. Each is a function that panics if it finds a bug.
 //!
-//! `tests/fuzz` runs them with libFuzzer, `tests/project/corpus.rs` replays their corpora. A new
-//! target needs a file here, a row in [`TARGETS`], a file in `tests/fuzz/bin` and a `[[bin]]` in
-//! `tests/fuzz/Cargo.toml`.
+//! `tests/fuzz` runs them with libFuzzer, `tests/program/project/corpus.rs` replays their corpora.
+//! A new target needs a file here, a row in [`TARGETS`], a file in `tests/fuzz/bin` and a `[[bin]]`
+//! in `tests/fuzz/Cargo.toml`.
 
 pub(crate) mod amqp_frames;
 pub(crate) mod batch_skim;
@@ -16,8 +16,6 @@ pub(crate) mod kafka_request;
 pub(crate) mod log_open;
 mod sample;
 pub(crate) mod segment_open;
-#[path = "../../support/sim_fs/mod.rs"]
-mod sim_fs;
 
 /// The folder in `tests/fuzz/corpus` and the function of a target.
 type Target = (&'static str, fn(&[u8]));

@@ -9,9 +9,9 @@ use quipu::storage::{
     RecoveryReport, Result, SegmentHeader, Tip,
 };
 use quipu::types::LogId;
+use quipu_engine_testing::sim_fs::SimFs;
 
 use super::edits;
-use super::sim_fs::SimFs;
 
 const ROOT: &str = "/data";
 const LOG: &str = "00000000-0000-0000-0000-000000000051";

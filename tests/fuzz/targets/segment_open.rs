@@ -4,9 +4,9 @@
 use std::cell::RefCell;
 
 use quipu::storage::{DataDir, Entry, RecordKind};
+use quipu_engine_testing::sim_fs::SimFs;
 
 use super::sample::{Sample, check_append, log_id, open_dir, open_log, ranges, read, scrub};
-use super::sim_fs::SimFs;
 
 /// Bit of the first byte: a power failure loses all unsynced data before the log is opened again.
 const POWER_CUT: u8 = 16;

@@ -1,6 +1,6 @@
 //! Clients of all kinds that run while a test injects faults, and the checks of their results.
 //!
-//! The chaos tests run these clients against real processes, and `tests/simulated_servers` runs
+//! The chaos tests run these clients against real processes, and `tests/simulation` runs
 //! them in a simulation.
 //!
 //! The modules, with their clients and what must hold:

@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::replicas::read_replica;
-use crate::{Rng, Wait};
 use anyhow::Result;
 use quipu::client::{OffsetSpec, Producer, ProducerConfig, ProducerRecord};
 use quipu::proto::v1::CreateTopicRequest;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use crate::replicas::read_replica;
 use crate::workloads::TIMEOUT;
 use crate::workloads::clients::Shared;
 use crate::workloads::workers::create;
+use crate::{Rng, Wait};
 
 const TOPIC: &str = "table";
 const PARTITIONS: u32 = 2;

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Rng, Wait};
 use anyhow::{Result, ensure};
 use futures_util::future::{join_all, try_join_all};
 use quipu::batch::Record;
@@ -22,6 +21,7 @@ use tokio::time::sleep;
 
 use crate::workloads::clients::Shared;
 use crate::workloads::{EnterNetwork, TIMEOUT};
+use crate::{Rng, Wait};
 
 const TOPIC: &str = "jobs";
 const PARTITIONS: u32 = 3;

@@ -11,7 +11,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Commands of several kinds. `tests/project/fields.txt` has the fields of all.
+/// Commands of several kinds. `tests/program/project/fields.txt` has the fields of all.
 fn commands() -> [Command; 6] {
     let fence = FenceGeneration { group: group("g"), generation: 3, is_new: true, start: 1 };
     [

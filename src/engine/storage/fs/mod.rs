@@ -17,7 +17,8 @@ mod map;
 pub mod os;
 mod running;
 #[cfg(test)]
-#[path = "../../../../tests/support/sim_fs/mod.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the unit tests use only a part of it")]
+#[path = "../../../../tests/engine/support/sim_fs/mod.rs"]
 pub(crate) mod sim;
 
 /// Mode in which a file is opened.

@@ -1,4 +1,4 @@
-"""Tests against the cluster in QUIPU_SERVER. `bash tests/run real_servers sdk::` starts one."""
+"""Tests against the cluster in QUIPU_SERVER. `bash tests/run system sdk::` starts one."""
 
 import asyncio
 import hashlib

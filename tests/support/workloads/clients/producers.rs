@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Rng;
-use crate::stubs::LogServiceClient;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::client::{Acks, DeliveryFuture, Error, Producer, ProducerConfig};
 use quipu::proto::v1::{ErrorReason, ProduceRequest};
@@ -15,6 +13,8 @@ use tonic::Status;
 
 use super::idempotent::reason_of;
 use super::{CALL_TIMEOUT, PARTITIONS, Shared, TOPIC};
+use crate::Rng;
+use crate::stubs::LogServiceClient;
 use crate::workloads::history::{AckLevel, Append, Event, Outcome};
 use crate::workloads::value::Value;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Rng;
 use quipu::client::{self, Consumer, ConsumerConfig, OffsetSpec};
 
 use super::{Shared, TOPIC};
+use crate::Rng;
 use crate::workloads::history::{End, Event, Poll};
 use crate::workloads::value::Value;
 

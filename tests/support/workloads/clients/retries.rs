@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Rng;
 use quipu::proto::v1::{ErrorReason, ProducerSequence};
 
 use super::idempotent::{Log, init, log_append, send};
 use super::{PARTITIONS, Shared};
+use crate::Rng;
 use crate::workloads::value::Value;
 
 /// An acknowledged record.

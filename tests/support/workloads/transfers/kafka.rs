@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::Rng;
-use crate::kafka::{Client, RETRIABLE, in_transaction, metadata_of};
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
@@ -26,6 +24,8 @@ use quipu::proto::v1::FetchOffsetsRequest;
 use tokio::time::{sleep, timeout};
 
 use super::{Outcomes, PARTITIONS, TOPIC};
+use crate::Rng;
+use crate::kafka::{Client, RETRIABLE, in_transaction, metadata_of};
 use crate::workloads::clients::Shared;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

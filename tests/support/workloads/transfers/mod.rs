@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::{Rng, Wait};
 use anyhow::{Context as _, Result};
 use prost::Message as _;
 use quipu::batch::{Limits, Scratch, verify};
@@ -26,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::workloads::TIMEOUT;
 use crate::workloads::clients::Shared;
 use crate::workloads::workers::create;
+use crate::{Rng, Wait};
 
 pub const TOPIC: &str = "accounts";
 const PARTITIONS: u32 = 3;

@@ -1,0 +1,8 @@
+//! Permissions, logins and TLS in each protocol.
+
+mod access;
+mod amqp;
+mod certificates;
+mod kafka;
+mod tls;
+mod tls_changes;

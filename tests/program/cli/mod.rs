@@ -1,0 +1,16 @@
+//! The options and the output of each command, against real nodes or the fake cluster.
+
+mod command;
+mod confirmation;
+mod connection;
+mod damage;
+mod demo;
+mod dev;
+mod group_command;
+mod groups;
+mod offline;
+mod open_files;
+mod queues;
+mod serve;
+mod support;
+mod systemd;

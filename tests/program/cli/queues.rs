@@ -1,0 +1,225 @@
+//! The commands for queues. `tests/simulation/queues` has the tests of queues themselves.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::process::Stdio;
+
+use quipu::client::{Client, NewTopic};
+use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
+use quipu_testing::queues::{
+    QUEUE, create_group, create_topic, open, receive, send, send_one, value,
+};
+use quipu_testing::{Cluster, Process, TIMEOUT, command, program, wait_for};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_processes_the_records_of_a_queue() {
+    let (nodes, client) = start(1, 2).await;
+    send(&client, 0..10).await;
+    let done = nodes.root().join("done");
+    // One write for each line: the commands run at the same time.
+    let script = format!("test $QUIPU_ATTEMPT -gt 1 && echo \"$(cat)\" >> {}", done.display());
+    let mut command = command(program());
+    command.args(["consume", "--group", QUEUE, "--exec", &script, "--concurrency", "3"]);
+    command.args(["--server", &nodes.servers()[0]]).stdin(Stdio::null()).stderr(Stdio::null());
+    let mut worker = Process::start(&mut command);
+    let lines = async || {
+        let text = std::fs::read_to_string(&done).unwrap_or_default();
+        let lines: BTreeSet<u64> = text.lines().filter_map(|line| line.parse().ok()).collect();
+        (lines.len() == 10).then_some(())
+    };
+    wait_for("all records", lines).await;
+    wait_for("their acks", async || (open(&client).await == (0, 0, 0)).then_some(())).await;
+    worker.signal(rustix::process::Signal::TERM);
+    assert!(worker.wait(TIMEOUT).unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistake_in_the_shell_costs_no_record_an_attempt() {
+    const RECORDS: u64 = 20;
+    let (nodes, client) = start(1, 1).await;
+    send(&client, 0..RECORDS).await;
+    let consume = |options: &[&str]| {
+        let mut command = command(program());
+        command.args(["consume", "--group", QUEUE, "--server", &nodes.servers()[0]]).args(options);
+        command
+    };
+    for options in [&[][..], &["--exec", "echo warning >&2; cat", "--concurrency", "3"]] {
+        // The reader of all output has ended, as `head` does.
+        let (_, pipe) = std::io::pipe().unwrap();
+        let mut worker =
+            Process::start(consume(options).stdout(pipe.try_clone().unwrap()).stderr(pipe));
+        assert!(worker.wait(TIMEOUT).unwrap().success(), "{options:?}");
+    }
+    for (options, error) in [
+        (&["--exec", "./missing", "--concurrency", "3"][..], "correct --exec"),
+        (&["--no-commit", "--max-records", "1"], "--no-commit needs a consumer group"),
+    ] {
+        let ended = consume(options).output().unwrap();
+        assert!(!ended.status.success(), "{ended:?}");
+        assert!(String::from_utf8_lossy(&ended.stderr).contains(error), "{ended:?}");
+    }
+    let all = ["--exec", "echo $QUIPU_ATTEMPT", "--concurrency", "3", "--max-records"];
+    assert_eq!(open(&client).await.1, 0, "no record is leased");
+    let attempts = consume(&all).arg(RECORDS.to_string()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&attempts.stdout), "1\n".repeat(RECORDS as usize));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() {
+    let (nodes, client) = start(1, 1).await;
+    send(&client, 0..3).await;
+    let errors = nodes.root().join("errors");
+    let quipu = |args: &[&str]| {
+        let mut command = command(program());
+        command.args(args).args(["--server", &nodes.servers()[0]]).stdin(Stdio::null());
+        Process::start(command.stdout(Stdio::null()).stderr(File::create(&errors).unwrap()))
+    };
+    let started = nodes.root().join("started");
+    let script = format!("touch {}; sleep 600", started.display());
+    let mut worker = quipu(&["consume", "--group", QUEUE, "--exec", &script]);
+    wait_for("the command", async || started.exists().then_some(())).await;
+    wait_for("a lease", async || (open(&client).await.1 == 1).then_some(())).await;
+    worker.signal(rustix::process::Signal::TERM);
+    // Two signals count as one until the worker has noticed the first.
+    let has_noticed = || std::fs::read_to_string(&errors).unwrap().contains("Ctrl-C again");
+    wait_for("the first signal", async || has_noticed().then_some(())).await;
+    worker.signal(rustix::process::Signal::TERM);
+    assert_eq!(worker.wait(TIMEOUT).unwrap().code(), Some(1));
+    assert_eq!(open(&client).await.1, 0, "the record is not leased");
+
+    assert!(quipu(&["queue", "reset", QUEUE, "--from", "latest"]).wait(TIMEOUT).unwrap().success());
+    assert_eq!(open(&client).await, (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
+    let nodes = Cluster::start(3).await;
+    let client = nodes.client();
+    let quipu = |line: &str| {
+        let output = nodes.try_run(&line.split(' ').collect::<Vec<_>>());
+        let printed = if output.status.success() { output.stdout } else { output.stderr };
+        String::from_utf8(printed).unwrap()
+    };
+    let send = async |values: &[&str]| {
+        for value in values {
+            send_one(&client, "mails", "key", value, std::time::Duration::ZERO).await;
+        }
+    };
+    // The cluster refuses the queue after it has created the topic.
+    assert!(quipu("queue create mails --filter =").starts_with("error"));
+    assert_eq!(
+        quipu("queue create mails --max-attempts 1"),
+        "created queue mails on topic mails, which keeps records until they are consumed\n"
+    );
+    assert!(quipu("queue create mails").contains("exists already"));
+    assert!(quipu("queue list").contains("mails") && !quipu("group list").contains("mails"));
+
+    send(&["a", "b"]).await;
+    assert_eq!(quipu("consume --queue mails --until-end"), "a\nb\n");
+    send(&["bad"]).await;
+    assert_eq!(quipu("consume --queue mails --until-end --exec false"), "");
+    send(&["c", "d"]).await;
+    assert_eq!(quipu("queue purge mails"), "purged queue mails, which had 2 records\n");
+    assert_eq!(quipu("queue redrive mails"), "redrove 1 record\n");
+    assert_eq!(quipu("consume --queue mails --until-end"), "bad\n");
+
+    // A new queue must not repeat the finished jobs unless the user asks for that.
+    assert!(quipu("queue delete mails").starts_with("deleted mails"));
+    assert!(quipu("queue create mails").contains("--from earliest"));
+    nodes.run(&["group", "create", "readers", "--topic", "mails", "--from", "latest"]);
+    assert!(quipu("queue delete readers").contains("not a queue"));
+    assert!(quipu("topic alter mails --keep 7d").contains("have not finished"));
+    assert_eq!(
+        quipu("topic alter mails --keep 7d --partitions 2 --yes"),
+        "changed topic mails; it keeps records for 7days, and has 2 partitions\n"
+    );
+
+    // The new partition has no offset 1, so the reset must not change the first partition either.
+    let position = async || client.fetch_offsets("readers", vec![]).await.unwrap()[0].next_offset;
+    wait_for("both partitions", async || {
+        quipu("group reset readers --from 1 --dry-run").contains("mails/1: offset 1")
+    })
+    .await;
+    assert!(quipu("group reset readers --from 1").contains("--topic TOPIC:PARTITION"));
+    assert_eq!(position().await, 5);
+    assert!(quipu("consume mails --from 1 --until-end").contains("--partition"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_delivered_again_or_dropped() {
+    let (nodes, client) = start(3, 3).await;
+    send(&client, 0..9).await;
+    let mut values = BTreeSet::new();
+    for _ in 0..9 {
+        let job = receive(&client, 1, 60_000).await.remove(0);
+        values.insert(value(&job).to_owned());
+        let error = if job.offset == 0 { "no such customer" } else { "KeyError: amount" };
+        let nack = NackRequest {
+            receipts: vec![job.receipt],
+            error: error.to_owned(),
+            dead_letter: true,
+            ..Default::default()
+        };
+        client.call(nack).await.unwrap();
+    }
+    let queue = |args: &[&str]| {
+        let mut command = command(program());
+        command.arg("queue").args(args).args(["--server", &nodes.servers().join(",")]);
+        let output = command.stdin(Stdio::null()).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let all = queue(&["dead-letters", QUEUE]);
+    assert!(all.contains("no such customer") && all.contains("KeyError: amount"), "{all}");
+    let customers =
+        queue(&["dead-letters", QUEUE, "--error", "customer", "--each"]).lines().count() - 1;
+    assert!((1..=3).contains(&customers), "{all}");
+    let listed: serde_json::Value =
+        serde_json::from_str(&queue(&["dead-letters", QUEUE, "-o", "json"])).unwrap();
+    let listed = listed.as_array().unwrap().iter();
+    let listed = listed.map(|failed| failed["record"]["value"].as_str().unwrap());
+    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), values);
+    assert_eq!(queue(&["redrive", QUEUE, "--error", "KeyError", "--dry-run"]).lines().count(), 1);
+    assert_eq!(open(&client).await, (0, 0, 0));
+    assert_eq!(
+        queue(&["redrive", QUEUE, "--error", "KeyError", "--max", "1"]),
+        "redrove 1 record\n"
+    );
+    assert_eq!(open(&client).await, (0, 0, 1));
+    queue(&["redrive", QUEUE, "--error", "KeyError"]);
+    assert_eq!(open(&client).await, (0, 0, 9 - customers as u64));
+    queue(&["drop", QUEUE, "--error", "customer", "--yes"]);
+    assert_eq!(queue(&["dead-letters", QUEUE]).lines().count(), 1, "only the heading is left");
+    for _ in customers..9 {
+        let job = receive(&client, 1, 60_000).await.remove(0);
+        client.call(AckRequest { receipts: vec![job.receipt] }).await.unwrap();
+    }
+    assert_eq!(open(&client).await, (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_warns_of_records_that_expire_before_their_delivery() {
+    let (nodes, client) = start(1, 1).await;
+    let kept = NewTopic::new("kept").config("retention", "consumed").config("retention.ms", "1h");
+    client.create_topic(kept).await.unwrap();
+    client.create_topic(NewTopic::new("short").config("retention.ms", "1h")).await.unwrap();
+    for (topic, delay, is_warned) in
+        [("short", "1h", true), ("short", "59m", false), ("kept", "24h", false)]
+    {
+        let mut produce = command(program());
+        produce.args(["produce", topic, "--delay", delay, "--server", &nodes.servers()[0]]);
+        let produced = produce.stdin(Stdio::null()).output().unwrap();
+        let text = String::from_utf8(produced.stderr).unwrap();
+        assert!(produced.status.success(), "{text}");
+        assert_eq!(text.contains("retention deletes the records of short after 1h"), is_warned);
+    }
+}
+
+/// Starts nodes with a topic and its queue.
+async fn start(count: u64, partitions: u32) -> (Cluster, Client) {
+    let nodes = Cluster::start(count).await;
+    let client = nodes.client();
+    create_topic(&client, partitions, count as u32).await;
+    create_group(&client, QUEUE, GroupMode::Queue).await;
+    (nodes, client)
+}

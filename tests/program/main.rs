@@ -1,0 +1,10 @@
+//! Tests that start the `quipu` program, or compare the manual and the deployment files with it.
+//! They need neither root nor other programs.
+
+#![allow(unreachable_pub, reason = "the test modules share helpers")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod cli;
+mod project;
+mod security;
+mod smoke;

@@ -1,0 +1,197 @@
+//! Checks the layers that `src/docs/internals/architecture.md` describes, so that a reader can rely
+//! on them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+/// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of
+/// its own layer and of those below. The manifests order the crates.
+const LAYERS: [&[&str]; 11] = [
+    &["server", "config"],
+    &["port"],
+    &["amqp", "aws", "bucket", "control", "grpc", "kafka", "link", "problems", "webhook", "web"],
+    &["connection"],
+    &["api"],
+    &["peer"],
+    &["cluster", "group"],
+    &["partition"],
+    &["raft"],
+    &["storage"],
+    &["tasks", "telemetry", "shutdown", "wait"],
+];
+
+/// Crates, and the parts of the tree that may use them.
+const OWNERS: [(&str, &[&str]); 3] = [
+    ("::raft::", &["engine/raft/"]),
+    // Tests inject disk faults through `storage/fs`, so the engine must use no other way to files.
+    ("std::fs", &["engine/storage/fs/", "engine/telemetry/", "cli/", "node/", "protocol/"]),
+    ("memmap2::", &["engine/storage/fs/"]),
+];
+
+pub(crate) struct Source {
+    /// Path below `src`.
+    pub path: String,
+    /// The lines before the unit tests.
+    pub code: Vec<String>,
+}
+
+impl Source {
+    /// The top module that the file belongs to, if its crate has layers.
+    fn module(&self) -> Option<&str> {
+        let path = self.path.strip_prefix("node/").or(self.path.strip_prefix("engine/"))?;
+        let module = path.split('/').next()?.trim_end_matches(".rs");
+        (!["lib", "build"].contains(&module)).then_some(module)
+    }
+
+    /// The code without comments, in one line.
+    fn text(&self) -> String {
+        let is_code = |line: &&String| !line.trim_start().starts_with("//");
+        let lines: Vec<_> = self.code.iter().filter(is_code).map(|line| line.trim()).collect();
+        lines.join(" ")
+    }
+}
+
+pub(crate) fn sources() -> Vec<Source> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut folders = vec![root.clone()];
+    let mut sources = Vec::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
+            if path.is_dir() {
+                folders.push(path);
+            } else if name.ends_with(".rs") && !name.contains("/tests") {
+                let text = fs::read_to_string(&path).unwrap();
+                let is_code = |line: &&str| *line != "#[cfg(test)]";
+                let code = text.lines().take_while(is_code).map(str::to_owned).collect();
+                sources.push(Source { path: name, code });
+            }
+        }
+    }
+    assert!(sources.len() > 100, "the sources were not found");
+    sources
+}
+
+#[track_caller]
+fn expect_none(breaches: &[String]) {
+    assert!(breaches.is_empty(), "{} breaches:\n{}", breaches.len(), breaches.join("\n"));
+}
+
+/// The top modules of the crate that a text uses, in `use` trees and in paths.
+fn modules_used(text: &str) -> BTreeSet<&str> {
+    let is_end = |c: char| !c.is_alphanumeric() && c != '_';
+    let first_word = |text: &str| text.find(is_end).unwrap_or(text.len());
+    let mut used = BTreeSet::new();
+    for (at, prefix) in text.match_indices("crate::") {
+        let rest = &text[at + prefix.len()..];
+        let Some(tree) = rest.strip_prefix('{') else {
+            used.insert(&rest[..first_word(rest)]);
+            continue;
+        };
+        let mut depth = 0;
+        let mut start = 0;
+        for (position, c) in tree.char_indices() {
+            match c {
+                '{' => depth += 1,
+                '}' if depth > 0 => depth -= 1,
+                ',' | '}' if depth == 0 => {
+                    let item = tree[start..position].trim();
+                    used.insert(&item[..first_word(item)]);
+                    start = position + 1;
+                    if c == '}' {
+                        break;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    used.remove("");
+    used
+}
+
+fn layer(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| layer.contains(&module))
+}
+
+#[test]
+fn modules_use_only_their_own_layer_and_those_below() {
+    assert_eq!(modules_used("use crate::{a, b::{c, d}}; crate::e::f()"), ["a", "b", "e"].into());
+    let mut breaches = Vec::new();
+    for source in sources() {
+        let Some(module) = source.module() else { continue };
+        let Some(own) = layer(module) else {
+            panic!("src/{}: give the module a layer in tests/program/project/tidy.rs", source.path);
+        };
+        let text = source.text();
+        let is_above = |to: &&str| layer(to).is_some_and(|layer| layer < own);
+        let upward = modules_used(&text).into_iter().filter(is_above);
+        breaches.extend(upward.map(|to| format!("src/{}: must not use `{to}`", source.path)));
+    }
+    expect_none(&breaches);
+}
+
+#[test]
+fn crates_are_used_by_their_owners_only() {
+    let mut breaches = Vec::new();
+    for source in sources() {
+        let text = source.text();
+        for (name, owners) in OWNERS {
+            let is_start = |at: usize| !text[..at].ends_with(|c: char| c.is_alphanumeric());
+            let is_used = text.match_indices(name).any(|(at, _)| is_start(at));
+            if is_used && !owners.iter().any(|owner| source.path.starts_with(owner)) {
+                breaches.push(format!("src/{}: must not use `{name}`", source.path));
+            }
+        }
+        if source.path.starts_with("engine/storage/") && text.contains("async ") {
+            breaches.push(format!("src/{}: storage is synchronous", source.path));
+        }
+    }
+    expect_none(&breaches);
+}
+
+/// Operators do not read the debug level. Clippy covers the results that are ignored altogether.
+#[test]
+fn an_error_at_the_debug_level_has_a_comment_that_says_why() {
+    let mut breaches = Vec::new();
+    for source in sources().iter().filter(|source| source.module().is_some()) {
+        for (n, line) in source.code.iter().enumerate() {
+            let has_error =
+                ["%error", "%failure", " error,"].iter().any(|field| line.contains(field));
+            let has_comment =
+                source.code[n.saturating_sub(3)..n].iter().any(|line| line.contains("// "));
+            if line.contains("debug!(") && has_error && !has_comment {
+                breaches.push(format!(
+                    "src/{}:{}: say who learns of this error",
+                    source.path,
+                    n + 1
+                ));
+            }
+        }
+    }
+    expect_none(&breaches);
+}
+
+/// The formatter wraps neither comments nor strings, and it skips an expression that has a line
+/// which it cannot shorten.
+#[test]
+fn no_line_is_wider_than_the_limit_of_the_formatter() {
+    const COLUMNS_MAX: usize = 100;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut paths = ["benches", "proto", "src", "tests"].map(|name| root.join(name)).to_vec();
+    let mut breaches = Vec::new();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() && !path.ends_with("target") {
+            paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|ending| ending == "rs" || ending == "proto") {
+            for (n, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {
+                if line.chars().count() > COLUMNS_MAX {
+                    breaches.push(format!("{}:{}: wrap this line", path.display(), n + 1));
+                }
+            }
+        }
+    }
+    expect_none(&breaches);
+}

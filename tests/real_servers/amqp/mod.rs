@@ -1,4 +1,0 @@
-//! Clients of RabbitMQ, which speak AMQP 0-9-1.
-
-mod access;
-mod applications;

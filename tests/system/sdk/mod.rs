@@ -1,0 +1,100 @@
+//! The client libraries in `src/sdk`, and the programs with generated code in `proto/examples`.
+
+mod conformance;
+
+use std::time::Duration;
+
+use quipu_testing::tls::files;
+use quipu_testing::{Servers, temp_dir};
+
+use self::conformance::Program;
+use crate::programs::{expect_success, shell};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+/// Go compiles its gRPC library first, while other tests run.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Defines a test for each program: its commands to build and to run, which find the project in
+/// `$ROOT`.
+macro_rules! conformance {
+    ($(
+        $(#[$attribute:meta])*
+        $name:ident: is_library = $is_library:literal, $build:literal, $run:literal;
+    )*) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        $(#[$attribute])*
+        async fn $name() {
+            let directory = concat!("sdk/", stringify!($name));
+            let built = shell(directory, $build, BUILD_TIMEOUT, |shell| {
+                shell.env("ROOT", ROOT);
+            });
+            expect_success("the build", &built.await);
+            conformance::check(Program { directory, run: $run, is_library: $is_library }).await;
+        }
+    )*};
+}
+
+conformance! {
+    the_python_library_conforms: is_library = true, "",
+        r#"PYTHONPATH=$ROOT/src/sdk/python \
+            exec python "$ROOT/tests/system/sdk/driver.py" "$@""#;
+    the_python_library_conforms_with_asyncio: is_library = true, "",
+        r#"PYTHONPATH=$ROOT/src/sdk/python \
+            exec python "$ROOT/tests/system/sdk/driver_async.py" "$@""#;
+    the_go_library_conforms: is_library = true,
+        r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
+            "$ROOT/tests/system/sdk/driver.go""#,
+        r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
+    generated_python_conforms: is_library = false,
+        r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
+            "$ROOT"/proto/quipu/v1/*.proto"#,
+        r#"PYTHONPATH=. exec python "$ROOT/proto/examples/python/orders.py" "$@""#;
+    generated_node_js_conforms: is_library = false, "",
+        r#"exec node "$ROOT/proto/examples/node/orders.js" "$@""#;
+    // The library has the same generated code.
+    generated_go_conforms: is_library = false,
+        r#"
+            rm -rf quipu && mkdir quipu && cp -r "$ROOT/src/sdk/go/v1" quipu
+            cp "$ROOT"/proto/examples/go/* .
+            go mod tidy
+            go build -o orders .
+        "#,
+        r#"exec ./orders "$@""#;
+    #[ignore = "needs Java and Maven"]
+    generated_java_conforms: is_library = false,
+        r#"
+            cp -r "$ROOT"/proto/examples/java/. .
+            mvn --quiet --batch-mode compile dependency:copy-dependencies -Dprotos="$ROOT/proto"
+        "#,
+        r#"exec java -XX:TieredStopAtLevel=1 \
+            -cp 'target/classes:target/dependency/*' orders.Orders "$@""#;
+}
+
+/// Runs the tests of a library against three nodes, which have TLS and users.
+async fn run_own_tests(script: &str) {
+    let root = temp_dir();
+    let tls = files(root.path(), "tls");
+    let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
+    let servers: Vec<_> =
+        (0..3).map(|n| cluster.server(n).addresses().clients.to_string()).collect();
+    let files = tls.dir.unwrap();
+    let tested = shell("sdk/own", script, BUILD_TIMEOUT, |shell| {
+        shell.env("ROOT", ROOT);
+        shell.env("QUIPU_SERVER", servers.join(","));
+        shell.env("QUIPU_CA", files.join("ca.crt")).env("QUIPU_TOKEN", files.join("admin.token"));
+    });
+    expect_success("the tests", &tested.await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_python_library_passes_its_own_tests() {
+    run_own_tests(
+        r#"cd "$ROOT/src/sdk/python" && PYTHONPATH=$PWD python -m unittest discover tests"#,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_go_library_passes_its_own_tests() {
+    run_own_tests(r#"go test -C "$ROOT/src/sdk/go" -race -count=1 ./..."#).await;
+}
