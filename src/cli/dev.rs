@@ -25,7 +25,7 @@ use serde::Serialize;
 
 use super::ExitStatus;
 use super::backup;
-use super::output::{Format, Output, count};
+use super::output::{Format, Output, count, note_debug_build};
 use super::ports::ReservedPort;
 
 /// Starts a cluster for development
@@ -76,6 +76,7 @@ const DISK_RESERVE: u64 = 4 << 20;
 const CONNECTIONS_MAX: usize = 256;
 
 pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus> {
+    note_debug_build();
     // The lines of the audit log would appear between the outputs of the user's commands.
     let log = Log { level: "warn,audit=off".to_owned(), ..Log::default() };
     let _logger =

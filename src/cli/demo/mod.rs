@@ -116,6 +116,7 @@ struct Measured {
 
 pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus> {
     let lines = lines(args)?;
+    output::note_debug_build();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let is_good = runtime.block_on(async {
         let demonstrated = async {

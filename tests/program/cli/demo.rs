@@ -17,6 +17,7 @@ fn the_demonstrations_lose_no_record() {
         let output = quipu(&["demo", option, "--partitions", "2", "--file", file, "-o", "json"]);
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stdout));
+        assert_eq!(text.contains("cargo build --release"), cfg!(debug_assertions), "{text}");
         let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(summary["verdict"]["lost"], 0, "{summary}");
         assert!(summary["verdict"]["read"].as_u64().unwrap() >= 300, "{summary}");

@@ -71,6 +71,13 @@ fn three_nodes_are_one_cluster_and_leave_nothing_behind() {
 }
 
 #[test]
+fn a_debug_build_says_how_to_get_a_fast_one() {
+    let output = command(program()).args(["dev", "--data-dir", "/dev/null"]).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(text.contains("cargo build --release"), cfg!(debug_assertions), "{text}");
+}
+
+#[test]
 fn a_signal_during_the_start_leaves_no_data_behind() {
     for delay_ms in [0, 5, 10, 20, 40, 80, 160, 320] {
         for nodes in ["1", "3"] {
