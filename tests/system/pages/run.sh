@@ -30,7 +30,7 @@ fi
 PROGRAM=$1 PAGE=$2
 ip link set lo up
 mount -t tmpfs none /run
-mkdir -p /run/{bin,home/quipu/target/quick}
+mkdir -p /run/{bin,home/quipu/target/debug}
 ln -s "$PROGRAM" /run/bin/quipu
 export HOME=/run/home PATH=/run/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 # pip finds the packages that `tests/run` has installed, and downloads nothing.

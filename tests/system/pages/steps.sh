@@ -102,10 +102,9 @@ start_kafka() {
 
 # The tests have built the program already.
 skip_build() {
-    mv /run/bin/quipu target/quick
+    mv /run/bin/quipu target/debug
     cargo() {
-        [[ $* == 'build --profile quick' ]] ||
-            { [[ $* == 'run --profile quick -- demo' ]] && "$PROGRAM" demo; }
+        [[ $* == build ]] || { [[ $* == 'run -- demo' ]] && "$PROGRAM" demo; }
     }
 }
 
