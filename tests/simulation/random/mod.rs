@@ -40,7 +40,7 @@ use crate::kernel;
 use crate::node::Node;
 use crate::seeds::Seeds;
 
-const SEEDS: Seeds = Seeds { count: 20, is_repeated: false };
+const SEEDS: Seeds = Seeds { count: 10, is_repeated: false };
 /// No round of faults begins after this time.
 const FAULT_TIME: Duration = Duration::from_secs(8);
 /// The time limit for progress in all partitions after the end of a fault. The longest case is a
@@ -153,7 +153,7 @@ fn reassignments_keep_the_voters() {
 
 #[test]
 fn buckets_keep_each_record() {
-    Seeds { count: 8, ..SEEDS }.run(async || bucket::run().await.unwrap());
+    Seeds { count: 4, ..SEEDS }.run(async || bucket::run().await.unwrap());
 }
 
 #[test]

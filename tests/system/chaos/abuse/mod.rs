@@ -71,6 +71,7 @@ impl Attack {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow, and `attacks` and `tests/api` try most of these attacks on every change"]
 async fn attackers_do_not_affect_the_cluster() {
     let time = Duration::from_secs(number_variable("QUIPU_ABUSE_SECONDS").unwrap_or(10));
     let shared = Arc::new(Shared::default());
