@@ -1,7 +1,5 @@
 //! Writes `OUT_DIR/console.rs`, which lists the files of the console with their contents for
 //! `web/files.rs`.
-//!
-//! Debug builds read the files when they run, and contain none.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -10,18 +8,14 @@ use std::{env, fs};
 
 const CONSOLE: &str = "web/console";
 
-/// Writes an array of pairs, each with the name and the content of a file. The array is empty in
-/// debug builds.
+/// Writes an array of pairs, each with the name and the content of a file.
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-changed={CONSOLE}");
     let mut list = "[\n".to_owned();
-    if env::var("PROFILE")? != "debug" {
-        println!("cargo:rerun-if-changed={CONSOLE}");
-        for file in fs::read_dir(CONSOLE)? {
-            let path = file?.path().canonicalize()?;
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            writeln!(list, "    ({name:?}, include_bytes!({path:?})),")?;
-        }
+    for file in fs::read_dir(CONSOLE)? {
+        let path = file?.path().canonicalize()?;
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        writeln!(list, "    ({name:?}, include_bytes!({path:?})),")?;
     }
     Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("console.rs"), list + "]")?)
 }

@@ -1,7 +1,7 @@
 //! The files of the console.
 //!
-//! The build script lists them: release builds contain them, and other builds read them from the
-//! source folder, so that a change needs no build.
+//! The build script embeds them in the program. A debug build prefers the files in the source
+//! folder, if that still exists, so that a change needs no build.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use tonic::body::Body;
 use super::{SharedContent, respond};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/web/console");
-/// The names and contents of the files in release builds.
+/// The names and contents of the files.
 static EMBEDDED: &[(&str, &[u8])] = &include!(concat!(env!("OUT_DIR"), "/console.rs"));
 /// The page runs only its own scripts, and other pages cannot contain it.
 const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src 'self' data:; script-src \
@@ -23,7 +23,7 @@ const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src 'self' dat
 /// Returns the file for a path, or the status 404.
 pub(super) fn answer(path: &str) -> Response<Body> {
     let name = if path == "/" { "index.html" } else { path.strip_prefix('/').unwrap_or_default() };
-    let Some(content) = read(name) else {
+    let Some(content) = read(Path::new(FOLDER), name) else {
         return respond(StatusCode::NOT_FOUND, "text/plain", "there is nothing at this address\n");
     };
     let media_type = match name.rsplit('.').next() {
@@ -42,14 +42,24 @@ pub(super) fn answer(path: &str) -> Response<Body> {
     response
 }
 
-fn read(name: &str) -> Option<Bytes> {
-    if cfg!(debug_assertions) {
-        if name.contains('/') || name.starts_with('.') {
-            // The client chooses the name, and must not read files outside the folder.
-            return None;
-        }
-        return std::fs::read(Path::new(FOLDER).join(name)).ok().map(Bytes::from);
+fn read(folder: &Path, name: &str) -> Option<Bytes> {
+    // The client chooses the name, so only the listed files may be read from the disk.
+    let (_, embedded) = EMBEDDED.iter().find(|(file, _)| *file == name)?;
+    if cfg!(debug_assertions)
+        && let Ok(edited) = std::fs::read(folder.join(name))
+    {
+        return Some(edited.into());
     }
-    let (_, content) = EMBEDDED.iter().find(|(file, _)| *file == name)?;
-    Some(Bytes::from_static(content))
+    Some(Bytes::from_static(embedded))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_console_works_without_the_source_folder() {
+        let page = read(Path::new("/nonexistent"), "index.html").unwrap();
+        assert_eq!(page, include_str!("console/index.html"));
+    }
 }
