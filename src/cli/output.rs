@@ -246,7 +246,9 @@ pub(super) fn or_dash(text: impl Into<String>) -> String {
 /// Tells the user of a debug build how to get a fast one, so that nobody judges the speed by it.
 pub(super) fn note_debug_build() {
     if cfg!(debug_assertions) {
-        eprintln!("note: unoptimized build; `cargo build --release` creates a much faster one");
+        eprintln!(
+            "note: unoptimized build; `cargo build --release` puts a fast one in target/release"
+        );
     }
 }
 
