@@ -89,7 +89,7 @@ fn main() {
     }
     board.print();
     for (name, image) in chart::draw(&board) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target").join(name);
+        let path = quipu_benches::project_path("target").join(name);
         std::fs::write(&path, image).unwrap();
         println!("a chart is in {}", path.display());
     }

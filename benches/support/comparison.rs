@@ -260,7 +260,8 @@ impl Scoreboard {
             );
         }
         if let Some(path) = std::env::var_os(JSON) {
-            fs::write(path, self.json().to_string()).expect("the results can be written");
+            fs::write(crate::project_path(path), self.json().to_string())
+                .expect("the results can be written");
         }
     }
 

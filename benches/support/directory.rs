@@ -1,6 +1,6 @@
 //! The directory for the files of a bench. It is on a real disk and is removed at the end.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{env, fs};
 
 use tempfile::TempDir;
@@ -18,7 +18,7 @@ impl BenchDirectory {
     /// Panics if the file system is in memory, because syncs cost nothing there.
     pub fn create() -> Self {
         let chosen = env::var_os("QUIPU_BENCH_DIR");
-        let root = chosen.map_or_else(|| quipu_testing::cache_dir("benches"), PathBuf::from);
+        let root = chosen.map_or_else(|| quipu_testing::cache_dir("benches"), crate::project_path);
         fs::create_dir_all(&root).expect("the bench directory can be created");
         let kind = rustix::fs::statfs(&root).expect("the bench directory has a file system").f_type;
         let is_memory = kind.cast_unsigned() == TMPFS_MAGIC;

@@ -14,3 +14,10 @@ pub mod peers;
 pub mod processes;
 pub mod stream;
 pub mod workers;
+
+use std::path::{Path, PathBuf};
+
+/// Resolves a path against the root of the project. Cargo runs the benchmarks in `benches`.
+pub fn project_path(path: impl AsRef<Path>) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}

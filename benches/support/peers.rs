@@ -197,7 +197,7 @@ async fn acknowledged(waiting: &mut VecDeque<DeliveryFuture>) {
 
 /// Returns the paths of another server's programs. Prints how to install them if one is missing.
 pub fn installed<const N: usize>(name: &str, programs: [&str; N]) -> Option<[PathBuf; N]> {
-    let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/peers");
+    let peers = crate::project_path("target/peers");
     let found = programs.map(|program| peers.join(program));
     let missing = found.iter().find(|path| !path.exists());
     if let Some(missing) = missing {

@@ -263,7 +263,7 @@ fn prepare(node: &mut Node) {
 /// Returns the path of the `quipu` program that the benches measure.
 pub fn program() -> PathBuf {
     match std::env::var_os(PROGRAM) {
-        Some(path) => path.into(),
+        Some(path) => crate::project_path(path),
         None => quipu_testing::program().with_file_name("quipu-measured"),
     }
 }
