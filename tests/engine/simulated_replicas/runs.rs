@@ -123,10 +123,7 @@ impl fmt::Display for Report {
             // Each test adds the first seed of its kind, which is a multiple of this number.
             let own = seed % QUEUE_SEEDS;
             let test = std::thread::current().name().unwrap_or_default().to_owned();
-            writeln!(
-                f,
-                "  QUIPU_SEED={own} QUIPU_SIM_SEEDS=1 cargo test --test simulated_replicas {test}"
-            )?;
+            writeln!(f, "  QUIPU_SEED={own} QUIPU_SIM_SEEDS=1 cargo test --test engine {test}")?;
         }
         Ok(())
     }
