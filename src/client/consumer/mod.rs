@@ -21,6 +21,7 @@ use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
     self as api, Assignment, ConsumeAssign, ConsumeData, ErrorReason, LogBoundary, PartitionStart,
 };
+use tokio::task::JoinSet;
 use tonic::Code;
 
 use self::subscription::Subscription;
@@ -102,6 +103,9 @@ pub struct Consumer {
     topic_id: String,
     positions: BTreeMap<u32, Position>,
     subscription: Option<Subscription>,
+    /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
+    /// application that polls with a short timeout would otherwise never finish connecting.
+    opening: JoinSet<Result<Subscription, ErrorDetail>>,
     events: VecDeque<Event>,
     message_bytes: u32,
     decoder: Decoder,
@@ -119,6 +123,7 @@ impl Client {
             topic_id: String::new(),
             positions: BTreeMap::new(),
             subscription: None,
+            opening: JoinSet::new(),
             events: VecDeque::new(),
             message_bytes: 0,
             decoder: Decoder::default(),
@@ -198,21 +203,18 @@ impl Consumer {
                 }
                 self.take(message)
             }
-            Err(failure) => self.recover(failure).await,
+            Err(failure) => self.recover(failure),
         }
     }
 
     async fn on_message(&mut self) -> Result<Message, ErrorDetail> {
         if self.subscription.is_none() {
-            let nodes = self.client.nodes();
-            let route = nodes.reachable(nodes.any()).await;
-            let opened = Subscription::open(&route, self.assign()).await;
-            self.subscription = Some(opened.map_err(|failure| {
-                let failure = failure.requested_from(&route.address);
-                self.client.note_failure(Target::Any, &route, &failure);
-                failure
-            })?);
-            self.client.nodes().on_response(&route.address);
+            if self.opening.is_empty() {
+                self.opening.spawn(subscribe(self.client.clone(), self.assign()));
+            }
+            let opened = self.opening.join_next().await.expect("a task was just started");
+            self.subscription =
+                Some(opened.map_err(|_| ErrorDetail::cut("the runtime has stopped"))??);
         }
         let subscription = self.subscription.as_mut().expect("it was just opened");
         subscription.on_message().await
@@ -327,7 +329,8 @@ impl Consumer {
         }
     }
 
-    async fn recover(&mut self, failure: ErrorDetail) -> Result<(), Error> {
+    /// Schedules a new subscription after a backoff, or returns the failure if it is permanent.
+    fn recover(&mut self, failure: ErrorDetail) -> Result<(), Error> {
         self.subscription = None;
         self.message_bytes = 0;
         let failing_for = self.failures.add(Instant::now());
@@ -336,7 +339,12 @@ impl Consumer {
             return Err(Error::of_read(failure));
         }
         let pause = self.failures.next_pause(&failure, false);
-        self.client.wait_to_retry(&failure, pause).await;
+        let client = self.client.clone();
+        let assign = self.assign();
+        self.opening.spawn(async move {
+            client.wait_to_retry(&failure, pause).await;
+            subscribe(client, assign).await
+        });
         Ok(())
     }
 }
@@ -354,4 +362,17 @@ impl From<OffsetSpec> for api::OffsetSpec {
         let allow_future_time = matches!(start, OffsetSpec::FutureTimeMs(_));
         Self { spec: Some(spec), allow_future_time }
     }
+}
+
+/// Opens a subscription on any reachable node.
+async fn subscribe(client: Client, assign: ConsumeAssign) -> Result<Subscription, ErrorDetail> {
+    let nodes = client.nodes();
+    let route = nodes.reachable(nodes.any()).await;
+    let subscription = Subscription::open(&route, assign).await.map_err(|failure| {
+        let failure = failure.requested_from(&route.address);
+        client.note_failure(Target::Any, &route, &failure);
+        failure
+    })?;
+    nodes.on_response(&route.address);
+    Ok(subscription)
 }

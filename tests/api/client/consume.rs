@@ -1,7 +1,8 @@
 //! The consumer under faults: no record is lost or duplicated, and gaps are reported.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use quipu::client::{Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec};
 use quipu::proto::v1::offset_spec::Spec;
 use quipu_testing::fake::{FakeCluster, TOPIC};
@@ -141,13 +142,12 @@ async fn cancelled_waits_lose_no_record() {
     fake.state().disconnects = [1, 1, 1, 1, 1].into();
     let mut consumer = consumer(&fake, OffsetSpec::Earliest);
     let mut events = Vec::new();
-    for _ in 0..2000 {
-        let limit = Duration::from_micros(500);
-        if let Ok(event) = tokio::time::timeout(limit, consumer.next()).await {
-            events.push(event.unwrap());
-        }
-        if events.len() == 100 {
-            break;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while events.len() < 100 && Instant::now() < deadline {
+        // Each wait is cancelled immediately, so none lasts long enough to open a subscription.
+        match consumer.next().now_or_never() {
+            Some(event) => events.push(event.unwrap()),
+            None => tokio::time::sleep(Duration::from_millis(1)).await,
         }
     }
     assert_eq!(offsets(&events, 0), (0..100).collect::<Vec<_>>());
