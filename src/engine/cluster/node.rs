@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::internal::Resource;
 use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId};
 use tokio::sync::{oneshot, watch};
 
 use super::addresses::Addresses;
 use super::clocks::deviation_ms;
-use super::command::{Command, Node as Registered, Partition, Topic, topic_of};
+use super::command::{Command, Node as Registered, NodeState, Partition, Topic, topic_of};
 use super::directories::KnownDirectories;
 use super::health::{HealthInputs, HealthTotals, PartitionHealth};
 use super::identity::Identity;
@@ -29,6 +30,8 @@ use crate::raft::{
 use crate::storage::{self, DataDir};
 use crate::wait;
 
+/// The time without an answer after which a node receives no further leaderships.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Size limit of the metadata log. Nodes that need older entries get the state instead.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
 
@@ -521,6 +524,23 @@ impl Node {
         } else {
             self.liveness.is_disk_hanging(node)
         }
+    }
+
+    /// Returns true if a node may lead groups: it is active and answers, its disk neither hangs nor
+    /// is full, and no majority of the nodes disagrees with its clock. Otherwise it leads only
+    /// partitions that no other node can lead.
+    pub fn may_lead(&self, id: NodeId) -> bool {
+        let state = self.state();
+        let is_active = state.node(id).is_some_and(|node| node.state() == NodeState::Active);
+        let is_alive = self.liveness().is_alive(id, LEADER_SILENCE_MAX);
+        let has_wrong_clock = self.clock_deviation_ms(id).is_some_and(|ms| ms != 0);
+        let slots = if id == self.id() {
+            Some(self.replica_slots())
+        } else {
+            self.liveness().replica_slots(id)
+        };
+        let is_full = slots.is_some_and(|slots| slots.limited_by == Resource::DiskSpace);
+        is_active && is_alive && !has_wrong_clock && !is_full && !self.is_disk_hanging(id)
     }
 
     /// Returns the number of replicas that each node can still take, as last announced.

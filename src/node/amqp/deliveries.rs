@@ -22,13 +22,12 @@ use tokio::time::{Instant, sleep};
 use super::call;
 use super::client::Client;
 use super::codec::Method;
-use super::dead_letters::REJECTED;
 use super::exception::{Code, Exception};
-use super::message::Message;
 use super::prefetch::Credit;
-use super::queues::name_of;
 use super::user_id::checked_message;
 use crate::api::Error;
+use crate::api::exchange::message::{Message, REJECTED};
+use crate::api::exchange::names::name_of;
 use crate::api::queue::settle::{self, RECEIPTS_MAX};
 
 /// The length of each lease, and so the time after which the messages of a failed node come again.

@@ -15,8 +15,8 @@ use super::codec::methods::{
 };
 use super::codec::{Method, Table, Value};
 use super::exception::{Code, Exception};
-use super::message::comparable;
-use super::queues::RESERVED_PREFIX;
+use crate::api::exchange::message::comparable;
+use crate::api::exchange::names::RESERVED_PREFIX;
 use crate::api::exchange::suspension;
 use crate::api::{Error, Freshness, exchange};
 

@@ -21,10 +21,10 @@ use super::codec::{Frame, Method, Table, Value};
 use super::exception::{Code, Exception};
 use super::input::{End, Input};
 use super::output::Output;
-use super::queues::RESERVED_PREFIX;
 use crate::api::Error;
 use crate::api::access::{AccessError, Caller, Credential, invalid, password};
 use crate::api::cluster::clients::ClientEntry;
+use crate::api::exchange::names::RESERVED_PREFIX;
 use crate::api::limits::quota::ConnectionSlots;
 
 /// The limits that the server offers. They are the defaults of RabbitMQ.

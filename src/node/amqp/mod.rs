@@ -26,9 +26,7 @@
 //! | `publish`, `transaction` | routes and stores messages, and confirms them |
 //! | `consumers`, `dispatcher`, `prefetch` | leases messages for consumers |
 //! | `deliveries` | the unacknowledged deliveries of a channel |
-//! | `message` | converts between messages and records |
 //! | `user_id` | signs and checks the name of a publisher |
-//! | `dead_letters` | publishes dead letters to their exchange |
 //! | `exception` | RabbitMQ's codes for errors |
 //!
 //! # Invariants
@@ -46,14 +44,12 @@ mod client;
 pub mod codec;
 mod connection;
 mod consumers;
-mod dead_letters;
 mod deliveries;
 mod dispatcher;
 mod exception;
 mod exchanges;
 mod handshake;
 mod input;
-mod message;
 mod output;
 mod prefetch;
 mod publish;
@@ -69,7 +65,6 @@ use quipu_protocol::proto::stream;
 use quipu_protocol::tls::Stream;
 use tokio::time::Instant;
 
-pub(crate) use self::dead_letters::DeadLetterRouter;
 use self::dispatcher::Dispatchers;
 use crate::api::Context;
 use crate::api::access::Access;

@@ -17,20 +17,13 @@ use super::codec::methods::{
 use super::consumers::{DIRECT_REPLY_TO, readable_queue};
 use super::exception::{Code, Exception};
 use super::{call, count};
+use crate::api::exchange::names::RESERVED_PREFIX;
 use crate::api::exchange::suspension;
 use crate::api::group::admin::{check_cluster, shown_route};
 use crate::api::group::{offsets, partitions};
 use crate::api::queue::{declared, length};
 use crate::api::{Context, Error, Freshness};
 use crate::peer::CallError;
-
-/// The beginning of the names that clients may not choose.
-pub(super) const RESERVED_PREFIX: &str = "amq.";
-
-/// Returns the name that AMQP clients know a queue by.
-pub(super) fn name_of(queue: &Group) -> &str {
-    queue.declaration.as_ref().map_or(&queue.name, |declaration| &declaration.name)
-}
 
 /// Serves `queue.declare`.
 pub(super) async fn declare(

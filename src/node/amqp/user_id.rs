@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::client::Client;
-use super::message::{Message, SIGNATURE};
+use crate::api::exchange::message::{Message, SIGNATURE, signature_of};
 
 /// Returns the header with the signature for a message that has a `user_id`. The caller must have
 /// compared that property with the name of the client.
@@ -23,11 +23,6 @@ pub(super) fn sign(client: &Client, message: &Message) -> Option<Header> {
     let signature = hmac::sign(&tls.user_id_keys()[0], &content);
     let value = Some(Bytes::copy_from_slice(signature.as_ref()));
     Some(Header { name: SIGNATURE.to_owned(), value })
-}
-
-/// Returns the header with the signature of a record. The signature can be wrong.
-pub(super) fn signature_of(record: &LogRecord) -> Option<Header> {
-    record.headers.iter().find(|header| header.name == SIGNATURE).cloned()
 }
 
 /// Like [`Message::of`], but leaves out a `user_id` that no node has signed.

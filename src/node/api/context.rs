@@ -34,7 +34,7 @@ use super::limits::quota::FullTopics;
 use super::limits::read_buffer::ReadBuffer;
 use super::measurements::Measurements;
 use super::obstacle::Obstacle;
-use super::scanned::Scanned;
+use super::queue::scanned::Scanned;
 use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 use crate::tasks::Runner;

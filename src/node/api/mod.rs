@@ -33,7 +33,6 @@
 //! | `receipt` | the text by which a worker names a delivery |
 //! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
 //! | `clock` | the time for deletions by age |
-//! | `scanned` | the records in which this node has found no match for a filtered queue |
 //! | `missed` | the groups that have missed records |
 //! | `silence` | notices clients that are frozen or cut off |
 //! | `clients` | the connections, memory, usage and refusals of the clients of this node |
@@ -83,7 +82,6 @@ pub mod outbound;
 pub(crate) mod page;
 pub(crate) mod queue;
 pub(crate) mod receipt;
-pub(crate) mod scanned;
 pub(crate) mod shared;
 pub(crate) mod silence;
 pub(crate) mod topic;

@@ -15,15 +15,14 @@ use quipu_engine::partition::{
 };
 use quipu_engine::storage::{self, LogReader};
 use quipu_protocol::types::{LogId, NodeId};
-use tokio::task::spawn_blocking;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
-use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::clock::{self, ReliableTime};
 use crate::api::counters::add;
+use crate::api::group::progress::group_offsets;
 use crate::api::obstacle::{Cause, Obstacle};
 use crate::peer;
 use crate::tasks::{Failures, Task};

@@ -1,7 +1,7 @@
 //! Detects a disk that hangs. It returns no errors: its system calls do not return.
 //!
 //! Until it answers again, this node leads only partitions that no other node can lead: see
-//! [`may_lead`](super::reassignment::may_lead).
+//! [`may_lead`](Node::may_lead).
 
 use std::sync::Arc;
 use std::time::Duration;

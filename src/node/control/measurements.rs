@@ -11,8 +11,8 @@ use quipu_protocol::tls::ADMIN;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::group_lag::{self, Progress};
 use crate::api::Context;
+use crate::api::group::progress::{self, Progress};
 use crate::api::limits::quota::find_full_topics;
 use crate::tasks::{Failures, Task};
 
@@ -61,7 +61,7 @@ impl Task for Measurer {
         let full = find_full_topics(&context.node().state(), &replicas);
         let has_full_topics = !full.is_empty();
         context.full_topics().store(Arc::new(full));
-        let (groups, stalls) = group_lag::measure(context, &mut self.progress).await;
+        let (groups, stalls) = progress::measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become
         // due.
         let is_done = |lag: &GroupLag| {

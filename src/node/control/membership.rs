@@ -11,18 +11,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quipu_engine::cluster::VOTERS_MAX;
 use quipu_engine::cluster::balance::balance;
 use quipu_engine::cluster::command::{
     CommandKind, MovePartition, NodeState, RemoveNode, SetRebalance, Topic,
 };
 use quipu_engine::cluster::placement::{Counts, Departure, with_more_replicas};
-use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Outdated, Slots, State, tick};
+use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Outdated, Slots, State, VOTERS_MAX, tick};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
 
-use super::reassignment::{change_replicas, may_lead};
+use super::reassignment::change_replicas;
 use crate::api::topic::REPLICAS_DEFAULT;
 use crate::api::{Context, Error};
 use crate::tasks::{Failures, Task};
@@ -75,7 +74,7 @@ impl Task for Controller {
             failures.merge(changed.await.map_err(Failures::of));
         }
         // The first leader may not be registered yet.
-        let is_unable = state.node(node.id()).is_some() && !may_lead(node, node.id());
+        let is_unable = state.node(node.id()).is_some() && !node.may_lead(node.id());
         if is_unable || is_outdated(node) {
             hand_over(node, &group);
         }
@@ -118,7 +117,7 @@ pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
     let able = group.followers.iter().filter(|follower| {
         let is_voter = group.membership.voters.contains(&follower.replica);
         // An outdated node exchanges no heartbeats, so all others seem dead to it.
-        is_voter && (is_outdated(node) || may_lead(node, follower.replica.node()))
+        is_voter && (is_outdated(node) || node.may_lead(follower.replica.node()))
     });
     if let Some(to) = able.max_by_key(|follower| (follower.matched, follower.is_active)) {
         #[expect(clippy::let_underscore_must_use, reason = "the next step repeats the transfer")]

@@ -11,7 +11,7 @@
 //! | `transfers` | delays the next transfer after a failed one |
 //! | `verification` | reads a log before other replicas are removed |
 //! | `membership` | adds and removes nodes, on the metadata's leader |
-//! | `coordinator`, `group_lag` | members, assignments and lag of consumer groups |
+//! | `coordinator` | members and assignments of consumer groups |
 //! | `group_starts` | moves groups back that start after the end of a partition |
 //! | `measurements` | measures sizes and lags in regular intervals |
 //! | `disk` | detects a disk that hangs |
@@ -19,9 +19,6 @@
 //! | `compaction` | removes records that a later one with the same key has replaced |
 //! | `records` | copies compacted records that a replica lacks |
 //! | `clock` | records the time, so that all nodes notice a jump of the clocks |
-//! | `scan` | finds the matching records of filtered queues |
-//! | `upkeep` | drops the expired and excess records of queues, and routes their dead letters |
-//! | `subscriptions` | removes finished subscriptions and retired topics |
 //! | `scrub` | reads all segments regularly to find corruption |
 //! | `transactions` | ends transactions that stay open |
 //! | `issuer` | fetches the keys of the OpenID Connect issuer |
@@ -31,7 +28,6 @@ pub(crate) mod clock;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod disk;
-pub(crate) mod group_lag;
 pub(crate) mod group_starts;
 pub(crate) mod heartbeat;
 pub(crate) mod issuer;
@@ -43,13 +39,10 @@ pub(crate) mod reconciler;
 pub(crate) mod records;
 pub(crate) mod rejoin;
 pub(crate) mod retention;
-pub(crate) mod scan;
 pub(crate) mod scrub;
-pub(crate) mod subscriptions;
 pub(crate) mod transactions;
 mod transfers;
 pub(crate) mod upgrade;
-pub(crate) mod upkeep;
 mod verification;
 
 pub(crate) use self::readiness::{IsReady, Readiness};

@@ -14,15 +14,13 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::cluster::command::{
-    CommandKind, CompleteReassignment, Id, NodeState, Partition, topic_of,
-};
-use quipu_engine::cluster::{Node, Resource, State, tick};
+use quipu_engine::cluster::command::{CommandKind, CompleteReassignment, Id, Partition, topic_of};
+use quipu_engine::cluster::{Node, State, tick};
 use quipu_engine::partition::Handle;
 use quipu_engine::raft::{
     ChangedLogs, Operation, ReplicaStats, Role, ShardPool, StateMachine, Step,
 };
-use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{LogId, ReplicaId};
 use tokio::time::Instant;
 
 use super::transfers::Transfers;
@@ -103,7 +101,7 @@ impl Task for Reassignments {
     /// partitions when this node gains or loses the ability to lead.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = &self.task.node;
-        let could_keep = mem::replace(&mut self.may_keep, may_lead(node, node.id()));
+        let could_keep = mem::replace(&mut self.may_keep, node.may_lead(node.id()));
         let mut unfinished = mem::take(&mut self.ongoing.unfinished);
         // `None` stands for all partitions.
         let mut logs = self.changed.take();
@@ -207,7 +205,7 @@ impl ReassignmentTask {
     async fn step(&self, log: LogId, may_balance: bool, ongoing: &mut Ongoing) -> bool {
         // Earlier steps may have taken long, so the state is read again.
         let state = self.node.state();
-        let may_keep = may_lead(&self.node, self.node.id());
+        let may_keep = self.node.may_lead(self.node.id());
         if self.is_reconciled(&state, log, may_keep, may_balance) {
             return false;
         }
@@ -335,7 +333,7 @@ impl ReassignmentTask {
     /// Returns true if a replica can take over the leadership now.
     fn is_able(&self, group: &ReplicaStats, replica: ReplicaId) -> bool {
         let is_voter = group.membership.voters.contains(&replica);
-        is_voter && group.has_caught_up(replica) && may_lead(&self.node, replica.node())
+        is_voter && group.has_caught_up(replica) && self.node.may_lead(replica.node())
     }
 
     /// Transfers all leaderships of this node, and waits until that is done or `deadline` is over.
@@ -437,23 +435,6 @@ fn loses_copies(group: &ReplicaStats, operations: &[Operation]) -> bool {
     operations
         .iter()
         .any(|operation| matches!(operation, Operation::Remove(id) if voters.contains(id)))
-}
-
-/// Returns true if a node may lead groups: it is active and answers, its disk neither hangs nor is
-/// full, and no majority of the nodes disagrees with its clock. Otherwise it leads only partitions
-/// that no other node can lead.
-pub(crate) fn may_lead(node: &Node, id: NodeId) -> bool {
-    let state = node.state();
-    let is_active = state.node(id).is_some_and(|node| node.state() == NodeState::Active);
-    let is_alive = node.liveness().is_alive(id, SILENT);
-    let has_wrong_clock = node.clock_deviation_ms(id).is_some_and(|ms| ms != 0);
-    let slots = if id == node.id() {
-        Some(node.replica_slots())
-    } else {
-        node.liveness().replica_slots(id)
-    };
-    let is_full = slots.is_some_and(|slots| slots.limited_by == Resource::DiskSpace);
-    is_active && is_alive && !has_wrong_clock && !is_full && !node.is_disk_hanging(id)
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::bucket::{BucketError, Catalog};
 use crate::api::clock::{self, ClockError, ReliableTime};
 use crate::api::group::partitions::{GroupPartition, target};
+use crate::api::group::progress::{GroupOffset, offsets_at};
 use crate::api::queue::content;
 use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};

@@ -24,7 +24,6 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use super::metadata::BrokerIds;
-use crate::control::reassignment::may_lead;
 
 /// Time for which a request waits until the followers on this node know of the commits that their
 /// leaders have shown.
@@ -58,7 +57,7 @@ pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> 
             // The replica is moving to another node.
             continue;
         }
-        if health.unavailable(id).is_none() && may_lead(node, id) {
+        if health.unavailable(id).is_none() && node.may_lead(id) {
             return Some(BrokerIds::of(&state).get(id));
         }
     }

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 
 use super::partner::Partner;
 use super::wait_for_change;
+use crate::api::group::progress::group_offsets;
 use crate::api::{Context, Freshness};
-use crate::control::group_lag::group_offsets;
 use crate::tasks::{Failures, Task};
 
 /// Time limit for the answer of the origin.

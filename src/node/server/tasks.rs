@@ -8,13 +8,12 @@ use tokio::task::JoinSet;
 
 use super::Connectors;
 use super::capacity::Capacity;
-use crate::api::Context;
 use crate::api::access::audit;
+use crate::api::{Context, queue};
 use crate::config::ServerConfig;
 use crate::control::{
     Readiness, clock, compaction, coordinator, disk, group_starts, heartbeat, issuer, measurements,
-    membership, reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
-    transactions, upgrade, upkeep,
+    membership, reassignment, reconciler, records, rejoin, retention, scrub, transactions, upgrade,
 };
 use crate::{bucket, link, webhook};
 
@@ -42,8 +41,6 @@ pub(super) fn start(
     tasks.spawn(runner.guard("heartbeats", heartbeat::announce(context.clone())));
     tasks.spawn(runner.guard("groups", coordinator::publish_groups(context.clone())));
     tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clone())));
-    tasks.spawn(runner.guard("queue_scans", scan::scan_queues(context.clone())));
-    tasks.spawn(runner.guard("queue_upkeeps", upkeep::keep_up_queues(context.clone())));
     tasks.spawn(
         runner.guard("webhooks", webhook::send_queues(context.clone(), connectors.webhooks)),
     );
@@ -78,7 +75,7 @@ pub(super) fn start(
     tasks.spawn(runner.run(coordinator::SessionExpiry::new(context)));
     tasks.spawn(runner.run(coordinator::OffsetCleanup::new(context)));
     tasks.spawn(runner.run(group_starts::StartCheck::new(context)));
-    tasks.spawn(runner.run(subscriptions::Removals::new(context)));
+    queue::tasks::start(context, &mut tasks);
 
     // Links to other clusters.
     tasks.spawn(runner.run(link::follow::OwnerCheck::new(context)));

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use super::fields::{Field, Reader, Writer};
 use super::{Malformed, Table};
+use crate::api::exchange::message::fields::{Field, Reader, Writer};
 
 /// Declares the methods, each with its name, the numbers of its class and method, and its fields.
 macro_rules! methods {

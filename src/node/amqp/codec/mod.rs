@@ -14,18 +14,13 @@
 //!
 //! No length in a frame reserves memory, and tables can be nested only to a limited depth.
 
-mod fields;
 pub mod methods;
-mod properties;
-mod table;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-pub use self::fields::Short;
-use self::fields::{Reader, Writer};
 pub use self::methods::Method;
-pub use self::properties::Properties;
-pub use self::table::{Table, Value};
+use crate::api::exchange::message::fields::{Reader, Writer, put_with_length};
+pub use crate::api::exchange::message::{Malformed, Properties, Short, Table, Value};
 
 /// The first bytes that a client sends.
 pub const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
@@ -45,19 +40,6 @@ const BASIC: u16 = 60;
 /// node holds could keep a whole buffer in memory.
 const SLICED_BYTES_MIN: usize = 16 << 10;
 
-/// The reason why bytes are not a valid frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
-    #[error("a frame has {found} bytes, but the maximum is {max}")]
-    TooLarge { found: usize, max: usize },
-    #[error("the method {0}.{1} is unknown")]
-    UnknownMethod(u16, u16),
-    #[error("a header frame does not belong to a message of the class basic")]
-    ForeignHeader,
-    #[error("{0}")]
-    Invalid(&'static str),
-}
-
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Frame {
@@ -65,12 +47,6 @@ pub enum Frame {
     Header { body_bytes: u64, properties: Box<Properties> },
     Body(Bytes),
     Heartbeat,
-}
-
-impl From<bytes::TryGetError> for Malformed {
-    fn from(_: bytes::TryGetError) -> Self {
-        Self::Invalid("a field is longer than the rest of its frame")
-    }
 }
 
 impl Frame {
@@ -156,6 +132,6 @@ pub fn put_body_head(buffer: &mut BytesMut, channel: u16, len: usize) {
 fn put_frame(buffer: &mut BytesMut, kind: u8, channel: u16, payload: impl FnOnce(&mut BytesMut)) {
     buffer.put_u8(kind);
     buffer.put_u16(channel);
-    fields::put_with_length(buffer, payload);
+    put_with_length(buffer, payload);
     buffer.put_u8(FRAME_END);
 }

@@ -4,11 +4,13 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `message/` | converts between AMQP messages and records |
 //! | `names` | the names that queues and exchanges of AMQP clients have in the cluster |
 //! | `publish` | finds the queues for a record, and serves Publish |
 //! | `publisher` | stores the copies of records, in order and without duplicates |
 //! | `suspension` | suspends the routes whose users have lost a permission |
 
+pub(crate) mod message;
 pub(crate) mod names;
 pub(crate) mod publish;
 pub(crate) mod publisher;

@@ -12,8 +12,10 @@
 use std::borrow::Cow;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use quipu_engine::group::{GENERATED_PREFIX, REPLY_PREFIX};
+use quipu_engine::group::{GENERATED_PREFIX, Group, REPLY_PREFIX};
 
+/// The beginning of the names that clients may not choose.
+pub(crate) const RESERVED_PREFIX: &str = "amq.";
 /// Maximum length of a name in the cluster. It leaves space for the suffix of a priority's topic.
 const NAME_BYTES_MAX: usize = 230;
 /// Length of the readable part of a name that ends with a hash.
@@ -39,6 +41,11 @@ pub(crate) fn stored_name<'a>(virtual_host: &str, name: &'a str) -> Cow<'a, str>
     let hash = digest(&SHA256, full.as_bytes());
     let hash = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     Cow::Owned(format!("{readable}-{:016x}", u64::from_be_bytes(*hash)))
+}
+
+/// Returns the name that AMQP clients know a queue by.
+pub(crate) fn name_of(queue: &Group) -> &str {
+    queue.declaration.as_ref().map_or(&queue.name, |declaration| &declaration.name)
 }
 
 #[cfg(test)]

@@ -10,20 +10,20 @@
 //! `cleanup` deletes the offsets of deleted groups, and `webhook` checks the settings of webhooks.
 //!
 //! `lag` asks the leaders of partitions for offsets, and `partitions` resolves the
-//! partitions of a request.
+//! partitions of a request. `progress` measures all groups in the partitions that this node leads.
 
 pub(crate) mod admin;
 mod cleanup;
 pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod partitions;
+pub(crate) mod progress;
 pub(crate) mod subscribe;
 pub(crate) mod trace;
 mod webhook;
 
-use crate::tasks::join_limited;
-
 pub(crate) use self::cleanup::delete_orphaned_offsets;
+use crate::tasks::join_limited;
 
 /// Maximum number of concurrent requests to leaders.
 const AT_ONCE_MAX: usize = 32;

@@ -17,6 +17,8 @@
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
 //! | `full` | tells a worker why a full queue delivers nothing |
+//! | `scanned` | the records in which this node has found no match for a filter |
+//! | `tasks/` | background work: filters, expiry, the maximum length and dead-letter routing |
 
 pub(crate) mod content;
 pub(crate) mod declared;
@@ -29,9 +31,11 @@ pub(crate) mod length;
 pub(crate) mod newest;
 pub(crate) mod open;
 pub(crate) mod receive;
+pub(crate) mod scanned;
 pub(crate) mod search;
 pub(crate) mod session;
 pub(crate) mod settle;
+pub(crate) mod tasks;
 pub(crate) mod upcoming;
 mod verdict;
 pub(crate) mod work;

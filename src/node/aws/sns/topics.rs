@@ -136,7 +136,7 @@ pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Valu
 /// Hides a topic, and ends its subscriptions.
 ///
 /// DURABILITY: for users, published messages are in their queues already. But the queues read them
-/// from this topic. So `control::subscriptions` deletes the topic only after the queues have
+/// from this topic. So a background task deletes the topic only after the queues have
 /// finished these messages.
 pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, Fault> {
     let topic = topic_name(&request.arn);

@@ -10,6 +10,13 @@
 //! | text properties, such as `correlation_id` | headers, such as `correlation-id` |
 //! | headers that are strings or have no value | headers with the same names |
 //! | all other properties and headers | the header `amqp:typed`, in the encoding of AMQP |
+//!
+//! The conversion belongs to exchanges rather than to the AMQP server, because a queue routes its
+//! dead letters by their AMQP headers even if no AMQP client is involved.
+
+pub(crate) mod fields;
+mod properties;
+mod table;
 
 use std::collections::HashMap;
 
@@ -18,18 +25,22 @@ use quipu_engine::cluster::ANY_VALUE;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT};
 
-use super::codec::{Properties, Short, Table, Value};
+pub use self::fields::{Malformed, Short};
+pub use self::properties::Properties;
+pub use self::table::{Table, Value};
 use crate::api::exchange::publish::{DELAY, EXCHANGE, KEY_BYTES_MAX};
 
 /// The headers with further routing keys. Consumers get the first one, but not the second one.
-pub(super) const CC: &str = "CC";
-pub(super) const BCC: &str = "BCC";
+pub(crate) const CC: &str = "CC";
+pub(crate) const BCC: &str = "BCC";
 /// The header of a record with the queues that have passed the message on as a dead letter since a
 /// client has last published or rejected it. Commas separate their names in the cluster. The list
 /// begins with the topic of the record, and has no effect in another topic.
-pub(super) const PASSED: &str = "amqp:passed";
+pub(crate) const PASSED: &str = "amqp:passed";
 /// The header of a record that proves its property `user_id`: see [`super::user_id`].
-pub(super) const SIGNATURE: &str = "amqp:signature";
+pub(crate) const SIGNATURE: &str = "amqp:signature";
+/// The reason of a message that a consumer has rejected.
+pub(crate) const REJECTED: &str = "rejected";
 const TYPED: &str = "amqp:typed";
 /// The header of a record that keeps [`BCC`] for its dead letter, in the encoding of [`TYPED`].
 const STORED_BCC: &str = "amqp:bcc";
@@ -51,17 +62,17 @@ const TEXT_PROPERTIES: [(&str, TextProperty); 7] = [
 
 /// A message, with the names by which it was published.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Message {
-    pub(super) exchange: String,
-    pub(super) routing_key: String,
-    pub(super) properties: Properties,
-    pub(super) body: Bytes,
+pub(crate) struct Message {
+    pub(crate) exchange: String,
+    pub(crate) routing_key: String,
+    pub(crate) properties: Properties,
+    pub(crate) body: Bytes,
 }
 
 impl Message {
     /// Returns the message in a record. A record without a key gets the name of its `queue` as the
     /// routing key, like a message from the default exchange.
-    pub(super) fn of(record: LogRecord, queue: &str) -> Self {
+    pub(crate) fn of(record: LogRecord, queue: &str) -> Self {
         let typed = record.headers.iter().find(|header| header.name == TYPED);
         // Any client can write this header, so it can be invalid.
         let typed = typed.and_then(|header| Properties::decode(header.value.clone()?).ok());
@@ -101,7 +112,7 @@ impl Message {
     }
 
     /// Returns the record for the message.
-    pub(super) fn into_record(self) -> LogRecord {
+    pub(crate) fn into_record(self) -> LogRecord {
         let Self { exchange, routing_key, mut properties, body } = self;
         let mut headers = Vec::new();
         let mut add = |name: String, value: Option<Bytes>| headers.push(Header { name, value });
@@ -140,28 +151,28 @@ impl Message {
         LogRecord { key: Some(routing_key.into()), value: Some(body), headers, event_time_ms: None }
     }
 
-    pub(super) fn header(&self, name: &str) -> Option<&Value> {
+    pub(crate) fn header(&self, name: &str) -> Option<&Value> {
         self.properties.headers.as_ref()?.get(name)
     }
 
-    pub(super) fn headers_mut(&mut self) -> &mut Table {
+    pub(crate) fn headers_mut(&mut self) -> &mut Table {
         self.properties.headers.get_or_insert_default()
     }
 
-    pub(super) fn remove_header(&mut self, name: &str) -> Option<Value> {
+    pub(crate) fn remove_header(&mut self, name: &str) -> Option<Value> {
         self.properties.headers.as_mut()?.remove(name)
     }
 
     /// Returns the delay in milliseconds. As in RabbitMQ's plugin, a header that is not a positive
     /// number means no delay.
-    pub(super) fn delay_ms(&self) -> u64 {
+    pub(crate) fn delay_ms(&self) -> u64 {
         let Some(value) = self.header(DELAY) else { return 0 };
         let delay_ms = value.as_integer().or_else(|| value.as_text()?.parse().ok());
         delay_ms.and_then(|delay_ms| u64::try_from(delay_ms).ok()).unwrap_or(0)
     }
 
     /// Returns the routing key, and the strings in the headers [`CC`] and [`BCC`].
-    pub(super) fn routing_keys(&self) -> Vec<String> {
+    pub(crate) fn routing_keys(&self) -> Vec<String> {
         let mut keys = vec![self.routing_key.clone()];
         for name in [CC, BCC] {
             for element in self.header(name).and_then(Value::as_array).unwrap_or_default() {
@@ -173,7 +184,7 @@ impl Message {
 }
 
 /// Returns the header of a record for the value of [`BCC`].
-pub(super) fn bcc_header(keys: Value) -> Header {
+pub(crate) fn bcc_header(keys: Value) -> Header {
     let headers = Some(Table::default().with(BCC, keys));
     let mut value = BytesMut::new();
     Properties { headers, ..Properties::default() }.put(&mut value);
@@ -181,7 +192,7 @@ pub(super) fn bcc_header(keys: Value) -> Header {
 }
 
 /// Returns the value that [`bcc_header`] has stored in a record.
-pub(super) fn bcc_of(record: &LogRecord) -> Option<Value> {
+pub(crate) fn bcc_of(record: &LogRecord) -> Option<Value> {
     let header = record.headers.iter().find(|header| header.name == STORED_BCC)?;
     // Any client can write this header, so it can be invalid.
     Properties::decode(header.value.clone()?).ok()?.headers?.remove(BCC)
@@ -189,7 +200,7 @@ pub(super) fn bcc_of(record: &LogRecord) -> Option<Value> {
 
 /// Returns the headers of a record that [`Message::of`] has no place for: those with long names,
 /// and the values of a repeated property before its last value.
-pub(super) fn omitted_headers(record: &LogRecord) -> Vec<Header> {
+pub(crate) fn omitted_headers(record: &LogRecord) -> Vec<Header> {
     let mut omitted = Vec::new();
     let mut properties = HashMap::new();
     for header in &record.headers {
@@ -208,7 +219,7 @@ pub(super) fn omitted_headers(record: &LogRecord) -> Vec<Header> {
 /// Returns a value as text that is equal for equal values, for the arguments of bindings and
 /// queues. A string stays as it is, so that it matches the header of any client. As in RabbitMQ,
 /// the width of an integer does not matter, but the number 1 differs from the string "1".
-pub(super) fn comparable(value: &Value) -> String {
+pub(crate) fn comparable(value: &Value) -> String {
     if let Some(text) = value.as_text() {
         text.to_owned()
     } else if let Some(number) = value.as_integer() {
@@ -236,6 +247,11 @@ fn is_internal(name: &str) -> bool {
 /// Returns true if the header of a record with this name would have another meaning.
 fn is_reserved(name: &str) -> bool {
     is_internal(name) || TEXT_PROPERTIES.iter().any(|(known, _)| *known == name)
+}
+
+/// Returns the header with the signature of a record. The signature can be wrong.
+pub(crate) fn signature_of(record: &LogRecord) -> Option<Header> {
+    record.headers.iter().find(|header| header.name == SIGNATURE).cloned()
 }
 
 #[cfg(test)]

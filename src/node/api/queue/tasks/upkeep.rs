@@ -20,7 +20,7 @@ use quipu_protocol::types::{Id, NodeId, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::amqp::DeadLetterRouter;
+use super::dead_letters::DeadLetterRouter;
 use crate::api::exchange::publisher::Publisher;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::expiry::{GRACE, drop_oldest, earlier};

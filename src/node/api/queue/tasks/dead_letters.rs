@@ -16,11 +16,12 @@ use quipu_engine::partition::{Content, EXPIRED, TOO_LONG};
 use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
-use super::codec::{Table, Value};
-use super::message::{BCC, CC, Message, PASSED, bcc_header, bcc_of, comparable, omitted_headers};
-use super::queues::{RESERVED_PREFIX, name_of};
-use super::user_id::signature_of;
 use crate::api::counters::add;
+use crate::api::exchange::message::{
+    BCC, CC, Message, PASSED, REJECTED, Table, Value, bcc_header, bcc_of, comparable,
+    omitted_headers, signature_of,
+};
+use crate::api::exchange::names::{RESERVED_PREFIX, name_of};
 use crate::api::exchange::publish::{Address, delivery_time, route, target};
 use crate::api::exchange::publisher::{Publisher, Target};
 use crate::api::exchange::suspension;
@@ -30,8 +31,6 @@ use crate::api::queue::failed;
 use crate::api::{Context, Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
 
-/// The reason of a message that a consumer has rejected.
-pub(super) const REJECTED: &str = "rejected";
 const DELIVERY_LIMIT: &str = "delivery_limit";
 const DEATHS: &str = "x-death";
 

@@ -11,26 +11,43 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 use quipu_protocol::types::first_bytes;
 
-use super::Malformed;
-
 /// Maximum length of a short string.
-pub(super) const SHORT_BYTES_MAX: usize = u8::MAX as usize;
+pub(crate) const SHORT_BYTES_MAX: usize = u8::MAX as usize;
+
+/// The reason why bytes are not a valid frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Malformed {
+    #[error("a frame has {found} bytes, but the maximum is {max}")]
+    TooLarge { found: usize, max: usize },
+    #[error("the method {0}.{1} is unknown")]
+    UnknownMethod(u16, u16),
+    #[error("a header frame does not belong to a message of the class basic")]
+    ForeignHeader,
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
+impl From<bytes::TryGetError> for Malformed {
+    fn from(_: bytes::TryGetError) -> Self {
+        Self::Invalid("a field is longer than the rest of its frame")
+    }
+}
 
 /// A type that a field can have.
-pub(super) trait Field: Sized {
+pub(crate) trait Field: Sized {
     fn read(reader: &mut Reader) -> Result<Self, Malformed>;
     fn write(&self, writer: &mut Writer<'_>);
 }
 
 /// Reads fields one after the other.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     rest: Bytes,
     /// The unread bits of the last byte, and their number.
     bits: (u8, u8),
 }
 
 /// Writes fields one after the other.
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     buffer: &'a mut BytesMut,
     /// The number of bits in the last byte. 0 if the last field was not a bit.
     bit_count: u8,
@@ -41,17 +58,17 @@ pub(super) struct Writer<'a> {
 pub struct Short(Bytes);
 
 impl Reader {
-    pub(super) fn new(bytes: Bytes) -> Self {
+    pub(crate) fn new(bytes: Bytes) -> Self {
         Self { rest: bytes, bits: (0, 0) }
     }
 
     /// Returns the unread bytes, for a field that is not a bit.
-    pub(super) fn bytes(&mut self) -> &mut Bytes {
+    pub(crate) fn bytes(&mut self) -> &mut Bytes {
         self.bits = (0, 0);
         &mut self.rest
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Result<Bytes, Malformed> {
+    pub(crate) fn take(&mut self, len: usize) -> Result<Bytes, Malformed> {
         let rest = self.bytes();
         if rest.len() < len {
             return Err(TryGetError { requested: len, available: rest.len() }.into());
@@ -61,12 +78,12 @@ impl Reader {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(buffer: &'a mut BytesMut) -> Self {
+    pub(crate) fn new(buffer: &'a mut BytesMut) -> Self {
         Self { buffer, bit_count: 0 }
     }
 
     /// Returns the buffer, for a field that is not a bit.
-    pub(super) fn bytes(&mut self) -> &mut BytesMut {
+    pub(crate) fn bytes(&mut self) -> &mut BytesMut {
         self.bit_count = 0;
         self.buffer
     }
@@ -164,7 +181,7 @@ impl Field for Bytes {
 }
 
 /// Appends the bytes that `content` writes, after their number as a `u32`.
-pub(super) fn put_with_length(buffer: &mut BytesMut, content: impl FnOnce(&mut BytesMut)) {
+pub(crate) fn put_with_length(buffer: &mut BytesMut, content: impl FnOnce(&mut BytesMut)) {
     buffer.put_u32(0);
     let start = buffer.len();
     content(buffer);

@@ -12,8 +12,7 @@ use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
 use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
 use quipu_protocol::types::{Id, LogId, now_ms};
-use tokio::task::spawn_blocking;
-use tokio::task::yield_now;
+use tokio::task::{spawn_blocking, yield_now};
 
 use crate::api::Context;
 
