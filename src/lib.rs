@@ -30,9 +30,6 @@ pub use quipu_client as client;
 #[doc(hidden)]
 pub use quipu_engine::{cluster, group, partition, raft, shutdown, storage, telemetry};
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub use quipu_node::{amqp, api, kafka, peer};
-#[cfg(feature = "server")]
 #[doc(inline)]
 pub use quipu_node::{config, server};
 #[cfg(feature = "server")]
@@ -42,6 +39,9 @@ pub use quipu_protocol::filter;
 pub use quipu_protocol::tls;
 #[doc(inline)]
 pub use quipu_protocol::{batch, proto, types};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use {quipu_amqp as amqp, quipu_api as api, quipu_api::peer, quipu_kafka as kafka};
 
 /// Compiles the Rust programs of the manual.
 #[cfg(doctest)]

@@ -25,12 +25,13 @@ copy_with_patch() {
 # that is unique to the copy, the number of codegen units, gives their files different names.
 cargo_in() {
     local crate units settings=()
+    local upper=(quipu quipu-{client,api,kafka,amqp,web,link,bucket,control,grpc,node,cli,testing})
     units=$((300 + $(cksum <<<"$1" | cut -d ' ' -f 1) % 100))
-    for crate in quipu quipu-{protocol,engine,client,node,cli,testing,engine-testing}; do
+    for crate in "${upper[@]}" quipu-{protocol,engine,engine-testing}; do
         settings+=(--config "profile.checked.package.$crate.codegen-units=$units")
     done
     # Compiling takes longer than the tests of a copy, so only the engine is optimized.
-    for crate in quipu quipu-{client,node,cli,testing}; do
+    for crate in "${upper[@]}"; do
         settings+=(--config "profile.checked.package.$crate.opt-level=0")
     done
     cargo "$2" --locked --profile checked --manifest-path "$1/Cargo.toml" --target-dir target \

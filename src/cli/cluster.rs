@@ -4,7 +4,7 @@ pub(super) mod rebalance;
 mod resize;
 
 use quipu_client::Client;
-use quipu_node::problems::Health;
+use quipu_control::problems::Health;
 use quipu_protocol::proto::v1::{
     DescribeClusterResponse, GetMetricsRequest, ListClientsRequest, Upgrade,
 };

@@ -15,18 +15,15 @@ use quipu_engine::shutdown::Shutdown;
 use quipu_engine::storage;
 use quipu_engine::telemetry::tracing::{Log, Logger};
 use quipu_engine::telemetry::{disable_huge_pages, raise_open_files_limit};
-use quipu_node::api;
 use quipu_node::config::ServerConfig;
-use quipu_node::kafka;
 use quipu_node::server::{ServeError, Server};
 use quipu_protocol::proto::v1::RestoreRequest;
 use quipu_protocol::types::NodeId;
 use serde::Serialize;
 
-use super::ExitStatus;
-use super::backup;
 use super::output::{Format, Output, count, note_debug_build};
 use super::ports::ReservedPort;
+use super::{ExitStatus, backup};
 
 /// Starts a cluster for development
 #[derive(Debug, clap::Args)]
@@ -243,12 +240,14 @@ fn node_configs(
                 emergency_reserve_bytes: DISK_RESERVE,
                 ..storage::Config::default()
             },
-            kafka: kafka::Config { creates_topics: true, ..kafka::Config::default() },
-            limits: api::Limits {
+            kafka: quipu_kafka::Config { creates_topics: true, ..quipu_kafka::Config::default() },
+            limits: quipu_api::Limits {
                 connections_max: CONNECTIONS_MAX,
-                webhook_allow: api::outbound::endpoint::AllowList::parse("loopback,private,public")
-                    .expect("the list is valid"),
-                ..api::Limits::default()
+                webhook_allow: quipu_api::outbound::endpoint::AllowList::parse(
+                    "loopback,private,public",
+                )
+                .expect("the list is valid"),
+                ..quipu_api::Limits::default()
             },
             ..ServerConfig::default()
         }

@@ -7,8 +7,8 @@ mod transfer;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
+use quipu_api::topic_settings::{SETTINGS, Settings};
 use quipu_client::{Client, ErrorReason};
-use quipu_node::api::topic_settings::{SETTINGS, Settings};
 use quipu_protocol::proto::v1::{
     CreateTopicRequest, Partition, Topic, TopicOwner, TopicSummary, UnavailableReason,
     UnavailableReplica,

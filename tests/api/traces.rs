@@ -31,7 +31,7 @@ pub fn lines() -> Lines {
     let start = || {
         let lines = Lines::default();
         let (level, writer) =
-            ("off,quipu_node::grpc=debug,quipu_engine::telemetry=error".to_owned(), lines.clone());
+            ("off,quipu_grpc=debug,quipu_engine::telemetry=error".to_owned(), lines.clone());
         let log = Log { level, format: LogFormat::Json };
         let subscriber = quipu::telemetry::tracing::subscriber(&log, move || writer.clone());
         tracing::subscriber::set_global_default(subscriber.unwrap()).unwrap();

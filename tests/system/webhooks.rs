@@ -9,10 +9,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quipu::client::{Client, GroupConsumerConfig, GroupEvent, NewTopic};
-use quipu::client::{ClientConfig, WorkerConfig};
-use quipu::proto::v1::Permission;
-use quipu::proto::v1::{self as api, GroupMode};
+use quipu::client::{
+    Client, ClientConfig, GroupConsumerConfig, GroupEvent, NewTopic, WorkerConfig,
+};
+use quipu::proto::v1::{self as api, GroupMode, Permission};
 use quipu::tls::{TlsConfig, Token};
 use quipu_testing::queues::{QUEUE, TOPIC, create_topic};
 use quipu_testing::subscriptions::{
@@ -20,8 +20,7 @@ use quipu_testing::subscriptions::{
 };
 use quipu_testing::tls::{SECRET, admin_token, authorities, expect_no_secret, files, read};
 use quipu_testing::users::create_user;
-use quipu_testing::{Cluster, wait_for};
-use quipu_testing::{Node, TIMEOUT, free_address, temp_dir};
+use quipu_testing::{Cluster, Node, TIMEOUT, free_address, temp_dir, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
@@ -119,7 +118,7 @@ impl Site {
         for node in nodes.iter_mut() {
             node.set_tls(&tls);
             node.set("--webhook-allow=loopback");
-            node.set("--log-level=info,quipu_node=debug");
+            node.set("--log-level=info,quipu=debug");
             webhook_ca.inspect(|path| node.set(&format!("--webhook-ca={}", path.display())));
             node.start();
         }

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
+use quipu_api::topic_settings::canonical_name;
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
-use quipu_node::api::topic_settings::canonical_name;
 use quipu_protocol::types::Unit;
 
 use crate::connection::usage_error;

@@ -1,9 +1,9 @@
 //! Describes the records that a command for topics deletes.
 
+use quipu_api::topic_settings::canonical_name;
 use quipu_client::{Client, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
-use quipu_node::api::topic_settings::canonical_name;
 use quipu_protocol::proto::v1::Partition;
 use quipu_protocol::types::{Unit, now_ms};
 

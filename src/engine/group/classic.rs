@@ -1,7 +1,7 @@
 //! Groups whose members use Kafka's classic protocol: one of the members assigns the partitions.
 //!
 //! The metadata has the result of each rebalance, so that a new coordinator continues with it, and
-//! so that such a group is shown like any other. `quipu_node::kafka` is the coordinator.
+//! so that such a group is shown like any other. `quipu_kafka` is the coordinator.
 
 use prost::Message;
 

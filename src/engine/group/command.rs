@@ -17,7 +17,7 @@ pub enum Mode {
     /// Each partition is read in order by one member at a time.
     Ordered = 0,
     /// Each record is processed by one worker. Workers need not be members: see
-    /// `quipu_node::api::queue`.
+    /// `quipu_api::queue`.
     Queue = 1,
     /// A queue that delivers the records of a key one after the other.
     KeyedQueue = 2,

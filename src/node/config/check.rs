@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::thread::available_parallelism;
 
+use quipu_api::access::OidcConfig;
+use quipu_control::issuer::secure_endpoint;
 use quipu_protocol::tls::TlsMode;
 use quipu_protocol::types::NodeId;
 
@@ -10,8 +12,6 @@ use super::error::ConfigError;
 use super::key::{DefaultValue, Key, Value};
 use super::load::{ConfigBuilder, find};
 use super::table::KEYS;
-use crate::api::access::OidcConfig;
-use crate::control::issuer::secure_endpoint;
 
 /// Derives the values of keys that are not set, and checks the configuration as a whole. Adds the
 /// problems to those of `layers`.

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quipu_api::outbound::endpoint::AllowList;
 use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 
 use super::server::ServerConfig;
-use crate::api::outbound::endpoint::AllowList;
 
 /// A configuration key.
 #[derive(Debug)]

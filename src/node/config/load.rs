@@ -6,13 +6,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::args::Args;
-use super::check;
 use super::error::{ConfigError, Error};
-use super::file;
 use super::key::{DefaultValue, Key, Value};
 use super::server::ServerConfig;
 use super::suggest::nearest;
 use super::table::KEYS;
+use super::{check, file};
 
 const PREFIX: &str = "QUIPU_";
 const FILE_VARIABLE: &str = "QUIPU_CONFIG";

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quipu_api::access::OidcConfig;
 use quipu_engine::partition::CompactionConfig;
 use quipu_engine::telemetry::tracing::Log;
 use quipu_engine::{raft, storage};
@@ -11,8 +12,6 @@ use quipu_protocol::tls::TlsConfig;
 use quipu_protocol::types::NodeId;
 
 use super::load;
-use crate::api::access::OidcConfig;
-use crate::{api, kafka};
 
 /// The configuration of a server. `table.rs` describes the keys that set the fields.
 ///
@@ -75,9 +74,9 @@ pub struct ServerConfig {
     /// Replication.
     pub raft: raft::Config,
     /// Limits of clients.
-    pub limits: api::Limits,
+    pub limits: quipu_api::Limits,
     /// Kafka clients.
-    pub kafka: kafka::Config,
+    pub kafka: quipu_kafka::Config,
     /// Serve AMQP clients.
     pub is_amqp_enabled: bool,
     /// HTTP on the port for clients.
@@ -124,10 +123,10 @@ impl ServerConfig {
             log: Log::default(),
             storage: storage::Config::default(),
             raft: raft::Config::default(),
-            limits: api::Limits::default(),
+            limits: quipu_api::Limits::default(),
             // Both keys default to true. The fields are false here, so that a test can see that the
             // keys set them.
-            kafka: kafka::Config { is_enabled: false, ..kafka::Config::default() },
+            kafka: quipu_kafka::Config { is_enabled: false, ..quipu_kafka::Config::default() },
             is_amqp_enabled: false,
             is_web_enabled: false,
         }

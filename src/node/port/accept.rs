@@ -25,6 +25,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quipu_api::Clients;
+use quipu_api::access::audit::Actor;
+use quipu_api::cluster::clients::ClientEntry;
+use quipu_api::connection::unread::Unread;
+use quipu_api::connection::{Connection, Listener};
+use quipu_api::counters::add;
+use quipu_api::limits::quota::ConnectionSlots;
+use quipu_api::limits::{Limits, Refusal, Scope, TooManyConnections};
+use quipu_api::silence::Silence;
 use quipu_engine::telemetry::LogLimit;
 use quipu_protocol::proto::stream::{Client, ClientMemory};
 use quipu_protocol::tls::{self, ClientCertificate, NodeTls, Stream};
@@ -39,15 +48,6 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
-use crate::api::Clients;
-use crate::api::access::audit::Actor;
-use crate::api::cluster::clients::ClientEntry;
-use crate::api::counters::add;
-use crate::api::limits::quota::ConnectionSlots;
-use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
-use crate::api::silence::Silence;
-use crate::connection::unread::Unread;
-use crate::connection::{Connection, Listener};
 
 /// The first bytes of every HTTP/2 connection.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

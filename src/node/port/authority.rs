@@ -12,7 +12,7 @@
 //! * These clients send the name and the value without Huffman coding.
 //!
 //! The filter also counts requests and the bytes of their bodies, for
-//! [`crate::connection::unread`]. The HTTP library keeps a frame until it is complete, so only
+//! [`quipu_api::connection::unread`]. The HTTP library keeps a frame until it is complete, so only
 //! frames with parts of a body may be large.
 
 /// Length of the header of an HTTP/2 frame.

@@ -27,10 +27,19 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, NeverError};
 use http_body_util::BodyExt as _;
+use quipu_api::access::Access;
+use quipu_api::connection::{Connection, Listener, unread};
+use quipu_api::limits::Refusal;
+use quipu_api::peer::{PeerServer, Unencrypted, addressee};
+use quipu_api::{Clients, Context, Error, Limits};
 use quipu_engine::wait;
+use quipu_grpc::calls::{Answering, ApiService, ServeKafka};
+use quipu_grpc::open_calls::{self, Descriptors};
 use quipu_protocol::proto::Method;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::NodeId;
+use quipu_web::aws::{Admitted, Aws, Signature};
+use quipu_web::{Source, Web};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -47,16 +56,6 @@ use tower::util::BoxCloneService;
 pub(crate) use self::accept::RawConnection;
 use self::accept::{OtherProtocols, RawReceiver};
 use self::server::server_builder;
-use crate::api::access::Access;
-use crate::api::limits::Refusal;
-use crate::api::{Clients, Context, Error, Limits};
-use crate::aws::{Admitted, Aws, Signature};
-use crate::connection::{Connection, Listener, unread};
-use crate::grpc::calls::{Answering, ApiService};
-use crate::grpc::open_calls::{self, Descriptors};
-use crate::kafka;
-use crate::peer::{PeerServer, Unencrypted, addressee};
-use crate::web::{Source, Web};
 
 /// The services of a node's ports.
 #[derive(Debug)]
@@ -143,8 +142,10 @@ impl Ports {
         &self,
         state: &Context,
         access: Option<Access>,
-        kafka: Option<kafka::Server>,
+        kafka: Option<quipu_kafka::Server>,
     ) {
+        let kafka =
+            kafka.map(|kafka| ServeKafka(Arc::new(move |request| kafka.serve_forwarded(request))));
         let opened = self.clients.api.set(ApiService::new(state.clone(), access, kafka));
         assert!(opened.is_ok(), "the API of a node is opened once");
     }

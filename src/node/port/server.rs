@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
+use quipu_api::Limits;
+use quipu_api::connection::Listener;
+use quipu_api::silence::PING_INTERVAL;
 use quipu_protocol::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HEADER_BYTES_MAX, STREAM_WINDOW_BYTES,
 };
 use tonic::transport::Server;
-
-use crate::api::Limits;
-use crate::api::silence::PING_INTERVAL;
-use crate::connection::Listener;
 
 /// Maximum number of refused streams of one connection that the client has not closed.
 const REFUSED_STREAMS_MAX: usize = 1024;

@@ -11,13 +11,12 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use quipu_api::connection::Connection;
 use quipu_protocol::proto::stream::Share;
+use quipu_web::SharedContent;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body;
-
-use crate::connection::Connection;
-use crate::web::SharedContent;
 
 /// The memory that the HTTP library needs for a response, without its content.
 const RESPONSE_BYTES: usize = 2 << 10;

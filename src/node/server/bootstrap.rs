@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quipu_engine::cluster::VOTERS_MAX;
+use quipu_api::peer::{self, Bootstrap, NodeIdentity, ProposeError};
+use quipu_control::Readiness;
 use quipu_engine::cluster::command::{CommandKind, Node, RegisterNode};
 use quipu_engine::cluster::{
     ClusterBootstrap, INITIAL_INCARNATION, Identity, InitialNode, Metadata, NextStart, Rejection,
-    StartError, quarantine_replica,
+    StartError, VOTERS_MAX, quarantine_replica,
 };
 use quipu_engine::raft::{Membership, OpenError, create_replica, recover_replica};
 use quipu_engine::storage::{self, DataDir};
@@ -21,8 +22,6 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
-use crate::control::Readiness;
-use crate::peer::{self, Bootstrap, NodeIdentity, ProposeError};
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// Interval of the log lines of a waiting node.

@@ -15,8 +15,6 @@ use quipu_engine::storage::{self, DataDir};
 use quipu_engine::telemetry;
 use tokio::task::spawn_blocking;
 
-use crate::api;
-
 /// Files that a new replica creates: a directory, a segment, its index, and the next segment.
 const FILES_PER_REPLICA: u64 = 4;
 /// Memory of an idle connection with TLS.
@@ -53,7 +51,7 @@ impl Capacity {
     }
 
     /// Lowers the configured limits for clients to the memory of the process.
-    pub(super) fn fit_memory(&self, append_buffer_bytes: &mut u32, limits: &mut api::Limits) {
+    pub(super) fn fit_memory(&self, append_buffer_bytes: &mut u32, limits: &mut quipu_api::Limits) {
         let eighth = usize::try_from(self.memory_max / 8).unwrap_or(usize::MAX);
         let fit = |limit: &mut usize, bytes: usize| *limit = (*limit).min(eighth / bytes).max(1);
         fit(&mut limits.client_memory_bytes, 1);
@@ -63,7 +61,7 @@ impl Capacity {
     }
 
     /// Lowers the configured numbers of connections to the limit of the process.
-    pub(super) fn fit_connections(&self, limits: &mut api::Limits) {
+    pub(super) fn fit_connections(&self, limits: &mut quipu_api::Limits) {
         let share = |eighths: u64| {
             usize::try_from(self.open_files_max / 8 * eighths).unwrap_or(usize::MAX).max(1)
         };
@@ -128,7 +126,7 @@ mod tests {
     #[test]
     fn a_small_machine_has_small_buffers() {
         let fitted = |memory_max| {
-            let (mut appends, mut limits) = (256 << 20, api::Limits::default());
+            let (mut appends, mut limits) = (256 << 20, quipu_api::Limits::default());
             let capacity = Capacity { memory_max, ..UNLIMITED };
             capacity.fit_memory(&mut appends, &mut limits);
             (appends >> 20, limits.client_memory_bytes >> 20, limits.connections_max)
@@ -141,7 +139,8 @@ mod tests {
     fn storage_keeps_half_of_the_open_files() {
         for open_files_max in [256, 1024, 65_536, 1 << 30] {
             let capacity = Capacity { open_files_max, ..UNLIMITED };
-            let mut limits = api::Limits { connections_max: usize::MAX, ..Default::default() };
+            let mut limits =
+                quipu_api::Limits { connections_max: usize::MAX, ..Default::default() };
             limits.peer_connections_max = usize::MAX;
             capacity.fit_connections(&mut limits);
             let others = limits.connections_max + limits.peer_connections_max;

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quipu_api::counters::TopicCounters;
+use quipu_api::limits::quota::Usage;
+use quipu_api::{Context, Counters, code_name};
+use quipu_control::IsReady;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::cluster::{CopyStatus, HealthTotals, LinkTotals, Node, State};
 use quipu_engine::partition::Handle;
@@ -17,11 +21,6 @@ use quipu_protocol::proto::stream::ClientMemory;
 use quipu_protocol::proto::{Method, error};
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{Id, LogId, NodeId, now_ms};
-
-use crate::api::counters::TopicCounters;
-use crate::api::limits::quota::Usage;
-use crate::api::{Context, Counters, code_name};
-use crate::control::IsReady;
 
 /// Maximum number of groups with metrics of their own: those with the most unread records.
 const GROUPS_MAX: usize = 1_000;

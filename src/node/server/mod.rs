@@ -24,6 +24,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quipu_api::Context;
+use quipu_api::outbound::endpoint::AllowList;
+use quipu_api::outbound::http_client::Connector;
+use quipu_api::peer::{Bootstrap, Channels, PoolKind, Transport};
+use quipu_api::tasks::Runner;
+use quipu_control::reassignment::ReassignmentTask;
+use quipu_control::{IsReady, Readiness, heartbeat, membership, readiness};
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
 use quipu_engine::partition::AppendBudget;
 use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
@@ -42,14 +49,7 @@ pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
 pub use self::run::run;
 pub use self::runtime::start_runtime;
-use crate::api::Context;
-use crate::api::outbound::endpoint::AllowList;
-use crate::api::outbound::http_client::Connector;
 use crate::config::ServerConfig;
-use crate::control::reassignment::ReassignmentTask;
-use crate::control::{IsReady, Readiness, heartbeat, membership, readiness};
-use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
-use crate::tasks::Runner;
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);

@@ -4,27 +4,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use quipu_api::access::Access;
+use quipu_api::peer::PeerServer;
+use quipu_api::{Clients, Context};
+use quipu_control::IsReady;
 use quipu_engine::shutdown::Shutdown;
 use quipu_engine::telemetry::http::Probes;
 use quipu_engine::telemetry::{self, Metrics, SampleSource};
 use quipu_engine::wait;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::now_ms;
+use quipu_web::Web;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::metrics::Snapshot;
 use super::{Addresses, Prepared, ServeError, service_manager};
-use crate::api::access::Access;
-use crate::api::{Clients, Context};
 use crate::config::ServerConfig;
-use crate::control::IsReady;
-use crate::peer::PeerServer;
-use crate::web::Web;
-use crate::{amqp, kafka, port};
+use crate::port;
 
 /// Interval at which a node that stops checks whether calls are in progress.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -162,10 +161,10 @@ impl Ports {
     pub(super) fn open(&mut self, context: &Context, config: &ServerConfig, is_ready: IsReady) {
         let kafka = config.kafka;
         let access = self.tls.clone().map(|tls| Access::new(context.clone(), tls));
-        let server = kafka::Server::new(context.clone(), kafka, access.clone());
+        let server = quipu_kafka::Server::new(context.clone(), kafka, access.clone());
         let server = kafka.is_enabled.then_some(server);
         if config.is_amqp_enabled {
-            let server = amqp::Server::new(context.clone(), access.clone());
+            let server = quipu_amqp::Server::new(context.clone(), access.clone());
             let serving = serve_amqp(server, self.api.accept_amqp(), self.release.subscribe());
             self.clients.spawn(context.runner().guard("amqp", serving));
         }
@@ -261,7 +260,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
 
 /// Serves the connections of Kafka clients until the node stops.
 async fn serve_kafka(
-    server: kafka::Server,
+    server: quipu_kafka::Server,
     mut connections: mpsc::Receiver<port::RawConnection>,
     stops: watch::Receiver<bool>,
 ) {
@@ -292,7 +291,7 @@ async fn serve_kafka(
 /// Serves the connections of AMQP clients until the node releases its clients. Each connection then
 /// returns its deliveries, and tells its client to use another node.
 async fn serve_amqp(
-    server: Arc<amqp::Server>,
+    server: Arc<quipu_amqp::Server>,
     mut connections: mpsc::Receiver<port::RawConnection>,
     mut released: watch::Receiver<bool>,
 ) {

@@ -8,10 +8,9 @@
 //! INVARIANT: one such thread always exists, because `capacity` needs it every second. Without any,
 //! the runtime would panic.
 
-use std::io;
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use tokio::runtime::{Builder, Runtime};
 

@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quipu_api::peer::Bootstrap;
+use quipu_control::IsReady;
 use quipu_engine::shutdown::Shutdown;
 use sd_notify::NotifyState;
 use tokio::time::{Instant, timeout};
-
-use crate::control::IsReady;
-use crate::peer::Bootstrap;
 
 /// Time without a leader after which a node counts as started.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -781,14 +781,14 @@ async fn no_operation_of_sqs_or_sns_works_for_another_team_or_after_the_loss_of_
             ["ListQueues", "ListTopics", "ListSubscriptions"].contains(&operation)
                 && reason == ErrorReason::PermissionDenied
         };
-        for operation in operations_in(include_str!("../../../src/node/aws/sqs/mod.rs")) {
+        for operation in operations_in(include_str!("../../../src/web/aws/sqs/mod.rs")) {
             let status = call_sqs(&channel, token.reveal(), true, operation, &sqs_fields).await;
             allowed.extend(
                 (status != 403 && !may_list(operation))
                     .then(|| format!("{}: {operation} {status}", token.user())),
             );
         }
-        for operation in operations_in(include_str!("../../../src/node/aws/sns/mod.rs")) {
+        for operation in operations_in(include_str!("../../../src/web/aws/sns/mod.rs")) {
             let named = match operation {
                 "ListTopics" | "ListSubscriptions" => String::new(),
                 "Unsubscribe" | "GetSubscriptionAttributes" | "SetSubscriptionAttributes" => {

@@ -5,27 +5,21 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of
-/// its own layer and of those below. The manifests order the crates.
-const LAYERS: [&[&str]; 11] = [
-    &["server", "config"],
-    &["port"],
-    &["amqp", "aws", "bucket", "control", "grpc", "kafka", "link", "problems", "webhook", "web"],
-    &["connection"],
-    &["api"],
-    &["peer"],
+/// The layers of `src/engine`, the highest first. A module may use the modules of its own layer and
+/// of those below. Cargo enforces the order of the crates.
+const LAYERS: [&[&str]; 5] = [
     &["cluster", "group"],
     &["partition"],
     &["raft"],
     &["storage"],
-    &["tasks", "telemetry", "shutdown", "wait"],
+    &["telemetry", "shutdown", "wait"],
 ];
 
-/// Crates, and the parts of the tree that may use them.
+/// Crates, and the only parts of the engine that may use them.
 const OWNERS: [(&str, &[&str]); 3] = [
     ("::raft::", &["engine/raft/"]),
     // Tests inject disk faults through `storage/fs`, so the engine must use no other way to files.
-    ("std::fs", &["engine/storage/fs/", "engine/telemetry/", "cli/", "node/", "protocol/"]),
+    ("std::fs", &["engine/storage/fs/", "engine/telemetry/"]),
     ("memmap2::", &["engine/storage/fs/"]),
 ];
 
@@ -37,11 +31,11 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The top module that the file belongs to, if its crate has layers.
+    /// The top module that the file belongs to, if it is in the engine.
     fn module(&self) -> Option<&str> {
-        let path = self.path.strip_prefix("node/").or(self.path.strip_prefix("engine/"))?;
+        let path = self.path.strip_prefix("engine/")?;
         let module = path.split('/').next()?.trim_end_matches(".rs");
-        (!["lib", "build"].contains(&module)).then_some(module)
+        (module != "lib").then_some(module)
     }
 
     /// The code without comments, in one line.
@@ -136,7 +130,7 @@ fn modules_use_only_their_own_layer_and_those_below() {
 #[test]
 fn crates_are_used_by_their_owners_only() {
     let mut breaches = Vec::new();
-    for source in sources() {
+    for source in sources().iter().filter(|source| source.path.starts_with("engine/")) {
         let text = source.text();
         for (name, owners) in OWNERS {
             let is_start = |at: usize| !text[..at].ends_with(|c: char| c.is_alphanumeric());
@@ -156,7 +150,10 @@ fn crates_are_used_by_their_owners_only() {
 #[test]
 fn an_error_at_the_debug_level_has_a_comment_that_says_why() {
     let mut breaches = Vec::new();
-    for source in sources().iter().filter(|source| source.module().is_some()) {
+    for source in sources() {
+        if ["cli/", "client/", "protocol/"].iter().any(|other| source.path.starts_with(other)) {
+            continue;
+        }
         for (n, line) in source.code.iter().enumerate() {
             let has_error =
                 ["%error", "%failure", " error,"].iter().any(|field| line.contains(field));

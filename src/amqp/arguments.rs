@@ -1,0 +1,195 @@
+//! The arguments of `queue.declare`, and the queue that they describe. No I/O.
+//!
+//! An argument either has its effect or is refused. The exception are arguments that only tune
+//! RabbitMQ's storage, such as `x-queue-mode`, and unknown arguments, which RabbitMQ ignores, too.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use quipu_api::exchange::names::stored_name;
+use quipu_api::exchange::publish::KEY_BYTES_MAX;
+use quipu_api::group::admin::SESSION_TIMEOUT_MS;
+use quipu_engine::group::{
+    DeadLetterRoute, Declaration, Group, MaxLength, Mode, PRIORITY_ARGUMENT, Start, StartOffset,
+    UNLIMITED_FAILURES, priority_topic,
+};
+use uuid::Uuid;
+
+use super::codec::methods::QueueDeclare;
+use super::codec::{Table, Value};
+use super::exception::{Code, Exception};
+
+/// The longest time to live: ten years, as in RabbitMQ.
+pub(super) const TTL_MS_MAX: u64 = 315_360_000_000;
+/// The highest priority. Each priority needs a topic.
+const PRIORITY_MAX: u64 = 10;
+
+/// Reads arguments, and remembers those that it has read.
+struct Arguments<'a> {
+    given: &'a Table,
+    read: BTreeMap<String, String>,
+}
+
+/// Returns the queue that a declaration asks for. `name` is its name in `virtual_host`.
+pub(super) fn queue_of(
+    virtual_host: &str,
+    name: &str,
+    declare: &QueueDeclare,
+) -> Result<Group, Exception> {
+    refuse_unsupported(&declare.arguments)?;
+    let mut arguments = Arguments { given: &declare.arguments, read: BTreeMap::new() };
+    let stored = stored_name(virtual_host, name).into_owned();
+    let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=PRIORITY_MAX)?.unwrap_or(0) as u8;
+    Ok(Group {
+        id: Uuid::new_v4().into(),
+        mode: Mode::Queue.into(),
+        topics: (0..=priority_max)
+            .rev()
+            .map(|priority| priority_topic(&stored, priority))
+            .collect(),
+        name: stored,
+        start: Start { offset: Some(StartOffset::Earliest(true)) },
+        session_timeout_ms: SESSION_TIMEOUT_MS,
+        returns_first: true,
+        // In a group, 0 stands for "no limit".
+        ttl_ms: arguments
+            .number("x-message-ttl", 0..=TTL_MS_MAX)?
+            .map_or(0, |ttl_ms| ttl_ms.max(1)),
+        expire_after_idle_ms: arguments.number("x-expires", 1..=TTL_MS_MAX)?.unwrap_or(0),
+        failures_max: arguments.failures_max()?,
+        max_length: arguments.max_length()?,
+        dead_letter_route: arguments.dead_letter_route(virtual_host)?,
+        declaration: Some(Declaration {
+            virtual_host: virtual_host.to_owned(),
+            name: name.to_owned(),
+            // An exclusive queue ends with its connection, whatever the flag says.
+            is_transient: !declare.durable || declare.exclusive,
+            is_exclusive: declare.exclusive,
+            is_auto_deleted: declare.auto_delete,
+            has_single_active_consumer: arguments.flag("x-single-active-consumer")?,
+            arguments: arguments.read,
+        }),
+        ..Group::default()
+    })
+}
+
+/// Returns the first difference between a queue and a new declaration of it: the name of a setting,
+/// the new value, and the present value.
+pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, String, String)> {
+    // A queue that another protocol has created counts as a plain queue of any durability.
+    let plain = Declaration {
+        is_exclusive: false,
+        is_auto_deleted: false,
+        arguments: BTreeMap::new(),
+        ..new.clone()
+    };
+    let settings = |declaration: &Declaration| {
+        let mut settings = declaration.arguments.clone();
+        settings.insert("durable".to_owned(), (!declaration.is_transient).to_string());
+        settings.insert("auto_delete".to_owned(), declaration.is_auto_deleted.to_string());
+        // The queue `b` in the virtual host `a` has the same name in the cluster as `a.b` in `/`.
+        settings.insert("vhost".to_owned(), format!("/{}", declaration.virtual_host));
+        settings
+    };
+    let present = settings(present.declaration.as_ref().unwrap_or(&plain));
+    let new = settings(new);
+    let name =
+        present.keys().chain(new.keys()).find(|name| present.get(*name) != new.get(*name))?;
+    let shown =
+        |value: Option<&String>| value.map_or("none".to_owned(), |value| format!("'{value}'"));
+    Some((name.clone(), shown(new.get(name)), shown(present.get(name))))
+}
+
+fn refuse_unsupported(arguments: &Table) -> Result<(), Exception> {
+    if arguments.get("x-max-length-bytes").is_some() {
+        return Err(invalid("x-max-length-bytes", "it is not supported; use x-max-length"));
+    }
+    match arguments.get("x-queue-type").map(Value::as_text) {
+        None | Some(Some("classic" | "quorum")) => Ok(()),
+        Some(Some("stream")) => Err(invalid(
+            "x-queue-type",
+            "streams are not supported; read a topic with a Kafka client or a gRPC client",
+        )),
+        Some(_) => Err(invalid("x-queue-type", "use classic or quorum")),
+    }
+}
+
+impl Arguments<'_> {
+    fn number(
+        &mut self,
+        name: &str,
+        allowed: RangeInclusive<u64>,
+    ) -> Result<Option<u64>, Exception> {
+        let Some(value) = self.given.get(name) else { return Ok(None) };
+        let number = value.as_integer().and_then(|number| u64::try_from(number).ok());
+        let Some(number) = number.filter(|number| allowed.contains(number)) else {
+            return Err(invalid(
+                name,
+                &format!("use an integer from {} to {}", allowed.start(), allowed.end()),
+            ));
+        };
+        self.read.insert(name.to_owned(), number.to_string());
+        Ok(Some(number))
+    }
+
+    fn text(&mut self, name: &str) -> Result<Option<String>, Exception> {
+        let Some(value) = self.given.get(name) else { return Ok(None) };
+        let Some(text) = value.as_text().filter(|text| text.len() <= KEY_BYTES_MAX) else {
+            return Err(invalid(name, &format!("use a string of at most {KEY_BYTES_MAX} bytes")));
+        };
+        self.read.insert(name.to_owned(), text.to_owned());
+        Ok(Some(text.to_owned()))
+    }
+
+    fn flag(&mut self, name: &str) -> Result<bool, Exception> {
+        let Some(value) = self.given.get(name) else { return Ok(false) };
+        let is_set = value.as_bool().ok_or_else(|| invalid(name, "use a boolean"))?;
+        if is_set {
+            self.read.insert(name.to_owned(), is_set.to_string());
+        }
+        Ok(is_set)
+    }
+
+    fn failures_max(&mut self) -> Result<u32, Exception> {
+        let name = "x-delivery-limit";
+        if self.given.get(name).and_then(Value::as_integer).is_some_and(i64::is_negative) {
+            return Ok(UNLIMITED_FAILURES);
+        }
+        // The limit counts the deliveries after the first one.
+        let limit = self.number(name, 0..=i32::MAX as u64)?;
+        Ok(limit.map_or(UNLIMITED_FAILURES, |limit| limit as u32 + 1))
+    }
+
+    fn max_length(&mut self) -> Result<Option<MaxLength>, Exception> {
+        let rejects_new = match self.text("x-overflow")?.as_deref() {
+            None | Some("drop-head") => false,
+            Some("reject-publish") => true,
+            Some(_) => return Err(invalid("x-overflow", "use drop-head or reject-publish")),
+        };
+        let records = self.number("x-max-length", 0..=i64::MAX as u64)?;
+        Ok(records.map(|records| MaxLength { records, rejects_new }))
+    }
+
+    fn dead_letter_route(
+        &mut self,
+        virtual_host: &str,
+    ) -> Result<Option<DeadLetterRoute>, Exception> {
+        let routing_key = self.text("x-dead-letter-routing-key")?;
+        match self.text("x-dead-letter-exchange")? {
+            Some(exchange) => Ok(Some(DeadLetterRoute {
+                exchange,
+                routing_key,
+                virtual_host: virtual_host.to_owned(),
+                user: String::new(),
+            })),
+            None if routing_key.is_some() => {
+                Err(invalid("x-dead-letter-routing-key", "it needs x-dead-letter-exchange"))
+            }
+            None => Ok(None),
+        }
+    }
+}
+
+fn invalid(name: &str, remedy: &str) -> Exception {
+    Code::PreconditionFailed.because(format!("invalid arg '{name}': {remedy}"))
+}

@@ -1,0 +1,333 @@
+//! The state that the channels of a connection share, and what the client may do.
+//!
+//! A node without TLS has no users, and serves all methods. Otherwise, a method needs the
+//! permissions of the gRPC call that does the same, for the names that its queues and exchanges
+//! have in the cluster.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use quipu_api::access::Caller;
+use quipu_api::access::audit::Change;
+use quipu_api::exchange::names::stored_name;
+use quipu_api::limits::calls::Holder;
+use quipu_api::limits::quota::Throttle;
+use quipu_api::queue::declared::Membership;
+use quipu_api::{Context, Error};
+use quipu_engine::cluster::State;
+use quipu_engine::group::{Group, Member, QueueRole, user_of_generated};
+use quipu_engine::wait;
+use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
+use quipu_protocol::proto::{UnaryRequest, stream};
+use quipu_protocol::types::{Id, now_ms};
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::Server;
+use super::exception::{Code, Exception};
+use super::handshake::{Agreement, Peer};
+use super::output::Output;
+
+/// A client that has opened its connection.
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) server: Arc<Server>,
+    pub(super) peer: Peer,
+    pub(super) agreement: Agreement,
+    /// Identifies the connection as the owner of exclusive queues.
+    pub(super) id: Id,
+    /// The account for the memory of the connection.
+    pub(super) account: stream::Client,
+    pub(super) output: Arc<Output>,
+    pub(super) throttle: Throttle,
+    /// The last login. The client can renew its token. `None` on a node without TLS.
+    pub(super) login: watch::Sender<Option<Arc<Caller>>>,
+    /// The first reason to close the connection that one of its tasks has found.
+    failure: watch::Sender<Option<Exception>>,
+    exclusive_queues: Mutex<HashMap<Id, ExclusiveQueue>>,
+}
+
+/// A queue that ends with the connection.
+#[derive(Debug)]
+pub(super) struct ExclusiveQueue {
+    pub(super) membership: Membership,
+    pub(super) queue: Group,
+    /// True if the client itself is deleting the queue.
+    pub(super) is_deleted: bool,
+}
+
+/// The permissions that a method needs. The client's own generated queues need fewer of them.
+struct Needed<'a> {
+    user: &'a str,
+    all: &'a dyn Guarded,
+}
+
+impl Client {
+    pub(super) fn new(
+        server: Arc<Server>,
+        peer: Peer,
+        agreement: Agreement,
+        caller: Option<Arc<Caller>>,
+        account: stream::Client,
+        output: Arc<Output>,
+    ) -> Self {
+        Self {
+            server,
+            peer,
+            agreement,
+            id: Uuid::new_v4().into(),
+            account,
+            output,
+            throttle: Caller::throttle(caller.as_deref()),
+            login: watch::Sender::new(caller),
+            failure: watch::Sender::new(None),
+            exclusive_queues: Mutex::default(),
+        }
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.server.context
+    }
+
+    pub(super) fn caller(&self) -> Option<Arc<Caller>> {
+        self.login.borrow().clone()
+    }
+
+    /// See [`Caller::route_user`].
+    pub(super) fn route_user(&self) -> String {
+        Caller::route_user(self.caller().as_deref())
+    }
+
+    /// Returns the user or IP address whose call limit applies.
+    pub(super) fn holder(&self) -> Holder {
+        self.caller().map_or(Holder::Address(self.peer.address), |caller| caller.holder())
+    }
+
+    /// Returns the name that a queue or an exchange of the client has in the cluster.
+    pub(super) fn stored<'a>(&self, name: &'a str) -> Cow<'a, str> {
+        stored_name(&self.agreement.virtual_host, name)
+    }
+
+    /// Describes a queue or an exchange for an error, as RabbitMQ does.
+    pub(super) fn describe(&self, kind: &str, name: &str) -> String {
+        let virtual_host = &self.agreement.virtual_host;
+        format!(
+            "{kind} '{name}' in vhost '{}'",
+            if virtual_host.is_empty() { "/" } else { virtual_host }
+        )
+    }
+
+    /// Returns a new name for a queue that the client may use: see [`Object::OwnQueue`].
+    pub(super) fn generate_name(&self, prefix: &str) -> String {
+        let random = Uuid::new_v4().simple();
+        match Caller::user_name(self.caller().as_deref()) {
+            user if user.is_empty() => format!("{prefix}{random}"),
+            user => format!("{prefix}{random}.{user}"),
+        }
+    }
+
+    /// Returns the queue with an AMQP name, if it exists.
+    ///
+    /// # Errors
+    /// The queue is exclusive to another connection, belongs to another virtual host, or is an
+    /// exclusive queue of this connection that the cluster has removed.
+    pub(super) fn find_queue(
+        &self,
+        state: &State,
+        name: &str,
+    ) -> Result<Option<Arc<Group>>, Exception> {
+        let stored = self.stored(name);
+        let Some(queue) = state.groups().named(&stored) else {
+            let is_lost = |owned: &ExclusiveQueue| owned.queue.name == stored && owned.must_exist();
+            return if self.exclusive_queues().values().any(is_lost) {
+                Err(lost())
+            } else {
+                Ok(None)
+            };
+        };
+        if !queue.mode().is_queue() {
+            return Ok(None);
+        }
+        if queue.is_temporary() && queue.member(self.id).is_none() {
+            return Err(Code::ResourceLocked.because(format!(
+                "cannot obtain exclusive access to locked {}; another connection has declared it",
+                self.describe("queue", name)
+            )));
+        }
+        if let Some(declaration) = &queue.declaration
+            && declaration.name != name
+        {
+            return Err(Code::PreconditionFailed.because(format!(
+                "the queue '{}' in another vhost has the name '{stored}' in the cluster, so {} \
+                 cannot exist; use another name",
+                declaration.name,
+                self.describe("queue", name)
+            )));
+        }
+        Ok(Some(queue.clone()))
+    }
+
+    /// Like [`Self::find_queue`], but the queue must exist.
+    pub(super) fn queue(&self, state: &State, name: &str) -> Result<Arc<Group>, Exception> {
+        self.find_queue(state, name)?.ok_or_else(|| self.missing("queue", name))
+    }
+
+    pub(super) fn missing(&self, kind: &str, name: &str) -> Exception {
+        Code::NotFound.because(format!("no {}", self.describe(kind, name)))
+    }
+
+    /// Describes the client as a member of a queue.
+    pub(super) fn member(&self, id: Id, role: QueueRole, tag: &str) -> Member {
+        Member {
+            id,
+            join_id: id,
+            client_id: tag.chars().filter(|c| !c.is_control()).collect(),
+            node: self.context().node().id().0,
+            address: self.peer.address.to_string(),
+            queue_role: role.into(),
+            joined_ms: now_ms(),
+            ..Member::default()
+        }
+    }
+
+    /// Returns the exclusive queues of the connection, by id.
+    pub(super) fn exclusive_queues(&self) -> MutexGuard<'_, HashMap<Id, ExclusiveQueue>> {
+        self.exclusive_queues.lock().expect("no thread panics with the lock")
+    }
+
+    /// Fails unless the client has all permissions that `request` needs. `method` is for the audit
+    /// log.
+    pub(super) async fn check(
+        &self,
+        method: &'static str,
+        request: &dyn Guarded,
+    ) -> Result<(), Exception> {
+        let Some(caller) = self.caller() else { return Ok(()) };
+        let needed = Needed { user: &self.agreement.login_name, all: request };
+        Ok(caller.check_method(method, &needed).await?)
+    }
+
+    /// Fails unless the client has a permission for a name in the cluster.
+    pub(super) async fn may(
+        &self,
+        method: &'static str,
+        permission: Permission,
+        name: &str,
+    ) -> Result<(), Exception> {
+        self.check(method, &&[Need::new(permission, Object::Name, name)][..]).await
+    }
+
+    /// Returns true if the client has a permission, as far as this node knows.
+    pub(super) fn has(&self, permission: Permission, name: &str) -> bool {
+        self.caller().is_none_or(|caller| caller.may(&Need::new(permission, Object::Name, name)))
+    }
+
+    /// Waits until the client loses one of these permissions, or its login. Never ends on a node
+    /// without TLS.
+    pub(super) async fn loses(&self, needs: &[Need<'_>]) -> Exception {
+        let needed = Needed { user: &self.agreement.login_name, all: &needs };
+        let mut logins = self.login.subscribe();
+        loop {
+            let Some(caller) = logins.borrow_and_update().clone() else {
+                return std::future::pending().await;
+            };
+            tokio::select! {
+                error = caller.loses(&needed) => return error.into(),
+                // `changed` cannot fail, because this client has the sender.
+                _ = logins.changed() => {}
+            }
+        }
+    }
+
+    /// Makes a change, and writes it to the audit log as the gRPC call `request`. Changes of
+    /// temporary queues are not `is_audited`, because applications make thousands of them.
+    pub(super) async fn change<R>(
+        &self,
+        method: &'static str,
+        request: &impl UnaryRequest,
+        is_audited: bool,
+        changing: impl Future<Output = Result<R, Error>>,
+    ) -> Result<R, Error> {
+        let mut change = None;
+        if is_audited {
+            let actor = Caller::actor(self.caller().as_deref(), self.peer.address);
+            change = Change::begin(self.context(), actor, method, request);
+        }
+        let result = changing.await;
+        if let Some(change) = change {
+            change.end(result.as_ref().err());
+        }
+        result
+    }
+
+    /// Closes the connection.
+    pub(super) fn fail(&self, exception: Exception) {
+        self.failure.send_modify(|failure| {
+            failure.get_or_insert(exception);
+        });
+    }
+
+    /// Returns the first argument of [`Self::fail`], if there was one.
+    pub(super) fn failure(&self) -> Option<Exception> {
+        self.failure.borrow().clone()
+    }
+
+    /// Waits for [`Self::fail`].
+    pub(super) async fn failed(&self) -> Exception {
+        wait::for_value(self.failure.subscribe(), Option::is_some).await;
+        self.failure().expect("the wait ends with a failure")
+    }
+
+    /// Writes the reason to the log why a channel or the connection is closed. Many applications do
+    /// not show that reason.
+    pub(super) fn report(&self, exception: &Exception) {
+        report(&self.server, &self.peer, exception);
+    }
+}
+
+impl ExclusiveQueue {
+    /// Returns false if the queue can have ended as its client has asked.
+    fn must_exist(&self) -> bool {
+        let is_auto_deleted = self.queue.declaration.as_ref().is_some_and(|it| it.is_auto_deleted);
+        !self.is_deleted && !is_auto_deleted && self.queue.expire_after_idle_ms == 0
+    }
+}
+
+/// Returns the exception for a client whose consumer or exclusive queue the cluster has removed,
+/// because its node was cut off. It closes the connection, because libraries then declare their
+/// queues and consumers again.
+pub(super) fn lost() -> Exception {
+    Code::ConnectionForced.because(
+        "the cluster has removed a consumer or an exclusive queue of this connection; connect \
+         again",
+    )
+}
+
+/// Like [`Client::report`], also for a client that has not logged in.
+pub(super) fn report(server: &Server, peer: &Peer, exception: &Exception) {
+    let is_expected = exception.code == Code::NotFound || server.context.is_draining();
+    let address = peer.address;
+    let text = exception.to_string();
+    if is_expected {
+        // Libraries ask with a passive declaration whether a queue exists.
+        tracing::debug!(%address, "refusing an AMQP client: {text:?}");
+    } else if let Some(count) = server.log.count() {
+        // The text can have names that the client has chosen, so it is escaped.
+        tracing::warn!(%address, count, "refusing AMQP clients: {text:?}");
+    }
+}
+
+impl Guarded for Needed<'_> {
+    fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
+        self.all.needs(&mut |need| {
+            if user_of_generated(&need.name) != Some(self.user) {
+                visit(need);
+                return;
+            }
+            let is_read = need.object == Object::TopicsOfGroup;
+            let permission = if is_read { Permission::Read } else { Permission::Group };
+            visit(Need { permission, object: Object::OwnQueue, name: need.name });
+        });
+    }
+}

@@ -1,0 +1,258 @@
+//! Declares and deletes exchanges, and binds queues and exchanges to them.
+//!
+//! As for queues, a method that changes nothing only reads the metadata. It needs no permission to
+//! manage the exchange then, and the audit log does not show it.
+
+use quipu_api::exchange::message::comparable;
+use quipu_api::exchange::names::RESERVED_PREFIX;
+use quipu_api::exchange::suspension;
+use quipu_api::{Error, Freshness, exchange};
+use quipu_engine::cluster::Rejection;
+use quipu_protocol::proto::access::{Need, Object, Permission};
+use quipu_protocol::proto::v1::{self as api, ExchangeType};
+
+use super::call;
+use super::client::Client;
+use super::codec::methods::{
+    ExchangeBindOk, ExchangeDeclare, ExchangeDeclareOk, ExchangeDelete, ExchangeDeleteOk,
+    ExchangeUnbindOk, QueueBindOk, QueueUnbindOk,
+};
+use super::codec::{Method, Table, Value};
+use super::exception::{Code, Exception};
+
+/// The fields that the four methods for bindings have in common.
+struct BindingChange<'a> {
+    source: &'a str,
+    destination: &'a str,
+    is_to_exchange: bool,
+    routing_key: &'a str,
+    arguments: &'a Table,
+    is_removed: bool,
+}
+
+/// Serves `exchange.declare`.
+pub(super) async fn declare(
+    client: &Client,
+    method: &'static str,
+    declare: &ExchangeDeclare,
+) -> Result<ExchangeDeclareOk, Exception> {
+    // RabbitMQ removes line breaks, too.
+    let name = declare.exchange.replace(['\n', '\r'], "");
+    refuse_default(&name)?;
+    let stored = client.stored(&name);
+    client.check(method, &&[Need::new(Permission::Read, Object::Described, &stored)][..]).await?;
+    let state = client.context().state(Freshness::Linearizable).await?;
+    let present = state.exchanges().get(&stored);
+    if declare.passive {
+        return if present.is_some() {
+            Ok(ExchangeDeclareOk {})
+        } else {
+            Err(client.missing("exchange", &name))
+        };
+    }
+    let request =
+        api::CreateExchangeRequest { exchange: Some(exchange_of(client, &stored, declare)?) };
+    if let Some(present) = present {
+        let mut declared = exchange::exchange_of(request.exchange.clone())?;
+        declared.users = suspension::users_of(client.route_user());
+        if let Err(error) = present.check_same(&declared) {
+            return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
+        }
+        // A client that could create the exchange becomes a user of the route to its alternate.
+        let is_new_user = !exchange::is_created(&state, &declared)
+            && client.has(Permission::Manage, &stored)
+            && client.has(Permission::Read, &stored)
+            && client.has(Permission::Write, &present.alternate);
+        if !is_new_user {
+            return Ok(ExchangeDeclareOk {});
+        }
+    } else if name.starts_with(RESERVED_PREFIX) {
+        return Err(Code::AccessRefused
+            .because(format!("exchange name '{name}' contains reserved prefix 'amq.*'")));
+    }
+    client.check(method, &request).await?;
+    let creating = exchange::create(client.context(), request.clone(), client.route_user(), call());
+    client.change(method, &request, true, creating).await?;
+    Ok(ExchangeDeclareOk {})
+}
+
+/// Returns the exchange that a declaration asks for.
+fn exchange_of(
+    client: &Client,
+    stored: &str,
+    declare: &ExchangeDeclare,
+) -> Result<api::Exchange, Exception> {
+    let is_delayed = declare.kind == "x-delayed-message";
+    let kind = if is_delayed {
+        let kind = declare.arguments.get("x-delayed-type").and_then(Value::as_text);
+        kind.ok_or_else(|| {
+            Code::PreconditionFailed
+                .because("invalid arg 'x-delayed-type': name the type that routes the messages")
+        })?
+    } else {
+        &declare.kind
+    };
+    let kind = match kind {
+        "direct" => ExchangeType::Direct,
+        "fanout" => ExchangeType::Fanout,
+        "topic" => ExchangeType::Topic,
+        "headers" => ExchangeType::Headers,
+        _ => {
+            return Err(Code::PreconditionFailed.because(format!(
+                "unknown exchange type '{kind}'; use direct, fanout, topic, headers or \
+                 x-delayed-message, or a queue with --keyed or --filter: see `quipu queue create \
+                 --help`"
+            )));
+        }
+    };
+    let alternate = match declare.arguments.get("alternate-exchange").map(Value::as_text) {
+        None => String::new(),
+        Some(Some(name)) if !name.is_empty() => client.stored(name).into_owned(),
+        Some(_) => {
+            let text = "invalid arg 'alternate-exchange': use the name of an exchange other than \
+                        the default exchange";
+            return Err(Code::PreconditionFailed.because(text));
+        }
+    };
+    Ok(api::Exchange {
+        name: stored.to_owned(),
+        r#type: kind.into(),
+        alternate,
+        delayed: is_delayed,
+        internal: declare.internal,
+        auto_delete: declare.auto_delete,
+        transient: !declare.durable,
+    })
+}
+
+/// Serves `exchange.delete`. As in RabbitMQ, it succeeds if the exchange does not exist.
+pub(super) async fn delete(
+    client: &Client,
+    method: &'static str,
+    delete: &ExchangeDelete,
+) -> Result<ExchangeDeleteOk, Exception> {
+    let name = &delete.exchange;
+    refuse_default(name)?;
+    let described = client.describe("exchange", name);
+    if name.starts_with(RESERVED_PREFIX) {
+        return Err(
+            Code::AccessRefused.because(format!("deletion of system {described} not allowed"))
+        );
+    }
+    let request = api::DeleteExchangeRequest {
+        name: client.stored(name).into_owned(),
+        force: !delete.if_unused,
+    };
+    client.check(method, &request).await?;
+    if client
+        .context()
+        .state(Freshness::Linearizable)
+        .await?
+        .exchanges()
+        .get(&request.name)
+        .is_none()
+    {
+        return Ok(ExchangeDeleteOk {});
+    }
+    let deleting = exchange::delete(client.context(), request.clone(), call());
+    match client.change(method, &request, true, deleting).await {
+        Ok(_) | Err(Error::Metadata(Rejection::UnknownExchange(_))) => Ok(ExchangeDeleteOk {}),
+        Err(Error::Metadata(Rejection::Invalid(_))) => {
+            Err(Code::PreconditionFailed.because(format!("{described} in use")))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Serves `queue.bind`, `queue.unbind`, `exchange.bind` and `exchange.unbind`.
+pub(super) async fn set_binding(client: &Client, method: &Method) -> Result<Method, Exception> {
+    let (source, destination, routing_key, arguments, response): (_, _, _, _, Method) = match method
+    {
+        Method::QueueBind(it) => {
+            (&it.exchange, &it.queue, &it.routing_key, &it.arguments, QueueBindOk {}.into())
+        }
+        Method::QueueUnbind(it) => {
+            (&it.exchange, &it.queue, &it.routing_key, &it.arguments, QueueUnbindOk {}.into())
+        }
+        Method::ExchangeBind(it) => {
+            (&it.source, &it.destination, &it.routing_key, &it.arguments, ExchangeBindOk {}.into())
+        }
+        Method::ExchangeUnbind(it) => (
+            &it.source,
+            &it.destination,
+            &it.routing_key,
+            &it.arguments,
+            ExchangeUnbindOk {}.into(),
+        ),
+        _ => unreachable!("{} changes no binding", method.name()),
+    };
+    let change = BindingChange {
+        source,
+        destination,
+        is_to_exchange: matches!(method, Method::ExchangeBind(_) | Method::ExchangeUnbind(_)),
+        routing_key,
+        arguments,
+        is_removed: matches!(method, Method::QueueUnbind(_) | Method::ExchangeUnbind(_)),
+    };
+    change.apply(client, method.name()).await?;
+    Ok(response)
+}
+
+impl BindingChange<'_> {
+    async fn apply(&self, client: &Client, method: &'static str) -> Result<(), Exception> {
+        refuse_default(self.source)?;
+        refuse_default(self.destination)?;
+        let binding = Some(api::Binding {
+            source: client.stored(self.source).into_owned(),
+            destination: client.stored(self.destination).into_owned(),
+            to_exchange: self.is_to_exchange,
+            key: self.routing_key.to_owned(),
+            arguments: self
+                .arguments
+                .0
+                .iter()
+                .map(|(name, value)| (name.clone(), comparable(value)))
+                .collect(),
+        });
+        let request = api::BindRequest { binding: binding.clone() };
+        if self.is_removed {
+            client.check(method, &api::UnbindRequest { binding: binding.clone() }).await?;
+        } else {
+            client.check(method, &request).await?;
+        }
+        let context = client.context();
+        let state = context.state(Freshness::Linearizable).await?;
+        let queue =
+            if self.is_to_exchange { None } else { client.find_queue(&state, self.destination)? };
+        let mut stored = exchange::binding_of(binding.clone())?;
+        stored.users = suspension::users_of(client.route_user());
+        if exchange::is_set(&state, &stored, self.is_removed) {
+            return Ok(());
+        }
+        let is_audited = !queue.as_ref().is_some_and(|queue| queue.is_temporary());
+        if self.is_removed {
+            let request = api::UnbindRequest { binding };
+            let unbinding = exchange::unbind(context, request.clone(), call());
+            return Ok(client.change(method, &request, is_audited, unbinding).await.map(drop)?);
+        }
+        if state.exchanges().get(&stored.source).is_none() {
+            return Err(client.missing("exchange", self.source));
+        }
+        if self.is_to_exchange && state.exchanges().get(&stored.destination).is_none() {
+            return Err(client.missing("exchange", self.destination));
+        }
+        if !self.is_to_exchange && queue.is_none() {
+            return Err(client.missing("queue", self.destination));
+        }
+        let binding = exchange::bind(context, request.clone(), client.route_user(), call());
+        Ok(client.change(method, &request, is_audited, binding).await.map(drop)?)
+    }
+}
+
+/// Fails for the default exchange, which always has exactly one binding to each queue.
+fn refuse_default(name: &str) -> Result<(), Exception> {
+    if name.is_empty() {
+        return Err(Code::AccessRefused.because("operation not permitted on the default exchange"));
+    }
+    Ok(())
+}

@@ -1,0 +1,351 @@
+//! `basic.publish`: checks and routes a message, stores its copies, and confirms it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
+use prost::Message as _;
+use quipu_api::counters::add;
+use quipu_api::exchange::message::{BCC, CC, Message, bcc_header, comparable};
+use quipu_api::exchange::publish::{self, Address, delivery_time};
+use quipu_api::exchange::publisher::Target;
+use quipu_api::peer::Backoff;
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::State;
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::v1::{Header, LogRecord};
+use quipu_protocol::types::{EXPIRES_AT, now_ms};
+use tokio::time::Instant;
+
+use super::METHOD_TIME_MAX;
+use super::arguments::TTL_MS_MAX;
+use super::assembler::{BODY_BYTES_MAX, Content};
+use super::channel::Held;
+use super::client::Client;
+use super::codec::Short;
+use super::codec::methods::{BasicAck, BasicNack, BasicPublish, BasicReturn};
+use super::consumers::DIRECT_REPLY_TO;
+use super::exception::{Code, Exception};
+use super::user_id::sign;
+
+const METHOD: &str = "AMQP/basic.publish";
+/// The reply code of `basic.return`.
+const NO_ROUTE: u16 = 312;
+
+/// A valid message, and the place where it goes.
+pub(super) enum Routed {
+    /// Each of these partitions gets a copy of the record.
+    Copies(Timed, Vec<Target>),
+    /// No queue gets the message, and the publisher wants it back.
+    Returned(Box<Message>),
+    /// No queue gets the message.
+    Dropped,
+}
+
+/// A record whose delay and time to live begin when it is stored. In a transaction, that can be
+/// long after its arrival.
+pub(super) struct Timed {
+    pub(super) record: LogRecord,
+    /// The AMQP names of the exchange or the queues that the publisher must be allowed to write.
+    pub(super) destinations: Vec<String>,
+    delay_ms: u64,
+    ttl_ms: Option<u64>,
+}
+
+/// The messages of a channel that are not stored yet.
+pub(super) struct Publishes {
+    client: Arc<Client>,
+    channel: u16,
+    /// The outcomes, in the order of the messages.
+    storing: FuturesOrdered<BoxFuture<'static, Result<(), Error>>>,
+    /// The number of the last message that was confirmed or refused. `None` without confirms.
+    confirmed: Option<u64>,
+}
+
+/// Checks a message, finds its queues in metadata of this `freshness`, and waits for the quota.
+/// `reply_queue` is the queue in which the channel gets direct replies.
+pub(super) async fn route(
+    client: &Client,
+    publish: BasicPublish,
+    content: Content,
+    reply_queue: Option<&str>,
+    freshness: Freshness,
+) -> Result<Routed, Exception> {
+    let is_mandatory = publish.mandatory;
+    let mut message = checked(client, publish, content, reply_queue)?;
+    let ttl_ms = ttl_of(&message)?;
+    let routing_keys = message.routing_keys();
+    let keys: Vec<&str> = routing_keys.iter().map(String::as_str).collect();
+    let bcc = message.remove_header(BCC);
+    let state = metadata(client, freshness).await?;
+    check_destination(client, &state, &message.exchange, &keys).await?;
+
+    let virtual_host = &client.agreement.virtual_host;
+    let address = Address { virtual_host, exchange: &message.exchange, keys: &keys };
+    let route = publish::route(&state, &address, &|name| message.header(name).map(comparable));
+    if route.queues.is_empty() {
+        add(&client.context().counters().unroutable, 1);
+        client.throttle.write(message.body.len(), Duration::MAX).await?;
+        return Ok(if is_mandatory {
+            Routed::Returned(Box::new(message))
+        } else {
+            Routed::Dropped
+        });
+    }
+    let mut targets = Vec::with_capacity(route.queues.len());
+    let priority = message.properties.priority.unwrap_or(0);
+    for queue in route.queues {
+        targets.push(publish::target(&state, queue, &message.routing_key, priority)?);
+    }
+    let delay_ms = if route.is_delayed { message.delay_ms() } else { 0 };
+    let destinations =
+        if message.exchange.is_empty() { routing_keys } else { vec![message.exchange.clone()] };
+    let signature = sign(client, &message);
+    let mut record = message.into_record();
+    record.headers.extend(signature);
+    record.headers.extend(bcc.map(bcc_header));
+    client.throttle.write(record.encoded_len() * targets.len(), Duration::MAX).await?;
+    Ok(Routed::Copies(Timed { record, destinations, delay_ms, ttl_ms }, targets))
+}
+
+impl Timed {
+    /// Returns the record to store now, with the headers for its times.
+    pub(super) fn start(self) -> LogRecord {
+        let Self { mut record, delay_ms, ttl_ms, .. } = self;
+        if delay_ms > 0 {
+            record.headers.push(delivery_time(delay_ms));
+        }
+        if let Some(ttl_ms) = ttl_ms {
+            let at_ms = now_ms().saturating_add_unsigned(delay_ms.saturating_add(ttl_ms));
+            let value = Some(at_ms.to_string().into());
+            record.headers.push(Header { name: EXPIRES_AT.to_owned(), value });
+        }
+        record
+    }
+}
+
+/// Returns the message of a publish, if its flags and properties are valid.
+fn checked(
+    client: &Client,
+    publish: BasicPublish,
+    content: Content,
+    reply_queue: Option<&str>,
+) -> Result<Message, Exception> {
+    let refuse = |text: String| Err(Code::PreconditionFailed.because(text));
+    if publish.immediate {
+        return Err(Code::NotImplemented.because("immediate=true; use an expiration of 0"));
+    }
+    let Content { properties, body_bytes, body } = content;
+    if body_bytes > BODY_BYTES_MAX {
+        return refuse(format!(
+            "message size {body_bytes} is larger than max size {BODY_BYTES_MAX}; store the content \
+             elsewhere, and publish its address"
+        ));
+    }
+    let BasicPublish { exchange, routing_key, .. } = publish;
+    let mut message = Message { exchange, routing_key, properties: *properties, body };
+    let user = &client.agreement.login_name;
+    if let Some(claimed) = &message.properties.user_id
+        && claimed.bytes() != user
+    {
+        let claimed = String::from_utf8_lossy(claimed.bytes());
+        return refuse(format!(
+            "user_id property set to '{claimed}' but authenticated user was '{user}'"
+        ));
+    }
+    for name in [CC, BCC] {
+        if message.header(name).is_some_and(|value| value.as_array().is_none()) {
+            return refuse(format!(
+                "invalid message: the header {name} must be an array of routing keys"
+            ));
+        }
+    }
+    let reply_to = &mut message.properties.reply_to;
+    if reply_to.as_ref().is_some_and(|name| name.bytes() == DIRECT_REPLY_TO) {
+        let Some(queue) = reply_queue else {
+            return refuse(format!(
+                "fast reply consumer does not exist; consume from {DIRECT_REPLY_TO} first"
+            ));
+        };
+        *reply_to = Short::new(queue.to_owned());
+    }
+    Ok(message)
+}
+
+/// Returns the time to live of a message in milliseconds, if it has one.
+fn ttl_of(message: &Message) -> Result<Option<u64>, Exception> {
+    let Some(expiration) = &message.properties.expiration else { return Ok(None) };
+    let text = String::from_utf8_lossy(expiration.bytes());
+    match text.parse() {
+        Ok(ttl_ms @ ..=TTL_MS_MAX) => Ok(Some(ttl_ms)),
+        _ => Err(Code::PreconditionFailed.because(format!(
+            "invalid expiration '{text}'; use a number of milliseconds, 0 to {TTL_MS_MAX}"
+        ))),
+    }
+}
+
+/// Returns the metadata. Waits while the cluster elects a leader for it.
+async fn metadata(client: &Client, freshness: Freshness) -> Result<Arc<State>, Error> {
+    let mut pauses = Backoff::default();
+    let mut deadline = None;
+    loop {
+        match client.context().state(freshness).await {
+            Err(_)
+                if pauses
+                    .wait(*deadline.get_or_insert_with(|| Instant::now() + METHOD_TIME_MAX))
+                    .await => {}
+            result => return result,
+        }
+    }
+}
+
+/// Fails unless the exchange exists, and the client may publish to it.
+async fn check_destination(
+    client: &Client,
+    state: &State,
+    exchange: &str,
+    keys: &[&str],
+) -> Result<(), Exception> {
+    if exchange.is_empty() {
+        // The default exchange leads to every queue, so the permissions for the queues count.
+        for key in keys.iter().filter(|key| !key.is_empty()) {
+            client.may(METHOD, Permission::Write, &client.stored(key)).await?;
+        }
+        return Ok(());
+    }
+    let stored = client.stored(exchange);
+    client.may(METHOD, Permission::Write, &stored).await?;
+    match state.exchanges().get(&stored) {
+        None => Err(client.missing("exchange", exchange)),
+        Some(found) if found.is_internal => {
+            let exchange = client.describe("exchange", exchange);
+            Err(Code::AccessRefused.because(format!("cannot publish to internal {exchange}")))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Gives a mandatory message back to its publisher, because no queue has got it.
+pub(super) fn send_back(client: &Client, channel: u16, message: Message) {
+    let Message { exchange, routing_key, properties, body } = message;
+    let returned =
+        BasicReturn { code: NO_ROUTE, text: "NO_ROUTE".to_owned(), exchange, routing_key };
+    client.output.send_message(channel, returned, &properties, &body);
+}
+
+impl Publishes {
+    pub(super) fn new(client: Arc<Client>, channel: u16) -> Self {
+        Self { client, channel, storing: FuturesOrdered::new(), confirmed: None }
+    }
+
+    /// Lets the server confirm the messages from now on. The first of them has the number 1.
+    pub(super) fn enable_confirms(&mut self) {
+        assert!(
+            self.storing.is_empty(),
+            "{} earlier messages would get numbers",
+            self.storing.len()
+        );
+        self.confirmed.get_or_insert(0);
+    }
+
+    pub(super) fn has_confirms(&self) -> bool {
+        self.confirmed.is_some()
+    }
+
+    /// Begins to store a message. `held` counts the message until it has its outcome.
+    pub(super) fn store(&mut self, routed: Routed, held: Held) {
+        let client = &self.client;
+        let storing = match routed {
+            Routed::Copies(timed, targets) => {
+                Some(client.server.publisher.send(client.context(), timed.start(), &targets))
+            }
+            Routed::Returned(message) => {
+                send_back(client, self.channel, *message);
+                None
+            }
+            Routed::Dropped => None,
+        };
+        self.storing.push_back(Box::pin(async move {
+            let _held = held;
+            match storing {
+                Some(storing) => storing.outcome().await,
+                None => Ok(()),
+            }
+        }));
+    }
+
+    /// Waits for the outcome of the oldest message, and confirms all messages that have an outcome.
+    /// Waits forever if there is no message.
+    ///
+    /// Cancel safe: it changes nothing before the first outcome, and does not wait after it.
+    ///
+    /// # Errors
+    /// A message is not stored, and the client has not asked for confirms.
+    pub(super) async fn confirm_next(&mut self) -> Result<(), Exception> {
+        let Some(mut outcome) = self.storing.next().await else {
+            return std::future::pending().await;
+        };
+        // The number of stored messages since the last frame. One frame confirms all of them.
+        let mut stored = 0;
+        loop {
+            match outcome {
+                Ok(()) => stored += 1,
+                Err(error) => {
+                    self.confirm(std::mem::take(&mut stored));
+                    self.refuse(error)?;
+                }
+            }
+            let Some(Some(next)) = self.storing.next().now_or_never() else { break };
+            outcome = next;
+        }
+        self.confirm(stored);
+        Ok(())
+    }
+
+    /// Waits for the outcomes of all messages, and confirms them.
+    ///
+    /// # Errors
+    /// As [`Self::confirm_next`].
+    pub(super) async fn confirm_all(&mut self) -> Result<(), Exception> {
+        let mut result = Ok(());
+        while !self.storing.is_empty() {
+            result = result.and(self.confirm_next().await);
+        }
+        result
+    }
+
+    fn confirm(&mut self, count: u64) {
+        if let Some(confirmed) = &mut self.confirmed
+            && count > 0
+        {
+            *confirmed += count;
+            self.client
+                .output
+                .send(self.channel, BasicAck { delivery_tag: *confirmed, multiple: count > 1 });
+        }
+    }
+
+    /// Tells the client that a message is not stored, or may not be.
+    fn refuse(&mut self, error: Error) -> Result<(), Exception> {
+        // The application has asked for this with `x-overflow`, and RabbitMQ reports it only to a
+        // publisher with confirms.
+        let is_expected = error.is_queue_too_long();
+        let exception = Exception::from(error);
+        let Some(confirmed) = &mut self.confirmed else {
+            return if is_expected { Ok(()) } else { Err(exception) };
+        };
+        *confirmed += 1;
+        let nack = BasicNack { delivery_tag: *confirmed, multiple: false, requeue: false };
+        self.client.output.send(self.channel, nack);
+        if exception.code == Code::ConnectionForced {
+            // The queue has moved to another cluster, so each further message would fail, too.
+            return Err(exception);
+        }
+        if !is_expected {
+            // `basic.nack` has no place for the reason.
+            self.client.report(&exception);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Decides whether a user may do what a request needs. Knows nothing of how the user has logged in.
+
+use std::borrow::Cow;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{KafkaAcl, User};
+use quipu_engine::group::subscription::matches;
+use quipu_engine::group::{Group, link_group_name};
+use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
+use quipu_protocol::types::NAME_BYTES_MAX;
+use uuid::Uuid;
+
+use super::AccessError;
+use crate::receipt::Receipt;
+
+/// Fails unless a user may do what a request needs. `is_newest` is true if `state` has all topics
+/// and groups that the request can name.
+pub(super) fn check(
+    state: &State,
+    user: &User,
+    request: &dyn Guarded,
+    is_newest: bool,
+) -> Result<(), AccessError> {
+    let mut result = Ok(());
+    let mut has_sufficient = false;
+    request.needs(&mut |need| {
+        if need.object == Object::Sufficient {
+            // `User::may` would take the empty name for "any topic".
+            has_sufficient |= !need.name.is_empty() && user.may(need.permission, &need.name);
+        } else if result.is_ok()
+            && let Some(name) = find_denied(state, user, &need, is_newest)
+        {
+            result = Err(AccessError::Denied {
+                user: user.name.clone(),
+                permission: need.permission,
+                name,
+            });
+        }
+    });
+    if has_sufficient { Ok(()) } else { result }
+}
+
+/// Returns the name of an object for which a user lacks the permission of `need`. The empty name
+/// stands for any object.
+fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> Option<String> {
+    match need.object {
+        Object::Described => {
+            let is_allowed = match need.permission {
+                Permission::Group => may_describe_group(state, user, &need.name),
+                _ => may_describe_topic(state, user, &need.name),
+            };
+            if is_allowed { None } else { Some(need.name.to_string()) }
+        }
+        // Without the permission `Create`, the last arm checks the permission of `need`.
+        Object::NewTopic if user.may(Permission::Create, &need.name) => None,
+        Object::TopicsOfGroup => match state.groups().named(&need.name) {
+            Some(group) => {
+                // The topics for the priorities of a queue count as the queue.
+                let name_of = |topic| if group.is_own_topic(topic) { &*group.name } else { topic };
+                let mut names = group.topics.iter().map(String::as_str).map(name_of);
+                names.find(|name| !user.may(need.permission, name)).map(str::to_owned)
+            }
+            // The group does not exist, so it gives access to no topic.
+            None if is_newest => None,
+            // An administrator may use the topics, whichever they are.
+            None if user.may(Permission::Admin, "") => None,
+            // The metadata on this node may be stale. Another node could know the group, and
+            // serve its topics.
+            None => Some(String::new()),
+        },
+        Object::OwnQueue => {
+            let uses = [Permission::Read, Permission::Write, Permission::Group];
+            if !uses.into_iter().any(|permission| user.may(permission, "")) {
+                return Some(String::new());
+            }
+            if need.permission != Permission::Read {
+                return None;
+            }
+            // This node has found the queue before the check, so a missing queue was deleted.
+            let queue = state.groups().named(&need.name)?;
+            let mut further = queue.topics.iter().filter(|topic| !queue.is_own_topic(topic));
+            further.find(|topic| !user.may(Permission::Read, topic)).cloned()
+        }
+        _ => match name_of(state, need) {
+            Some(name) if user.may(need.permission, &name) => None,
+            Some(name) => Some(name.into_owned()),
+            // A request that names something deleted has no effect.
+            None if is_newest && user.may(need.permission, "") => None,
+            // The object may exist on another node, or the user has this permission for nothing.
+            None => Some(String::new()),
+        },
+    }
+}
+
+/// Returns true if a user has any permission for a topic.
+pub(super) fn may_use_topic(user: &User, name: &str) -> bool {
+    if name.is_empty() {
+        // `User::may` would take the empty name for "any topic".
+        return false;
+    }
+    let permissions = [Permission::Read, Permission::Write, Permission::Manage, Permission::Create];
+    let has_any = permissions.into_iter().any(|permission| user.may(permission, name));
+    has_any || user.has_describe(KafkaAcl::TOPIC, name)
+}
+
+/// Returns true for the topics that a user sees in lists, whether they exist or not.
+fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
+    if user.sees_all() || may_use_topic(user, name) {
+        return true;
+    }
+    if name.len() > NAME_BYTES_MAX {
+        // No topic has such a name, and matching it against patterns could take seconds.
+        return false;
+    }
+    // A user also sees the topics that the user's groups read.
+    let mut groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+    groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
+}
+
+/// Returns true if a user may see the filters of a group and the metadata of its commits, which can
+/// contain customer data.
+fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
+    if user.sees_all() {
+        return true;
+    }
+    // `User::may` would take the empty name for "any group".
+    if !name.is_empty() && user.may(Permission::Group, name) {
+        return true;
+    }
+    if user.has_describe(KafkaAcl::GROUP, name) {
+        return true;
+    }
+    // The senders of an SQS queue ask whether the queue exists, and how long it is.
+    may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| is_sqs_queue(group))
+}
+
+/// Returns true for a queue with a topic of the same name, to which its senders write.
+pub(super) fn is_sqs_queue(group: &Group) -> bool {
+    group.mode().is_queue() && group.topics.contains(&group.name)
+}
+
+/// Describes a missing permission, with the command that grants it.
+pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> String {
+    let (verb, what, flag) = match permission {
+        Permission::Read => ("read", "topic", "--read"),
+        Permission::Write => ("write", "topic", "--write"),
+        Permission::Manage => ("manage", "topic", "--manage"),
+        Permission::Group => ("use", "group", "--group"),
+        Permission::Describe => ("describe", "topic", "--describe"),
+        Permission::Create => ("create", "topic", "--create"),
+        Permission::TransactionalId => ("use", "transactional id", "--transactional-id"),
+        Permission::Monitor => ("monitor", "the cluster", "--monitor"),
+        Permission::Admin | Permission::Unspecified => ("administer", "the cluster", "--admin"),
+    };
+    // People copy this command into a shell, and clients choose the name.
+    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte);
+    let object = match (permission, name) {
+        (Permission::Admin | Permission::Monitor | Permission::Unspecified, _) => String::new(),
+        (_, name) if name.is_empty() || !name.bytes().all(is_name) => " NAME".to_owned(),
+        (_, name) if name.contains('*') => format!(" '{name}'"),
+        (_, name) => format!(" {name}"),
+    };
+    // Some calls need any topic with the permission.
+    let object_name = if name.is_empty() && !object.is_empty() {
+        format!("any {what}")
+    } else {
+        format!("{what}{object}")
+    };
+    format!(
+        "{user} may not {verb} {object_name}: an administrator can allow it with `quipu user \
+         grant {user} {flag}{object}`"
+    )
+}
+
+/// Returns the name of the topic or group that the user's grants must match. Returns `None` if the
+/// request has an id, a receipt or a policy that is malformed or refers to nothing in `state`.
+fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
+    match need.object {
+        Object::Name
+        | Object::NewTopic
+        | Object::Sufficient
+        | Object::OwnQueue
+        | Object::Described
+        | Object::TopicsOfGroup => Some((&*need.name).into()),
+        Object::TopicId => {
+            let id = Uuid::try_parse(&need.name).ok()?;
+            let topic = state.topic(id.into())?;
+            Some((&*topic.name).into())
+        }
+        Object::Receipt => {
+            let receipt = Receipt::parse(&need.name)?;
+            let group = state.groups().get(receipt.group)?;
+            Some((&*group.name).into())
+        }
+        Object::Cluster => {
+            // The user needs the permission for the group that stands for the other cluster.
+            // Otherwise, any user could let this cluster delete records that a link still needs.
+            let id = Uuid::try_parse(&need.name).ok()?;
+            Some(link_group_name(id, false).into())
+        }
+        Object::RedrivePolicy => Some(dead_letter_queue_in(&need.name)?.into()),
+    }
+}
+
+/// Returns the name of the queue that a `RedrivePolicy` of SQS names.
+pub fn dead_letter_queue_in(policy: &str) -> Option<String> {
+    let policy: serde_json::Value = serde_json::from_str(policy).ok()?;
+    policy["deadLetterTargetArn"].as_str()?.rsplit(':').next().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_names_the_command_that_ends_it() {
+        let denied = |permission, name: &str| {
+            let (user, name) = ("shop".to_owned(), name.to_owned());
+            let text = AccessError::Denied { user, permission, name }.to_string();
+            text.split('`').nth(1).unwrap().to_owned()
+        };
+        let write = Permission::Write;
+        assert_eq!(denied(write, "orders"), "quipu user grant shop --write orders");
+        assert_eq!(denied(write, "orders*"), "quipu user grant shop --write 'orders*'");
+        assert_eq!(denied(Permission::Admin, "x"), "quipu user grant shop --admin");
+        for other in ["", "a; reboot", "a'b*", "a\nb"] {
+            assert_eq!(denied(write, other), "quipu user grant shop --write NAME", "{other}");
+        }
+    }
+}

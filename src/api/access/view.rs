@@ -1,0 +1,165 @@
+//! Decides which topics, groups and users a client sees in lists, so that the teams on one cluster
+//! see only their own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{KafkaAcl, User};
+use quipu_engine::group::Group;
+use quipu_engine::group::subscription::{is_pattern, matches};
+use quipu_protocol::proto::access::Permission::{self, Manage};
+use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
+
+use super::permission::{is_sqs_queue, may_use_topic};
+
+/// The part of a cluster that a client sees. The default sees everything.
+#[derive(Debug, Default)]
+pub struct View(Option<Limited>);
+
+/// The view of a user that does not see everything.
+#[derive(Debug)]
+struct Limited {
+    state: Arc<State>,
+    user: User,
+    /// The topics that the user's groups read, by name.
+    topics: BTreeSet<String>,
+    /// The patterns by which the user's groups read further topics.
+    patterns: BTreeSet<String>,
+}
+
+impl Limited {
+    /// Returns true if the user manages a topic that `entry` selects. `entry` is a topic name or a
+    /// pattern from the definition of a group.
+    fn manages_topic_of(&self, entry: &str) -> bool {
+        for grant in &self.user.grants {
+            if grant.permission() != Manage {
+                continue;
+            }
+            if matches(&grant.name, entry) {
+                return true;
+            }
+            // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
+            // So look for an existing topic that matches both.
+            if is_pattern(entry) {
+                for topic in self.state.topics() {
+                    if matches(entry, &topic.name) && matches(&grant.name, &topic.name) {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
+    }
+}
+
+impl View {
+    /// Returns the view of the user with this name. A user that was just deleted sees nothing.
+    pub(super) fn of_user(state: Arc<State>, name: &str) -> Self {
+        let user = state.user(name).cloned().unwrap_or_default();
+        if user.sees_all() {
+            return Self::default();
+        }
+        let groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+        let (patterns, topics) =
+            groups.flat_map(|group| group.topics.clone()).partition(|entry| is_pattern(entry));
+        Self(Some(Limited { state, user, topics, patterns }))
+    }
+
+    /// Returns true if the client sees everything.
+    pub fn is_complete(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns true if the user has a permission for a topic, or reads the topic through a group.
+    pub fn has_topic(&self, name: &str) -> bool {
+        let Some(view) = &self.0 else { return true };
+        may_use_topic(&view.user, name)
+            || view.topics.contains(name)
+            || view.patterns.iter().any(|pattern| matches(pattern, name))
+    }
+
+    /// Returns true if the user may use a group, or manages one of the group's topics: deleting the
+    /// topic affects the group.
+    pub fn has_group(&self, group: &Group) -> bool {
+        let Some(view) = &self.0 else { return true };
+        if view.user.may(Permission::Group, &group.name)
+            || view.user.has_describe(KafkaAcl::GROUP, &group.name)
+        {
+            return true;
+        }
+        if group.topics.iter().any(|entry| view.manages_topic_of(entry)) {
+            return true;
+        }
+        // The senders of an SQS queue have permissions only for its topic, but see the queue.
+        is_sqs_queue(group) && may_use_topic(&view.user, &group.name)
+    }
+
+    /// Returns true if the client sees a user. With a limited view, a user sees only itself.
+    pub fn has_user(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|view| view.user.name == name)
+    }
+
+    /// Removes the samples of other teams from metrics in the OpenMetrics format.
+    pub fn limit_metrics(&self, text: &mut String) {
+        if self.is_complete() {
+            return;
+        }
+        let mut shown = String::new();
+        for line in text.split_inclusive('\n') {
+            // The first label names the object of a sample, as in `metric{topic="orders"} 1`.
+            if let Some((_, labels)) = line.split_once('{')
+                && let Some((kind, rest)) = labels.split_once("=\"")
+            {
+                let name = rest.split('"').next().unwrap_or_default();
+                if !self.has(kind, name) {
+                    continue;
+                }
+            }
+            shown.push_str(line);
+        }
+        *text = shown;
+    }
+
+    /// Removes the findings about the objects of other teams.
+    pub fn limit_problems(&self, findings: &mut Vec<Finding>) {
+        for finding in findings.iter_mut() {
+            finding.about.retain(|subject| self.has_subject(subject));
+        }
+        findings.retain(|finding| self.is_complete() || !finding.about.is_empty());
+    }
+
+    /// Removes the topics and clients of other teams from the description of a node.
+    pub fn limit_node(&self, node: &mut DescribeNodeResponse) {
+        node.stopped_replicas.retain(|replica| self.has_topic(&replica.topic));
+        node.quarantined_logs.retain(|log| self.has_topic(&log.topic));
+        node.uncompacted_partitions.retain(|partition| self.has_topic(&partition.topic));
+        node.full_users.retain(|user| self.has_user(user));
+        node.refused_calls.retain(|call| self.has_user(&call.client));
+        node.task_failures
+            .retain(|failure| failure.subject.is_empty() || self.has_subject(&failure.subject));
+    }
+
+    /// Returns true if the user sees the subject of a finding, such as `orders/3`, `group billing`
+    /// or `cluster`.
+    fn has_subject(&self, subject: &str) -> bool {
+        match (subject.split_once(' '), subject.split_once('/')) {
+            (Some((kind, name)), _) => self.has(kind, name),
+            (None, Some((topic, _))) => self.has_topic(topic),
+            (None, None) => subject == "cluster" || self.has_topic(subject),
+        }
+    }
+
+    /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same
+    /// for all teams.
+    fn has(&self, kind: &str, name: &str) -> bool {
+        let Some(view) = &self.0 else { return true };
+        match kind {
+            "topic" | "exchange" => self.has_topic(name),
+            "group" => view.state.groups().named(name).is_some_and(|group| self.has_group(group)),
+            "user" | "client" => self.has_user(name),
+            "link" | "backup" => false,
+            _ => true,
+        }
+    }
+}

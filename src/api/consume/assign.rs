@@ -1,0 +1,232 @@
+//! Resolves the partitions that a client names, with their start and end offsets.
+
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
+
+use super::multi_fetch::Position;
+use super::recovered;
+use crate::Freshness;
+use crate::context::Context;
+use crate::convert::{OffsetSpec, parse_offset_spec};
+use crate::error::Error;
+use crate::limits::NAMED_PARTITIONS_MAX;
+use crate::log::offsets::{look_up, resolve_start_offsets};
+use crate::lookup::PartitionRef;
+use crate::peer::{CallSource, RequestContext};
+
+/// Partitions, each with the offsets at which reading begins and ends.
+pub(super) type Assigned = Vec<(PartitionRef, Position)>;
+
+/// The records that a client wants from one partition.
+struct Wanted {
+    target: PartitionRef,
+    start: OffsetSpec,
+    end: Option<OffsetSpec>,
+    /// See [`PartitionStart::leader_epoch`].
+    leader_epoch: u64,
+}
+
+/// Looks up the partitions of a request, and the offsets at which reading begins and ends.
+pub(super) async fn assign(
+    context: &Context,
+    request: &ConsumeAssign,
+    call: RequestContext,
+) -> Result<Assigned, Error> {
+    if request.add_new_partitions && request.end.is_some() {
+        return Err(Error::field("add_new_partitions", "false, because `end` is set"));
+    }
+    let wanted = wanted(context, request).await?;
+    let starts = wanted.iter().map(|wanted| (wanted.start, wanted.target)).collect();
+    let starts = resolve_start_offsets(context, &request.topic, starts, call).await?;
+    let ends = ends(context, &request.topic, &wanted, call).await?;
+    let mut assigned = Vec::with_capacity(wanted.len());
+    for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
+        let mut position = Position {
+            next_offset: start.offset,
+            high_watermark: start.high_watermark,
+            log_start_offset: start.log_start_offset,
+            end_offset,
+            leader_epoch: wanted.leader_epoch,
+        };
+        if wanted.leader_epoch > 0
+            && recovered::is_unknown(context, &wanted.target, start.leader_epoch)
+        {
+            context.try_catch_up().await;
+        }
+        recovered::check(context, &wanted.target, position)?;
+        position.leader_epoch =
+            recovered::next_leader_epoch(context, &wanted.target, start.leader_epoch, None);
+        assigned.push((wanted.target, position));
+    }
+    Ok(assigned)
+}
+
+/// Yields the partitions that a topic gets after `assigned`, if the client reads the whole topic.
+/// The client would otherwise miss their records without an error.
+pub(super) fn additions(
+    context: &Context,
+    request: &ConsumeAssign,
+    assigned: &Assigned,
+    origin: CallSource,
+) -> BoxStream<'static, Result<Assigned, Error>> {
+    let reads_all = request.partitions.is_empty() || request.add_new_partitions;
+    if !reads_all || request.end.is_some() {
+        return stream::pending().boxed();
+    }
+    let targets = assigned.iter().map(|(target, _)| *target);
+    let last = targets.max_by_key(|target| target.partition).expect("a topic has a partition");
+    let context = context.clone();
+    let topic = request.topic.clone();
+    let additions = stream::try_unfold(last, move |last| {
+        let context = context.clone();
+        let topic = topic.clone();
+        async move {
+            let added = wait_for_addition(&context, topic, last, origin).await?;
+            let last = added.last().map_or(last, |(target, _)| *target);
+            Ok(Some((added, last)))
+        }
+    });
+    additions.boxed()
+}
+
+/// Waits until a topic has partitions after `last`, and looks up their first offsets.
+async fn wait_for_addition(
+    context: &Context,
+    topic: String,
+    last: PartitionRef,
+    origin: CallSource,
+) -> Result<Assigned, Error> {
+    let first = last.partition + 1;
+    let mut states = context.node().watch_state();
+    let count = loop {
+        let state = states.borrow_and_update().clone();
+        let found = state.topic(last.topic_id.into());
+        let count = found.map_or(0, |topic| topic.partitions.len() as u32);
+        if count > first {
+            break count;
+        }
+        drop(state);
+        if states.changed().await.is_err() {
+            // The node stops, which also ends the stream.
+            return std::future::pending().await;
+        }
+    };
+    let start = Some(OffsetSpec::Earliest.into());
+    let partitions = (first..count).take(NAMED_PARTITIONS_MAX);
+    let partitions = partitions.map(|partition| PartitionStart {
+        partition,
+        start: start.clone(),
+        ..PartitionStart::default()
+    });
+    let request = ConsumeAssign {
+        topic,
+        topic_id: last.topic_id.to_string(),
+        partitions: partitions.collect(),
+        ..ConsumeAssign::default()
+    };
+    assign(context, &request, RequestContext::with_default_timeout(origin)).await
+}
+
+/// Describes a partition as the response does.
+pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -> Assignment {
+    Assignment {
+        assignment_id: target.partition.into(),
+        topic: topic.to_owned(),
+        topic_id: target.topic_id.to_string(),
+        partition: target.partition,
+        next_offset: position.next_offset,
+        high_watermark: position.high_watermark,
+        log_start_offset: position.log_start_offset,
+        end_offset: position.end_offset,
+        leader_epoch: position.leader_epoch,
+        ..Assignment::default()
+    }
+}
+
+/// Returns the partitions that a request names, or all partitions of the topic if it names none.
+/// Validates their start and end positions, but does not look up the offsets yet.
+async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted>, Error> {
+    let topic = request.topic.as_str();
+    let id = request.topic_id.as_str();
+    let mut partitions = request.partitions.clone();
+    if partitions.is_empty() {
+        // This check only lets the error name the field `start`. The loop below parses the value
+        // again, and would name `partitions.start`.
+        parse_offset_spec("start", request.start.clone())?;
+        if request.end.is_some() {
+            // A read with an end does not get the partitions that are added later. With outdated
+            // metadata, the read would succeed without the records of partitions that were just
+            // added.
+            context.state(Freshness::Recent).await?;
+        }
+        let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
+        for partition in 0..count {
+            partitions.push(PartitionStart {
+                partition,
+                start: request.start.clone(),
+                ..PartitionStart::default()
+            });
+        }
+    }
+    if partitions.len() > NAMED_PARTITIONS_MAX {
+        let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions");
+        return Err(Error::field("partitions", expected));
+    }
+    let common_end = parse_end("end", request.end.clone())?;
+    let mut all: Vec<Wanted> = Vec::with_capacity(partitions.len());
+    for named in partitions {
+        let start = parse_offset_spec("partitions.start", named.start)?;
+        // The end of a partition takes precedence over the end of the request.
+        let end = parse_end("partitions.end", named.end)?.or(common_end);
+        let target = context.target(topic, id, named.partition).await?;
+        if all.iter().any(|other| other.target.partition == target.partition) {
+            return Err(Error::field("partitions", "different from each other"));
+        }
+        all.push(Wanted { target, start, end, leader_epoch: named.leader_epoch });
+    }
+    Ok(all)
+}
+
+fn parse_end(
+    field: &'static str,
+    end: Option<api::OffsetSpec>,
+) -> Result<Option<OffsetSpec>, Error> {
+    let Some(end) = end else { return Ok(None) };
+    // An end in the future skips no record, unlike a start.
+    parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end })).map(Some)
+}
+
+/// Returns the end offset of each partition that has an end.
+async fn ends(
+    context: &Context,
+    topic: &str,
+    wanted: &[Wanted],
+    call: RequestContext,
+) -> Result<Vec<Option<u64>>, Error> {
+    let mut questions = Vec::new();
+    for wanted in wanted {
+        match wanted.end {
+            None => {}
+            // The offset need not exist.
+            Some(OffsetSpec::Offset(_)) => questions.push((OffsetSpec::Latest, wanted.target)),
+            Some(end) => questions.push((end, wanted.target)),
+        }
+    }
+    let mut answers = look_up(context, topic, questions, call).await?.into_iter();
+    let mut ends = Vec::with_capacity(wanted.len());
+    for wanted in wanted {
+        let Some(end) = wanted.end else {
+            ends.push(None);
+            continue;
+        };
+        let found = answers.next().expect("each question has an answer");
+        // Acknowledged records can wait behind an open transaction, above the high watermark. A
+        // client that has stored a record must find the record in its replay.
+        ends.push(Some(match end {
+            OffsetSpec::Latest => found.acknowledged_end,
+            OffsetSpec::Offset(offset) => offset.min(found.acknowledged_end),
+            OffsetSpec::Earliest | OffsetSpec::Time(_) => found.offset,
+        }));
+    }
+    Ok(ends)
+}

@@ -1,0 +1,273 @@
+//! Exchanges: creates and deletes them, binds them to queues, and publishes records through them.
+//!
+//! The metadata has the exchanges and their routing rules: see `engine/cluster/exchanges.rs`.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `message/` | converts between AMQP messages and records |
+//! | `names` | the names that queues and exchanges of AMQP clients have in the cluster |
+//! | `publish` | finds the queues for a record, and serves Publish |
+//! | `publisher` | stores the copies of records, in order and without duplicates |
+//! | `suspension` | suspends the routes whose users have lost a permission |
+
+pub mod message;
+pub mod names;
+pub mod publish;
+pub mod publisher;
+pub mod suspension;
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use prost::Message as _;
+use quipu_engine::cluster::command::{
+    Binding, CommandKind, DeleteExchange, Exchange, ExchangeKind, SetBinding,
+};
+use quipu_engine::cluster::{MATCH_ARGUMENT, MATCH_VALUES, Rejection, State};
+use quipu_protocol::proto::v1::{self as api, ExchangeType};
+
+use self::publish::KEY_BYTES_MAX;
+use crate::access::View;
+use crate::page::{Page, page_size};
+use crate::peer::RequestContext;
+use crate::{Context, Error, Freshness, convert};
+
+/// Maximum size of the arguments of a binding. Every node keeps them in memory.
+const ARGUMENTS_BYTES_MAX: usize = 4 << 10;
+
+/// Serves a CreateExchange request. `user` is the user of the route to the alternate exchange.
+pub async fn create(
+    context: &Context,
+    request: api::CreateExchangeRequest,
+    user: String,
+    call: RequestContext,
+) -> Result<api::CreateExchangeResponse, Error> {
+    let mut exchange = exchange_of(request.exchange)?;
+    if !exchange.alternate.is_empty() {
+        exchange.users = suspension::users_of(user);
+    }
+    let state = context.state(Freshness::Linearizable).await?;
+    if let Some(known) = state.exchanges().get(&exchange.name) {
+        known.check_same(&exchange)?;
+    }
+    let exists = |state: &State| is_created(state, &exchange);
+    if !exists(&state) {
+        let create = CommandKind::CreateExchange(exchange.clone());
+        context.propose_until(call.deadline, create, exists).await?;
+    }
+    Ok(api::CreateExchangeResponse { exchange: Some(shown(&exchange)) })
+}
+
+/// Returns true if an equal exchange exists, whose route is active and has the same users already.
+pub fn is_created(state: &State, exchange: &Exchange) -> bool {
+    let Some(known) = state.exchanges().get(&exchange.name) else { return false };
+    known.check_same(exchange).is_ok()
+        && suspension::has_users(&known.users, &exchange.users)
+        && suspension::of_alternate(state, &known).is_none()
+}
+
+/// Serves a DeleteExchange request.
+pub async fn delete(
+    context: &Context,
+    api::DeleteExchangeRequest { name, force }: api::DeleteExchangeRequest,
+    call: RequestContext,
+) -> Result<api::DeleteExchangeResponse, Error> {
+    convert::check_name(&name)?;
+    if Exchange::predeclared(&name).is_some() {
+        return Err(Error::Precondition(format!(
+            "exchange {name:?} always exists; remove its bindings instead"
+        )));
+    }
+    if context.state(Freshness::Linearizable).await?.exchanges().get(&name).is_none() {
+        return Err(Rejection::UnknownExchange(name).into());
+    }
+    let delete = CommandKind::DeleteExchange(DeleteExchange { name: name.clone(), force });
+    let is_deleted = |state: &State| state.exchanges().get(&name).is_none();
+    context.propose_until(call.deadline, delete, is_deleted).await?;
+    Ok(api::DeleteExchangeResponse {})
+}
+
+/// Serves a Bind request. `user` becomes a user of the binding.
+pub async fn bind(
+    context: &Context,
+    request: api::BindRequest,
+    user: String,
+    call: RequestContext,
+) -> Result<api::BindResponse, Error> {
+    let binding = Binding { users: suspension::users_of(user), ..binding_of(request.binding)? };
+    let state = context.state(Freshness::Linearizable).await?;
+    if !binding.is_to_exchange
+        && let Some(queue) = state.groups().named(&binding.destination)
+    {
+        publish::check_own_topic(&state, queue)?;
+    }
+    let changed = set_binding(context, state, SetBinding { binding, is_removed: false }, call);
+    Ok(api::BindResponse { changed: changed.await? })
+}
+
+/// Serves an Unbind request.
+pub async fn unbind(
+    context: &Context,
+    request: api::UnbindRequest,
+    call: RequestContext,
+) -> Result<api::UnbindResponse, Error> {
+    let binding = binding_of(request.binding)?;
+    let state = context.state(Freshness::Linearizable).await?;
+    let changed = set_binding(context, state, SetBinding { binding, is_removed: true }, call);
+    Ok(api::UnbindResponse { changed: changed.await? })
+}
+
+/// Proposes a command, unless the newest metadata `state` has its effect. Returns false then.
+async fn set_binding(
+    context: &Context,
+    state: Arc<State>,
+    set: SetBinding,
+    call: RequestContext,
+) -> Result<bool, Error> {
+    let is_done = |state: &State| is_set(state, &set.binding, set.is_removed);
+    if is_done(&state) {
+        return Ok(false);
+    }
+    context.propose_until(call.deadline, CommandKind::SetBinding(set.clone()), is_done).await?;
+    Ok(true)
+}
+
+/// Returns true if a binding to add is active and has its users, or a binding to remove is gone.
+pub fn is_set(state: &State, binding: &Binding, is_removed: bool) -> bool {
+    match state.exchanges().find_binding(binding) {
+        Some(stored) => {
+            !is_removed
+                && suspension::has_users(&stored.users, &binding.users)
+                && suspension::of_binding(state, stored).is_none()
+        }
+        None => is_removed,
+    }
+}
+
+/// Serves a ListExchanges request: returns a page of the exchanges that the user may see, by name.
+pub async fn list(
+    context: &Context,
+    view: &View,
+    request: api::ListExchangesRequest,
+) -> Result<api::ListExchangesResponse, Error> {
+    context.try_catch_up().await;
+    let state = context.local_state()?;
+    // The token of a page is the name of its first exchange.
+    let from = request.page_token.as_str().max(request.prefix.as_str());
+    let later = state.exchanges().named_from(from);
+    let found = later.take_while(|exchange| exchange.name.starts_with(&request.prefix));
+    let visible = found.filter(|exchange| view.has_topic(&exchange.name)).map(shown);
+    let mut response = api::ListExchangesResponse::default();
+    let (exchanges, next) = Page::beside(&response).take(visible, page_size(request.page_size));
+    response.exchanges = exchanges;
+    response.next_page_token = next.map(|exchange| exchange.name).unwrap_or_default();
+    Ok(response)
+}
+
+/// Serves a ListBindings request: returns a page of the bindings that the user may see.
+pub async fn list_bindings(
+    context: &Context,
+    view: &View,
+    request: api::ListBindingsRequest,
+) -> Result<api::ListBindingsResponse, Error> {
+    context.try_catch_up().await;
+    let state = context.local_state()?;
+    // The token of a page is its first binding. The empty token stands for the lowest binding.
+    let invalid = || Error::field("page_token", "that of the previous response");
+    let token = BASE64_URL_SAFE_NO_PAD.decode(&request.page_token).map_err(|_| invalid())?;
+    let from = Binding::decode(&token[..]).map_err(|_| invalid())?;
+    let is_wanted = |name: &String, wanted: &String| wanted.is_empty() || name == wanted;
+    let found = state.exchanges().bindings_from(from).filter(|binding| {
+        is_wanted(&binding.source, &request.source)
+            && is_wanted(&binding.destination, &request.destination)
+            && (view.has_topic(&binding.source) || view.has_topic(&binding.destination))
+    });
+    let mut response = api::ListBindingsResponse::default();
+    let (bindings, next) = Page::beside(&response)
+        .take(found.map(Binding::without_users), page_size(request.page_size));
+    response.bindings = bindings.into_iter().map(shown_binding).collect();
+    if let Some(next) = next {
+        response.next_page_token = BASE64_URL_SAFE_NO_PAD.encode(next.encode_to_vec());
+    }
+    Ok(response)
+}
+
+/// Checks and converts the exchange of a request.
+pub fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Error> {
+    let given = given.ok_or_else(|| Error::field("exchange", "given"))?;
+    convert::check_name(&given.name)?;
+    if !given.alternate.is_empty() {
+        convert::check_name(&given.alternate)?;
+    }
+    let kind = match ExchangeType::try_from(given.r#type) {
+        Ok(ExchangeType::Unspecified | ExchangeType::Direct) => ExchangeKind::Direct,
+        Ok(ExchangeType::Fanout) => ExchangeKind::Fanout,
+        Ok(ExchangeType::Topic) => ExchangeKind::Topic,
+        Ok(ExchangeType::Headers) => ExchangeKind::Headers,
+        Err(_) => return Err(Error::field("exchange.type", "0 to 4")),
+    };
+    Ok(Exchange {
+        name: given.name,
+        kind: kind.into(),
+        alternate: given.alternate,
+        is_delayed: given.delayed,
+        is_internal: given.internal,
+        is_auto_deleted: given.auto_delete,
+        is_transient: given.transient,
+        users: Vec::new(),
+    })
+}
+
+/// Checks and converts the binding of a request.
+pub fn binding_of(given: Option<api::Binding>) -> Result<Binding, Error> {
+    let given = given.ok_or_else(|| Error::field("binding", "given"))?;
+    convert::check_name(&given.source)?;
+    convert::check_name(&given.destination)?;
+    if given.key.len() > KEY_BYTES_MAX {
+        return Err(Error::field("binding.key", format!("at most {KEY_BYTES_MAX} bytes")));
+    }
+    let bytes: usize = given.arguments.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if bytes > ARGUMENTS_BYTES_MAX {
+        let expected = format!("at most {ARGUMENTS_BYTES_MAX} bytes");
+        return Err(Error::field("binding.arguments", expected));
+    }
+    if given.arguments.get(MATCH_ARGUMENT).is_some_and(|rule| !MATCH_VALUES.contains(&&**rule)) {
+        return Err(Error::field(MATCH_ARGUMENT, format!("one of {}", MATCH_VALUES.join(", "))));
+    }
+    Ok(Binding {
+        source: given.source,
+        key: given.key,
+        destination: given.destination,
+        is_to_exchange: given.to_exchange,
+        arguments: given.arguments.into_iter().collect(),
+        users: Vec::new(),
+    })
+}
+
+fn shown(exchange: &Exchange) -> api::Exchange {
+    let kind = match exchange.kind() {
+        ExchangeKind::Direct => ExchangeType::Direct,
+        ExchangeKind::Fanout => ExchangeType::Fanout,
+        ExchangeKind::Topic => ExchangeType::Topic,
+        ExchangeKind::Headers => ExchangeType::Headers,
+    };
+    api::Exchange {
+        name: exchange.name.clone(),
+        r#type: kind.into(),
+        alternate: exchange.alternate.clone(),
+        delayed: exchange.is_delayed,
+        internal: exchange.is_internal,
+        auto_delete: exchange.is_auto_deleted,
+        transient: exchange.is_transient,
+    }
+}
+
+fn shown_binding(binding: Binding) -> api::Binding {
+    api::Binding {
+        source: binding.source,
+        destination: binding.destination,
+        to_exchange: binding.is_to_exchange,
+        key: binding.key,
+        arguments: binding.arguments.into_iter().collect(),
+    }
+}

@@ -1,0 +1,209 @@
+//! Finds the queues that get a published record, and serves Publish.
+//!
+//! > A binding applies to all records that are published after it was confirmed, on any node.
+//!
+//! So a caller must route with metadata that it has read after the record arrived.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use prost::Message as _;
+use quipu_engine::cluster::command::Topic;
+use quipu_engine::cluster::{HeaderLookup, Rejection, State};
+use quipu_engine::group::{Group, PRIORITY_ARGUMENT, priority_topic};
+use quipu_protocol::batch::key::partition_of;
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::{DELIVER_AT, now_ms};
+use tokio::time::timeout_at;
+
+use super::names::stored_name;
+use super::publisher::{Publisher, Target};
+use super::suspension;
+use crate::counters::add;
+use crate::limits::quota::Throttle;
+use crate::peer::RequestContext;
+use crate::{Context, Error, Freshness, convert};
+
+/// Maximum length of a routing key, as in AMQP.
+pub const KEY_BYTES_MAX: usize = 255;
+/// The header with the delay in milliseconds, for a record that passes a delayed exchange.
+pub(crate) const DELAY: &str = "x-delay";
+/// The header with the name of the exchange to which a record was published. A record without it
+/// was stored directly in the topic of its queue.
+pub(crate) const EXCHANGE: &str = "amqp:exchange";
+/// Maximum number of records in a Publish request.
+const RECORDS_MAX: usize = 1_000;
+
+/// The place to which a client publishes a record.
+pub struct Address<'a> {
+    /// Empty for `/`, and for clients that do not use AMQP.
+    pub virtual_host: &'a str,
+    /// The name in the virtual host. With the empty name, each routing key is the name of a queue.
+    pub exchange: &'a str,
+    /// The routing keys. A queue gets the record if any of them leads there.
+    pub keys: &'a [&'a str],
+}
+
+/// The result of [`route`].
+#[derive(Debug, Default)]
+pub struct Routed<'a> {
+    pub queues: Vec<&'a Arc<Group>>,
+    /// True if the header [`DELAY`] has its effect.
+    pub is_delayed: bool,
+    /// True if a suspended binding or alternate exchange would have passed the record on.
+    pub(crate) has_suspended: bool,
+}
+
+/// Fails unless a client may publish to the exchange with this name in the cluster.
+pub(crate) fn check_exchange(state: &State, name: &str) -> Result<(), Error> {
+    match state.exchanges().get(name) {
+        None => Err(Rejection::UnknownExchange(name.to_owned()).into()),
+        Some(exchange) if exchange.is_internal => Err(Error::Precondition(format!(
+            "exchange {name:?} is internal; publish to an exchange that has a binding to it"
+        ))),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns the queues that get a record. There are none if the exchange does not exist.
+pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<'_>) -> Routed<'a> {
+    let mut routed = Routed::default();
+    if address.exchange.is_empty() {
+        for key in address.keys {
+            let found = state.groups().named(&stored_name(address.virtual_host, key));
+            routed.queues.extend(found.filter(|group| group.mode().is_queue()));
+        }
+        routed.queues.sort_by_key(|queue| queue.id);
+        routed.queues.dedup_by_key(|queue| queue.id);
+        return routed;
+    }
+    let exchange = stored_name(address.virtual_host, address.exchange);
+    let route = state.exchanges().route(&exchange, address.keys, header, |users, from, to| {
+        suspension::of(state, users, from, to).is_some()
+    });
+    routed.queues.extend(route.queues.iter().filter_map(|name| state.groups().named(name)));
+    routed.is_delayed = route.is_delayed;
+    routed.has_suspended = route.has_suspended;
+    routed
+}
+
+/// Returns the partition in which a queue stores a published record. The records with the same
+/// `key` and `priority` go to the same partition.
+///
+/// # Errors
+/// The queue has no topic of its own.
+pub fn target(
+    state: &State,
+    queue: &Group,
+    key: impl AsRef<[u8]>,
+    priority: u8,
+) -> Result<Target, Error> {
+    let mut topic = check_own_topic(state, queue)?;
+    let arguments = queue.declaration.as_ref().map(|declaration| &declaration.arguments);
+    if priority > 0 && arguments.is_some_and(|all| all.contains_key(PRIORITY_ARGUMENT)) {
+        // A message above the highest priority of its queue gets that priority.
+        let names = (1..=priority.min(queue.topics.len() as u8))
+            .rev()
+            .map(|n| priority_topic(&queue.name, n));
+        let mut own = names.filter(|name| queue.is_own_topic(name) && queue.topics.contains(name));
+        topic = own.find_map(|name| state.topic_named(&name)).unwrap_or(topic);
+    }
+    let partition = partition_of(key.as_ref(), topic.partitions.len() as u32);
+    Ok(Target { topic: topic.id, partition })
+}
+
+/// Returns the topic that has the name of a queue. A record in any other topic of the queue would
+/// also reach the other readers of that topic.
+pub fn check_own_topic<'a>(state: &'a State, queue: &Group) -> Result<&'a Topic, Error> {
+    let name = &queue.name;
+    match state.topic_named(name) {
+        Some(topic) if queue.mode().is_queue() && queue.topics.contains(name) => Ok(topic),
+        _ => Err(Error::Precondition(format!(
+            "{name:?} is not a queue with a topic of the same name, so it cannot get published \
+             records; use a queue that `quipu queue create` has created without --topic"
+        ))),
+    }
+}
+
+/// Returns the header with which queues deliver a record only after `delay_ms`.
+pub fn delivery_time(delay_ms: u64) -> api::Header {
+    let at_ms = now_ms().saturating_add_unsigned(delay_ms);
+    api::Header { name: DELIVER_AT.to_owned(), value: Some(at_ms.to_string().into()) }
+}
+
+/// Serves a Publish request.
+pub async fn publish(
+    context: &Context,
+    publisher: &Publisher,
+    throttle: &Throttle,
+    request: api::PublishRequest,
+    call: RequestContext,
+) -> Result<api::PublishResponse, Error> {
+    convert::check_name(&request.exchange)?;
+    if !(1..=RECORDS_MAX).contains(&request.records.len()) {
+        return Err(Error::field("records", format!("1 to {RECORDS_MAX} records")));
+    }
+    let state = context.state(Freshness::Linearizable).await?;
+    check_exchange(&state, &request.exchange)?;
+    // All checks come before the first copy is sent.
+    let mut copies = Vec::new();
+    for record in request.records {
+        copies.push(copies_of(&state, &request.exchange, record)?);
+    }
+    let bytes = copies.iter().map(|(record, targets)| record.encoded_len() * targets.len().max(1));
+    throttle.write(bytes.sum(), call.time_left() / 2).await?;
+    let mut storing = Vec::new();
+    let mut queue_counts = Vec::new();
+    for (record, targets) in copies {
+        queue_counts.push(targets.len() as u32);
+        storing.push(publisher.send(context, record, &targets).outcome());
+    }
+    let unroutable = queue_counts.iter().filter(|count| **count == 0).count();
+    add(&context.counters().unroutable, unroutable as u64);
+    // A return at the first error would cancel waiting copies, so one user's full queue would keep
+    // records from the queues of other users.
+    let outcomes = timeout_at(call.deadline, join_all(storing)).await;
+    match outcomes.map(|all| all.into_iter().collect::<Result<(), Error>>()) {
+        Ok(Ok(())) => Ok(api::PublishResponse { queue_counts }),
+        // A client repeats a request that had no effect, so only the error of a single copy counts
+        // as it is.
+        Ok(Err(error)) if queue_counts.iter().sum::<u32>() == 1 => Err(error),
+        Ok(Err(error)) => Err(Error::PartlyPublished(Box::new(error))),
+        Err(_) => Err(Error::OutcomeUnknown),
+    }
+}
+
+/// Routes a record of a Publish request. Returns the record to store, and its partitions.
+fn copies_of(
+    state: &State,
+    exchange: &str,
+    mut record: api::LogRecord,
+) -> Result<(api::LogRecord, Vec<Target>), Error> {
+    let key = record.key.clone().unwrap_or_default();
+    let key = str::from_utf8(&key).ok().filter(|key| key.len() <= KEY_BYTES_MAX);
+    let Some(key) = key else {
+        return Err(Error::field("records.key", format!("at most {KEY_BYTES_MAX} bytes of UTF-8")));
+    };
+    let header = |name: &str| {
+        let found = record.headers.iter().find(|header| header.name == name)?;
+        Some(String::from_utf8_lossy(found.value()).into_owned())
+    };
+    let routed = route(state, &Address { virtual_host: "", exchange, keys: &[key] }, &header);
+    if routed.is_delayed
+        && let Some(delay) = header(DELAY)
+    {
+        let delay_ms =
+            delay.parse().map_err(|_| Error::field(DELAY, "a number of milliseconds"))?;
+        // Queues obey the first such header, which may be that of an earlier delivery.
+        record.headers.retain(|header| header.name != DELIVER_AT);
+        record.headers.push(delivery_time(delay_ms));
+    }
+    let value = Some(exchange.to_owned().into());
+    record.headers.retain(|header| header.name != EXCHANGE);
+    record.headers.push(api::Header { name: EXCHANGE.to_owned(), value });
+    let mut targets = Vec::new();
+    for queue in routed.queues {
+        targets.push(target(state, queue, key, 0)?);
+    }
+    Ok((record, targets))
+}

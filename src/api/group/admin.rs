@@ -1,0 +1,670 @@
+//! Creates, describes, lists and deletes groups.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{CommandKind, Id};
+use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::{
+    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, DeleteGroup, Group,
+    MaxLength, Mode, Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets,
+    UNLIMITED_FAILURES, subscription,
+};
+use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1 as api;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{lag, offsets, partitions, webhook};
+use crate::access::View;
+use crate::commands::execute;
+use crate::context::Context;
+use crate::error::Error;
+use crate::exchange::names::stored_name;
+use crate::exchange::publish::KEY_BYTES_MAX;
+use crate::lookup::PartitionRef;
+use crate::page::{Page, page_size, parse_partition_token, partition_token};
+use crate::peer::RequestContext;
+use crate::{Freshness, convert, measurements};
+
+pub const SESSION_TIMEOUT_MS: u32 = 30_000;
+const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
+const SESSION_TIMEOUT_MS_MAX: u32 = 3_600_000;
+/// Time limit for the lags of members.
+const LAG_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum of [`Group::failures_max`].
+const ATTEMPTS_MAX: u32 = 1_000;
+
+/// Serves a CreateGroup request: validates the group, resolves its start to an offset in each
+/// existing partition, and stores the group in the metadata. With `validate_only`, returns the
+/// group without storing it. `user` becomes the user of the dead-letter route.
+pub async fn create(
+    context: &Context,
+    request: api::CreateGroupRequest,
+    user: String,
+    call: RequestContext,
+) -> Result<api::CreateGroupResponse, Error> {
+    let start = partitions::parse_start_offset(request.start.clone(), "start")?;
+    let mut group = group_of(&request, start.clone())?;
+    if let Some(route) = &mut group.dead_letter_route {
+        route.user = user;
+    }
+    if let Some(webhook) = request.webhook {
+        // A new group has no earlier webhook, hence `None`.
+        group.webhook = Some(webhook::checked(context, webhook, None).await?);
+    }
+    group.check_subscriptions()?;
+    group.check_max_length()?;
+    let find = || {
+        let state = context.local_state()?;
+        if state.groups().named(&group.name).is_some() {
+            return Err(Rejection::GroupExists(group.name.clone()).into());
+        }
+        check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
+        check_topics(&state, &group)?;
+        check_route(&state, group.dead_letter_route.as_ref())?;
+        state.check_group_quotas(&group.name)?;
+        Ok(state)
+    };
+    let state = context.find_newest(find).await?;
+    let starts = starts(context, &state, &group, &start, call).await?;
+    let group = Group { starts, ..group };
+    if !request.validate_only {
+        let create = CommandKind::CreateGroup(CreateGroup { group: group.clone() });
+        let exists = |state: &State| state.groups().get(group.id).is_some();
+        context.propose_until(call.deadline, create, exists).await?;
+        // The closure selects all topics of the group.
+        hold_records(context, &group, |_| true, call).await?;
+    }
+    // The empty token selects the first page of the partitions.
+    let (group, _) = shown(&context.node().state(), &group, "")?;
+    Ok(api::CreateGroupResponse { group: Some(group) })
+}
+
+/// Registers a group in its partitions, so that they keep the records that the group needs. Only
+/// partitions that delete consumed records need this. `topics` selects the topics by name.
+///
+/// DURABILITY: a leader may decide to delete records before it has heard of the group. The order in
+/// the partition's log resolves this race. The partition refuses a deletion that comes after the
+/// registration. If the deletion comes first, the group starts after the deleted records.
+///
+/// # Errors
+/// [`Error::OutcomeUnknown`] if a partition does not answer. The group exists nevertheless.
+pub async fn hold_records(
+    context: &Context,
+    group: &Group,
+    topics: impl Fn(&str) -> bool,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let state = context.node().state();
+    let mut commands = Vec::new();
+    for found in partitions::all(&state, group) {
+        let PartitionRef { topic_id, partition, log, config, accepts_records, .. } = found.target;
+        if !config.is_kept_until_consumed {
+            // The retention of this topic does not depend on groups.
+            continue;
+        }
+        if !accepts_records {
+            // The topic is read-only in this cluster.
+            continue;
+        }
+        if !topics(&found.topic) {
+            continue;
+        }
+        let start = group.start_offset(topic_id.into(), partition).unwrap_or(NO_START);
+        let fence = FenceGeneration { group: group.id, generation: 0, is_new: true, start };
+        commands.push((log, Command::FenceGeneration(fence)));
+    }
+    for held in execute(context, commands, call).await {
+        // A partition that has the group already rejects the command.
+        if held.is_err_and(|error| error.effect() != Effect::Final) {
+            return Err(Error::OutcomeUnknown);
+        }
+    }
+    Ok(())
+}
+
+/// Creates the group of a request, without its start offsets.
+fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Group, Error> {
+    convert::check_name(&request.name)?;
+    let mode = match api::GroupMode::try_from(request.mode) {
+        Ok(api::GroupMode::Unspecified | api::GroupMode::Ordered) => Mode::Ordered,
+        Ok(api::GroupMode::Queue) => Mode::Queue,
+        Ok(api::GroupMode::KeyedQueue) => Mode::KeyedQueue,
+        Ok(api::GroupMode::Classic | api::GroupMode::Link) | Err(_) => {
+            let expected = "GROUP_MODE_ORDERED, GROUP_MODE_QUEUE or GROUP_MODE_KEYED_QUEUE";
+            return Err(Error::field("mode", expected));
+        }
+    };
+    if mode.is_queue() && request.idle_expiry_ms > 0 {
+        return Err(Error::field("idle_expiry_ms", "0 for a queue, which has no members"));
+    }
+    let breaker_failures = match request.breaker_failures {
+        Some(given) => given,
+        None if request.webhook.is_some() => webhook::BREAKER_FAILURES,
+        None => 0,
+    };
+    if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.webhook.is_some())
+    {
+        return Err(Error::field(
+            "mode",
+            "a queue, because a consumer group has no time to live, breaker or webhook",
+        ));
+    }
+    let max_length = max_length_of(request.max_length)?.filter(|max| max.records > 0);
+    let dead_letter_route = route_of(request.dead_letter_route.clone())?;
+    let dead_letter_route = dead_letter_route.filter(|route| *route != DeadLetterRoute::default());
+    if !mode.is_queue()
+        && (request.returned_first || max_length.is_some() || dead_letter_route.is_some())
+    {
+        let expected = "a queue, because a consumer group has no returned records, maximum length \
+                        or dead letters";
+        return Err(Error::field("mode", expected));
+    }
+    let failures_max = request.max_attempts;
+    check_attempts(mode, failures_max)?;
+    if !(1..=TOPICS_MAX).contains(&request.topics.len()) {
+        return Err(Error::field("topics", format!("1 to {TOPICS_MAX} topics or patterns")));
+    }
+    let session_timeout_ms = match request.session_timeout_ms {
+        0 => SESSION_TIMEOUT_MS,
+        given if (SESSION_TIMEOUT_MS_MIN..=SESSION_TIMEOUT_MS_MAX).contains(&given) => given,
+        _ => {
+            let expected = format!("{SESSION_TIMEOUT_MS_MIN} to {SESSION_TIMEOUT_MS_MAX}, or 0");
+            return Err(Error::field("session_timeout_ms", expected));
+        }
+    };
+    let mut topics = request.topics.clone();
+    // The order of topics is their priority in a queue.
+    if !mode.is_queue() {
+        topics.sort();
+    }
+    let mut seen = BTreeSet::new();
+    topics.retain(|topic| seen.insert(topic.clone()));
+    let mut subscriptions = Vec::new();
+    if convert::parse_filter(&request.filter)?.is_some() {
+        for topic in &topics {
+            let filter = request.filter.clone();
+            subscriptions.push(Subscription { filter, ..Subscription::to(topic) });
+        }
+    }
+    Ok(Group {
+        id: Uuid::new_v4().into(),
+        name: request.name.clone(),
+        mode: mode.into(),
+        topics,
+        start: Start { offset: Some(start) },
+        session_timeout_ms,
+        expire_after_idle_ms: request.idle_expiry_ms,
+        subscriptions,
+        ttl_ms: request.ttl_ms,
+        breaker_failures,
+        failures_max,
+        returns_first: request.returned_first,
+        max_length,
+        dead_letter_route,
+        ..Group::default()
+    })
+}
+
+fn max_length_of(given: Option<api::MaxLength>) -> Result<Option<MaxLength>, Error> {
+    let Some(api::MaxLength { records, reject_new }) = given else { return Ok(None) };
+    if records == 0 && reject_new {
+        return Err(Error::field("max_length.records", "at least 1, because `reject_new` is set"));
+    }
+    Ok(Some(MaxLength { records, rejects_new: reject_new }))
+}
+
+fn route_of(given: Option<api::DeadLetterRoute>) -> Result<Option<DeadLetterRoute>, Error> {
+    let Some(api::DeadLetterRoute { exchange, routing_key }) = given else { return Ok(None) };
+    match &routing_key {
+        Some(key) if key.len() > KEY_BYTES_MAX => {
+            let expected = format!("at most {KEY_BYTES_MAX} bytes");
+            return Err(Error::field("dead_letter_route.routing_key", expected));
+        }
+        _ if !exchange.is_empty() => convert::check_name(&exchange)?,
+        Some(queue) => convert::check_name(queue)?,
+        None => {}
+    }
+    Ok(Some(DeadLetterRoute { exchange, routing_key, ..DeadLetterRoute::default() }))
+}
+
+/// DURABILITY: with a mistake in the name of an exchange, a queue would drop its dead letters.
+fn check_route(state: &State, route: Option<&DeadLetterRoute>) -> Result<(), Error> {
+    match route.and_then(|route| dead_end_of(state, route)) {
+        Some(reason) => Err(Error::Precondition(format!(
+            "the queue would drop its dead letters, because {reason}; see `quipu exchange --help`"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the reason why no dead letter on a route can reach a queue, if that is so.
+pub fn dead_end_of(state: &State, route: &DeadLetterRoute) -> Option<String> {
+    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+    if exchange.is_empty() {
+        let queue = routing_key.filter(|queue| state.groups().named(queue).is_none())?;
+        return Some(format!("queue {queue} does not exist"));
+    }
+    let Some(found) = state.exchanges().get(&exchange) else {
+        return Some(format!("exchange {exchange} does not exist"));
+    };
+    if found.alternate.is_empty() && state.exchanges().bindings_of(&exchange).next().is_none() {
+        return Some(format!("exchange {exchange} has no binding"));
+    }
+    None
+}
+
+/// Returns true if a route for dead letters leads nowhere in this cluster, but to a queue that has
+/// yet to move here from the origin of a link.
+pub fn ends_in_origin(state: &State, route: &DeadLetterRoute) -> bool {
+    if dead_end_of(state, route).is_none() {
+        return false;
+    }
+    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+    state.links().any(|link| {
+        if exchange.is_empty() {
+            return link.groups.iter().any(|queue| Some(&queue.name) == routing_key.as_ref());
+        }
+        let Some(topology) = &link.topology else { return false };
+        topology.exchanges.iter().any(|known| known.name == exchange)
+    })
+}
+
+fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
+    let limit = if mode.is_queue() { ATTEMPTS_MAX } else { 0 };
+    if failures_max > limit {
+        let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a consumer group");
+        return Err(Error::field("max_attempts", expected));
+    }
+    Ok(())
+}
+
+/// Checks that the topics exist and that the patterns can match a name.
+fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
+    for topic in &group.topics {
+        // A wildcard may stand for a valid character.
+        if convert::check_name(&topic.replace('*', "x")).is_err() {
+            return Err(Error::InvalidName(topic.clone()));
+        }
+        if !subscription::is_pattern(topic) && state.topic_named(topic).is_none() {
+            return Err(Error::UnknownTopic(topic.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Looks up the start offsets of the group in all existing partitions.
+async fn starts(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<Vec<TopicStartOffsets>, Error> {
+    let partitions = partitions::all(state, group);
+    let offsets = partitions::offsets(context, start, &partitions, call).await?;
+    let mut starts: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
+    for (partition, offset) in partitions.iter().zip(offsets) {
+        starts.entry(partition.target.topic_id.into()).or_default().push(offset?);
+    }
+    Ok(starts.into_iter().map(|(topic, offsets)| TopicStartOffsets { topic, offsets }).collect())
+}
+
+/// Finds a group by name in the newest metadata.
+///
+/// # Errors
+/// [`Error::InvalidName`], [`Rejection::UnknownGroup`], or those of [`Context::find_newest`].
+pub async fn find(
+    context: &Context,
+    name: &str,
+) -> Result<(std::sync::Arc<State>, std::sync::Arc<Group>), Error> {
+    let find = || {
+        let state = context.local_state()?;
+        if let Some(group) = state.groups().named(name).cloned() {
+            return Ok((state, group));
+        }
+        convert::check_group_name(name)?;
+        Err(Rejection::UnknownGroup(name.to_owned()).into())
+    };
+    context.find_newest(find).await
+}
+
+/// Checks that no other cluster has taken over the group.
+///
+/// # Errors
+/// [`Error::TopicMoved`] with the addresses of that cluster.
+pub fn check_cluster(context: &Context, group: &Group) -> Result<(), Error> {
+    let state = context.node().state();
+    let Some(topic) = subscription::moved_topic(&state, group) else { return Ok(()) };
+    Err(match context.read_only_error(&topic.name) {
+        Error::TopicMoved { topic, cluster_id, addresses, .. } => {
+            let group_id = Some(group.id.uuid().to_string());
+            Error::TopicMoved { topic, cluster_id, addresses, group_id }
+        }
+        error => error,
+    })
+}
+
+pub async fn describe(
+    context: &Context,
+    request: api::DescribeGroupRequest,
+    call: RequestContext,
+) -> Result<api::DescribeGroupResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
+    // The consumers of a queue have no partitions, and so no lag of their own.
+    if !described.members.is_empty() && !group.mode().is_queue() {
+        add_progress(context, &state, &group, &mut described.members, call).await?;
+    }
+    Ok(api::DescribeGroupResponse { group: Some(described), next_page_token })
+}
+
+/// Sets the lag of each member, and the time since which the member is stalled. Partitions without
+/// a leader do not count.
+async fn add_progress(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    members: &mut [api::GroupMember],
+    call: RequestContext,
+) -> Result<(), Error> {
+    let deadline = call.deadline.min(Instant::now() + LAG_TIMEOUT);
+    let offsets = offsets::measure(context, state, group, RequestContext { deadline, ..call });
+    let mut lags: HashMap<String, u64> = HashMap::new();
+    for offset in offsets.await {
+        *lags.entry(offset.member_id).or_default() += offset.lag;
+    }
+    let measured = measurements::collect(context).await?;
+    let stalls: Vec<_> = measured
+        .stalls
+        .iter()
+        .filter(|stall| stall.group_id == Some(group.id))
+        .map(|stall| (shown_id(stall.member_id), stall.since_ms))
+        .collect();
+    for member in members {
+        member.lag = lags.get(&member.member_id).copied().unwrap_or(0);
+        let since = stalls.iter().filter(|(stalled, _)| *stalled == member.member_id);
+        member.stalled_since_ms = since.map(|(_, since_ms)| *since_ms).min().unwrap_or(0);
+    }
+    Ok(())
+}
+
+fn shown_id(id: Option<Id>) -> String {
+    id.unwrap_or_default().uuid().to_string()
+}
+
+/// Serves a ListGroups request: returns a page of the groups whose names begin with the prefix, by
+/// name. `view` hides the groups and topics that the user may not see. The lags are those of the
+/// last regular measurement, and are missing for a group that was not measured yet.
+pub async fn list(
+    context: &Context,
+    view: &View,
+    request: api::ListGroupsRequest,
+) -> Result<api::ListGroupsResponse, Error> {
+    context.try_catch_up().await;
+    let state = context.local_state()?;
+    let measured = measurements::collect(context).await?;
+    let size = page_size(request.page_size);
+    // The token of a page is the name of its first group. It is empty for the first page.
+    let from = request.page_token.as_str().max(request.prefix.as_str());
+    let groups = state.groups().named_from(from);
+    let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
+    let summaries = found.filter(|group| view.has_group(group)).map(|group| api::GroupSummary {
+        name: group.name.clone(),
+        id: group.id.uuid().to_string(),
+        mode: shown_mode(group).into(),
+        topics: group.topics.iter().filter(|topic| view.has_topic(topic)).cloned().collect(),
+        member_count: group.consumers().count() as u32,
+        lag: measured.lag(group.id).map(|lag| lag.records),
+        lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),
+    });
+    let mut response = api::ListGroupsResponse::default();
+    let (groups, next) = Page::beside(&response).take(summaries, size);
+    response.groups = groups;
+    response.next_page_token = next.map(|group| group.name).unwrap_or_default();
+    Ok(response)
+}
+
+/// Serves an AlterGroup request: changes the settings of a queue that the request has set, and
+/// leaves the others. Fails for a group that is not a queue. `user` becomes the user of a
+/// dead-letter route in the request.
+pub async fn alter(
+    context: &Context,
+    request: api::AlterGroupRequest,
+    user: String,
+    _: RequestContext,
+) -> Result<api::AlterGroupResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    if !group.mode().is_queue() {
+        let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
+        return Err(Error::WrongGroupMode(text));
+    }
+    check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
+    check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
+    let webhook = match request.webhook {
+        // An empty URL removes the webhook.
+        Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
+        Some(webhook) => Some(webhook::checked(context, webhook, group.webhook.as_ref()).await?),
+        None => None,
+    };
+    let begins_to_push =
+        group.webhook.is_none() && webhook.as_ref().is_some_and(|webhook| !webhook.url.is_empty());
+    let mut breaker_failures = request.breaker_failures;
+    if begins_to_push && group.breaker_failures == 0 {
+        // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
+        breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
+    }
+    let mut dead_letter_route = route_of(request.dead_letter_route)?;
+    // The empty route removes the present route, and must stay empty.
+    if let Some(route) = &mut dead_letter_route
+        && *route != DeadLetterRoute::default()
+    {
+        route.user = user;
+    }
+    if dead_letter_route.is_some() {
+        check_route(&*context.state(Freshness::Linearizable).await?, dead_letter_route.as_ref())?;
+    }
+    let alter = AlterGroup {
+        id: group.id,
+        failures_max: request.max_attempts,
+        is_paused: request.paused,
+        ttl_ms: request.ttl_ms,
+        breaker_failures,
+        webhook,
+        returns_first: request.returned_first,
+        max_length: max_length_of(request.max_length)?,
+        dead_letter_route,
+        ..AlterGroup::default()
+    };
+    context.propose(CommandKind::AlterGroup(alter)).await?;
+    Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Fails if a route would take the dead letters that a dead-letter queue of SQS should show.
+fn check_redrive_policy(
+    state: &State,
+    queue: &str,
+    route: Option<&api::DeadLetterRoute>,
+) -> Result<(), Error> {
+    // An empty route removes the route.
+    let sets_route = route.is_some_and(|route| *route != api::DeadLetterRoute::default());
+    let topic = state.topic_named(queue);
+    if sets_route && topic.is_some_and(|topic| topic.settings.contains_key(REDRIVE_POLICY_KEY)) {
+        return Err(Error::Precondition(format!(
+            "queue {queue:?} has a RedrivePolicy of SQS, whose dead-letter queue would stay empty; \
+             remove the policy first"
+        )));
+    }
+    Ok(())
+}
+
+/// Describes a group without its partitions.
+pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Group, Error> {
+    let (state, group) = find(context, name).await?;
+    let (group, _) = shown(&state, &group, "")?;
+    Ok(api::Group { partitions: Vec::new(), ..group })
+}
+
+/// Serves a DeleteGroup request. Without `force`, refuses a group with members, and a queue with
+/// unfinished records such as leased ones or dead letters. Unread records do not count.
+pub async fn delete(
+    context: &Context,
+    request: api::DeleteGroupRequest,
+    call: RequestContext,
+) -> Result<api::DeleteGroupResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    let mut deadline = call.deadline;
+    if group.mode().is_queue() && !request.force {
+        let starts = partitions::starts(&group, &partitions::all(&state, &group));
+        let mut records = 0;
+        for found in lag::inspect(context, group.id, starts, call).await {
+            records += lag::unfinished(&found?);
+        }
+        if records > 0 {
+            return Err(Error::QueueNotEmpty { group: request.group, records });
+        }
+        // DURABILITY: the queue can get records before a retry of the command, and the check above
+        // would miss them. With a deadline that has passed, `propose_until` makes only one attempt.
+        deadline = Instant::now();
+    }
+    // The metadata checks for members itself. Nothing would ever delete the topic of a temporary
+    // queue that stayed.
+    let delete =
+        DeleteGroup { force: request.force, ..DeleteGroup::forced(group.id, group.is_temporary()) };
+    let is_deleted = |state: &State| state.groups().get(group.id).is_none();
+    context.propose_until(deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
+    Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
+}
+
+/// Converts a group for clients, with a page of its partitions. Returns the token of the next page.
+fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, String), Error> {
+    let start = parse_partition_token(page_token)?;
+    let members = group.consumers().map(|member| api::GroupMember {
+        member_id: member.id.uuid().to_string(),
+        instance_id: member.instance.clone(),
+        client_id: member.client_id.clone(),
+        rack: member.rack.clone(),
+        node_id: member.node,
+        partition_count: group.assignments_of(member.id).count() as u32,
+        address: member.address.clone(),
+        lag: 0,
+        stalled_since_ms: 0,
+    });
+    let partitions = partitions::all(state, group).into_iter();
+    let partitions = partitions
+        .skip_while(|partition| (partition.topic.as_str(), partition.target.partition) < start);
+    let partitions = partitions.map(|partition| {
+        let topic = partition.target.topic_id.into();
+        let number = partition.target.partition;
+        shown_partition(partition.topic, number, group.assignment(topic, number))
+    });
+    let mut described = api::Group {
+        name: group.name.clone(),
+        id: group.id.uuid().to_string(),
+        mode: shown_mode(group).into(),
+        topics: group.topics.clone(),
+        start: group.start.offset.clone().map(to_offset_spec),
+        session_timeout_ms: group.session_timeout_ms,
+        idle_expiry_ms: group.expire_after_idle_ms,
+        generation: group.generation,
+        members: members.collect(),
+        partitions: Vec::new(),
+        max_attempts: group.mode().is_queue().then_some(match group.failures_max {
+            0 => FAILURES_MAX,
+            UNLIMITED_FAILURES => 0,
+            max => max,
+        }),
+        paused: group.mode().is_queue().then_some(group.is_paused),
+        subscriptions: group.subscriptions.iter().map(shown_subscription).collect(),
+        ttl_ms: group.mode().is_queue().then_some(group.ttl_ms),
+        breaker_failures: group.mode().is_queue().then_some(group.breaker_failures),
+        webhook: group.webhook.as_ref().map(webhook::summary),
+        returned_first: group.mode().is_queue().then_some(group.returns_first),
+        max_length: group
+            .max_length
+            .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
+        dead_letter_route: group.dead_letter_route.as_ref().map(shown_route),
+        declaration: group.declaration.clone().map(shown_declaration),
+    };
+    let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
+    described.partitions = partitions;
+    let next = next.map(|next| partition_token(&next.topic, next.partition));
+    Ok((described, next.unwrap_or_default()))
+}
+
+/// Describes a route with the names that its exchange or its queue has in the cluster.
+pub fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
+    let stored = |name: &str| stored_name(&route.virtual_host, name).into_owned();
+    if route.exchange.is_empty() {
+        let routing_key = route.routing_key.as_deref().map(stored);
+        return api::DeadLetterRoute { exchange: String::new(), routing_key };
+    }
+    api::DeadLetterRoute {
+        exchange: stored(&route.exchange),
+        routing_key: route.routing_key.clone(),
+    }
+}
+
+fn shown_declaration(declaration: Declaration) -> api::Declaration {
+    let Declaration { virtual_host, name, arguments, .. } = declaration;
+    api::Declaration {
+        virtual_host: if virtual_host.is_empty() { "/".to_owned() } else { virtual_host },
+        name,
+        exclusive: declaration.is_exclusive,
+        auto_delete: declaration.is_auto_deleted,
+        arguments: arguments.into_iter().collect(),
+    }
+}
+
+fn shown_subscription(subscription: &Subscription) -> api::Subscription {
+    let Subscription { topic, filter, config, ends, .. } = subscription.clone();
+    api::Subscription {
+        topic,
+        filter,
+        config: config.into_iter().collect(),
+        ending: ends.is_some(),
+    }
+}
+
+fn shown_mode(group: &Group) -> api::GroupMode {
+    match group.mode() {
+        Mode::Ordered => api::GroupMode::Ordered,
+        Mode::Queue => api::GroupMode::Queue,
+        Mode::KeyedQueue => api::GroupMode::KeyedQueue,
+        Mode::Classic => api::GroupMode::Classic,
+        Mode::Link => api::GroupMode::Link,
+    }
+}
+
+/// Describes the assignment of a partition. `member_id` is empty if no member has the partition,
+/// and `target_member_id` is empty unless the partition is moving to another member.
+fn shown_partition(
+    topic: String,
+    partition: u32,
+    assigned: Option<&Assignment>,
+) -> api::GroupPartition {
+    let id = |id: Id| id.uuid().to_string();
+    api::GroupPartition {
+        topic,
+        partition,
+        member_id: assigned.map(|assigned| id(assigned.member)).unwrap_or_default(),
+        generation: assigned.map_or(0, |assigned| assigned.generation),
+        target_member_id: assigned.and_then(|assigned| assigned.next).map(id).unwrap_or_default(),
+    }
+}
+
+fn to_offset_spec(start: StartOffset) -> api::OffsetSpec {
+    use api::LogBoundary;
+    use api::offset_spec::Spec;
+    let spec = match start {
+        StartOffset::Earliest(_) => Spec::Boundary(LogBoundary::Earliest.into()),
+        StartOffset::Latest(_) => Spec::Boundary(LogBoundary::Latest.into()),
+        StartOffset::Offset(offset) => Spec::Offset(offset),
+        StartOffset::TimeMs(time_ms) => Spec::TimeMs(time_ms),
+        StartOffset::Group(group) => Spec::Group(group),
+    };
+    api::OffsetSpec { spec: Some(spec), allow_future_time: false }
+}

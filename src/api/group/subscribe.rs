@@ -1,0 +1,342 @@
+//! Subscribe and Unsubscribe: change the filters of a group, and the topics of a queue.
+//!
+//! Each call reads the group, and proposes a change for the generation that it has read. If the
+//! group has changed in the meantime, the call begins again.
+
+use quipu_engine::cluster::command::{CommandKind, Topic};
+use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::subscription::{is_elsewhere, is_pattern};
+use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
+use quipu_engine::partition::{Command, ResetOffsets};
+use quipu_protocol::proto::access::{Need, Object, Permission};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::LogId;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::admin::{check_cluster, find, settings_of};
+use super::lag;
+use super::partitions::{self, GroupPartition};
+use crate::access::Caller;
+use crate::commands::execute;
+use crate::convert::OffsetSpec;
+use crate::log::offsets::look_up;
+use crate::peer::RequestContext;
+use crate::topic::settings::SNS_PREFIX;
+use crate::{Context, Error, Freshness, convert};
+
+/// Serves a Subscribe call. `caller` is `None` on a node without TLS.
+pub async fn subscribe(
+    context: &Context,
+    caller: Option<&Caller>,
+    request: api::SubscribeRequest,
+    call: RequestContext,
+) -> Result<api::SubscribeResponse, Error> {
+    convert::parse_filter(&request.filter)?;
+    if !request.config.keys().all(|key| key.starts_with(SNS_PREFIX)) {
+        return Err(Error::field("config", format!("keys that begin with {SNS_PREFIX:?}")));
+    }
+    while has_lost_race(try_subscribe(context, caller, &request, call).await, call)? {}
+    Ok(api::SubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+pub async fn unsubscribe(
+    context: &Context,
+    request: api::UnsubscribeRequest,
+    call: RequestContext,
+) -> Result<api::UnsubscribeResponse, Error> {
+    while has_lost_race(try_unsubscribe(context, &request, call).await, call)? {}
+    Ok(api::UnsubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Returns true if another change came first, and the call has time to begin again.
+fn has_lost_race(attempt: Result<(), Error>, call: RequestContext) -> Result<bool, Error> {
+    match attempt {
+        Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => Ok(true),
+        attempt => attempt.map(|()| false),
+    }
+}
+
+/// Makes one attempt to add a topic to a queue, or to change the filter and the attributes of an
+/// existing subscription. Also cancels an Unsubscribe that has not finished. Fails with
+/// `Rejection::Stale` if another change of the group came first.
+async fn try_subscribe(
+    context: &Context,
+    caller: Option<&Caller>,
+    request: &api::SubscribeRequest,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let topic = &request.topic;
+    let (state, group) = find(context, &request.group).await?;
+    let known = subscription_to_change(context, &group, topic)?;
+    let is_new = known.is_none();
+    // `is_added` marks a topic that the queue was created without. It affects only the priority.
+    let mut subscription =
+        known.unwrap_or(Subscription { is_added: true, ..Subscription::to(topic) });
+    if state.topic_named(topic).is_some_and(Topic::is_retired) {
+        return Err(Error::UnknownTopic(topic.clone()));
+    }
+    // After Unsubscribe, `ends` has the offsets up to which the queue still reads the topic.
+    let is_ending = subscription.ends.is_some();
+    // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
+    // the cluster sign any body for the webhook, or send records that the filter holds back.
+    // The same holds for the dead-letter route of another user. That route would pass on records of
+    // the topic after the caller has lost the permission to read them.
+    let route = group.dead_letter_route.as_ref();
+    let has_foreign_route = route.is_some_and(|route| route.user != Caller::route_user(caller));
+    if (group.webhook.is_some() || has_foreign_route)
+        && let Some(caller) = caller
+    {
+        // The permission `Admin` is not for a particular object, so the name is empty.
+        caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
+    }
+    // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
+    // its open records.
+    let start = partitions::parse_start_offset(request.start.clone(), "start");
+    if is_ending && !matches!(start, Ok(StartOffset::Latest(_))) {
+        return Err(Error::Precondition(format!(
+            "the queue has unsubscribed from {topic}, and is still finishing its records; to \
+             subscribe again now, start at `latest` (--from latest)"
+        )));
+    }
+    // DURABILITY: users of SNS expect that a published message is in their queue already, so a new
+    // filter must not drop it. The old filter stays in force for the records that are stored now.
+    // Only the subscriptions of SNS have attributes in `config`.
+    let is_of_sns =
+        group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
+    if is_of_sns && (subscription.filter != request.filter || is_ending) {
+        let partitions = only_through(&state, &group, topic);
+        let found =
+            lag::inspect(context, group.id, partitions::starts(&group, &partitions), call).await;
+        let mut cursors = Vec::with_capacity(found.len());
+        for progress in found {
+            cursors.push(progress?.offset);
+        }
+        subscription.keep_until(log_ends(context, topic, &partitions, call).await?, &cursors);
+    }
+    if subscription.filter != request.filter {
+        // SNS must not report a policy that no longer applies.
+        subscription.config.remove("sns.FilterPolicy");
+    }
+    subscription.filter.clone_from(&request.filter);
+    subscription.ends = None;
+    if !request.config.is_empty() {
+        subscription.config = request.config.clone().into_iter().collect();
+    }
+    if is_new {
+        require_queue(&group)?;
+        convert::check_name(topic)?;
+        let found = state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+        let partitions: Vec<_> = partitions::partitions_of(found).collect();
+        // The offsets are set first, because workers read the topic as soon as the metadata has it.
+        set_start(context, &group, &partitions, &start?, call).await?;
+    }
+    // `false` stores the subscription instead of removing the topic.
+    propose(context, &group, subscription, false).await
+}
+
+/// Sets the offsets of a queue in a topic that it does not read yet. The partitions can still have
+/// the offsets of an earlier subscription.
+async fn set_start(
+    context: &Context,
+    queue: &Group,
+    partitions: &[GroupPartition],
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let resets = resets(context, queue, partitions, start, call).await?;
+    // DURABILITY: another call can have added the topic meanwhile. Offsets that were read after
+    // that would skip records of its subscription.
+    let newest = context.state(Freshness::Linearizable).await?;
+    if newest.groups().get(queue.id).is_none_or(|now| now.generation != queue.generation) {
+        return Err(Rejection::Stale.into());
+    }
+    for result in execute(context, resets, call).await {
+        let Err(error) = result else { continue };
+        if error.reason() == Some(api::ErrorReason::FailedPrecondition) {
+            // The reset of another call came first.
+            return Err(Rejection::Stale.into());
+        }
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Makes one attempt to remove a topic from a queue. Normally only records the present log ends:
+/// the queue finishes the records before them, and `remove_if_finished` removes the topic later.
+/// Removes the topic at once with `force`, or if the queue would lose no partition.
+async fn try_unsubscribe(
+    context: &Context,
+    request: &api::UnsubscribeRequest,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let (state, group) = find(context, &request.group).await?;
+    require_queue(&group)?;
+    let Some(subscription) = subscription_to_change(context, &group, &request.topic)? else {
+        return Ok(());
+    };
+    if request.topic == group.name {
+        state.check_unbound(&group.name)?;
+    }
+    let partitions = only_through(&state, &group, &request.topic);
+    if request.force || partitions.is_empty() {
+        // The resets only free the memory of open records, so the call succeeds without them.
+        let resets = resets(context, &group, &partitions, &StartOffset::Latest(true), call)
+            .await
+            .unwrap_or_default();
+        // `true` removes the topic. The resets drop open records, so they run only after that has
+        // succeeded.
+        propose(context, &group, subscription, true).await?;
+        execute(context, resets, call).await;
+        return Ok(());
+    }
+    if is_pattern(&request.topic) {
+        return Err(Error::field("force", "set to remove a pattern"));
+    }
+    // A repeated call keeps the ends of the first one.
+    if subscription.ends.is_some() {
+        return Ok(());
+    }
+    let ends = log_ends(context, &request.topic, &partitions, call).await?;
+    propose(context, &group, Subscription { ends: Some(ends), ..subscription }, false).await
+}
+
+/// Returns the offset after the last acknowledged record of each partition.
+async fn log_ends(
+    context: &Context,
+    topic: &str,
+    partitions: &[GroupPartition],
+    call: RequestContext,
+) -> Result<LogEnds, Error> {
+    let latest =
+        partitions.iter().map(|partition| (OffsetSpec::Latest, partition.target)).collect();
+    let found = look_up(context, topic, latest, call).await?;
+    // DURABILITY: the high watermark would leave out acknowledged records behind an open
+    // transaction.
+    Ok(LogEnds { offsets: found.iter().map(|end| end.acknowledged_end).collect() })
+}
+
+/// Removes the topic of an ending subscription from its queue, if all records before the end are
+/// finished.
+pub(crate) async fn remove_if_finished(
+    context: &Context,
+    state: &State,
+    queue: &Group,
+    subscription: &Subscription,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let partitions = only_through(state, queue, &subscription.topic);
+    let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
+    for (partition, found) in partitions.iter().zip(found) {
+        let found = found?;
+        let next_offset = found.offset.max(found.log_start_offset);
+        if next_offset < subscription.end(partition.target.partition) {
+            // The queue has not read all records before the end of the subscription.
+            return Ok(());
+        }
+        if lag::unfinished(&found) > 0 {
+            // DURABILITY: dead letters count as unfinished. Only an operator may drop them.
+            return Ok(());
+        }
+    }
+    propose(context, queue, subscription.clone(), true).await
+}
+
+/// Returns the subscription for a topic or pattern of a group, with default settings if the group
+/// stores none. Returns `None` if the group does not read the topic.
+///
+/// # Errors
+/// The subscription cannot be changed here: the group has moved to another cluster, reads the topic
+/// in another cluster, belongs to a link, or reads the topic only through a pattern.
+fn subscription_to_change(
+    context: &Context,
+    group: &Group,
+    topic: &str,
+) -> Result<Option<Subscription>, Error> {
+    check_cluster(context, group)?;
+    // If only some topics have moved, both clusters have the group. A change counts only in the
+    // cluster of its topic.
+    let state = context.node().state();
+    if state.topic_named(topic).is_some_and(|topic| is_elsewhere(&state, group, topic)) {
+        return Err(context.read_only_error(topic));
+    }
+    if group.mode() == Mode::Link {
+        return Err(Error::WrongGroupMode(format!(
+            "group {:?} belongs to a link, which copies all records",
+            group.name
+        )));
+    }
+    match group.entry_for(topic) {
+        None => Ok(None),
+        Some(entry) if entry == topic => {
+            Ok(Some(group.subscription(topic).cloned().unwrap_or(Subscription::to(topic))))
+        }
+        Some(pattern) => Err(Error::field(
+            "topic",
+            format!("the pattern {pattern:?}, through which the group reads this topic"),
+        )),
+    }
+}
+
+fn require_queue(group: &Group) -> Result<(), Error> {
+    if group.mode().is_queue() {
+        return Ok(());
+    }
+    Err(Error::WrongGroupMode(format!(
+        "group {:?} is not a queue, so its topics cannot change; create another group",
+        group.name
+    )))
+}
+
+/// Returns the partitions that a queue would no longer read without one of its topics or patterns.
+fn only_through(state: &State, queue: &Group, entry: &str) -> Vec<GroupPartition> {
+    let mut without = queue.clone();
+    without.topics.retain(|other| other != entry);
+    let mut partitions = partitions::all(state, queue);
+    partitions.retain(|partition| without.entry_for(&partition.topic).is_none());
+    partitions
+}
+
+/// Returns the commands that reset a queue in some partitions, unless another reset comes first.
+async fn resets(
+    context: &Context,
+    queue: &Group,
+    partitions: &[GroupPartition],
+    to: &StartOffset,
+    call: RequestContext,
+) -> Result<Vec<(LogId, Command)>, Error> {
+    let before = lag::inspect(context, queue.id, partitions::starts(queue, partitions), call).await;
+    let offsets = partitions::offsets(context, to, partitions, call).await?;
+    let id = Uuid::new_v4().as_u64_pair().0;
+    let mut commands = Vec::new();
+    for ((partition, before), offset) in partitions.iter().zip(before).zip(offsets) {
+        let reset = ResetOffsets {
+            group: queue.id,
+            offset: offset?,
+            above: queue.first_generation(),
+            id,
+            after: Some(before?.reset_id),
+            keeps_dead_letters: false,
+            keeps_leases: false,
+        };
+        commands.push((partition.target.log, Command::ResetOffsets(reset)));
+    }
+    Ok(commands)
+}
+
+/// Stores a subscription, or removes its topic from the group. Fails with [`Rejection::Stale`] if
+/// the generation of the group has changed since the caller read `group`.
+async fn propose(
+    context: &Context,
+    group: &Group,
+    subscription: Subscription,
+    removes_topic: bool,
+) -> Result<(), Error> {
+    let set = SetSubscription {
+        group: group.id,
+        generation: group.generation,
+        subscription,
+        removes_topic,
+    };
+    context.propose(CommandKind::SetSubscription(set)).await.map(drop)
+}

@@ -1,0 +1,23 @@
+//! Stores and reads records.
+//!
+//! | method | file |
+//! |---|---|
+//! | Produce | `produce`, `by_key` |
+//! | ProduceStream | `produce_stream`, `oversized` |
+//! | Produce of Kafka clients | `submit`, `retry` |
+//! | batches for other nodes | `leader_streams` |
+//! | Fetch | `fetch`, `fit` |
+//! | ListOffsets | `offsets` |
+//! | InitProducer | `init_producer` |
+
+pub(crate) mod by_key;
+pub mod fetch;
+mod fit;
+pub mod init_producer;
+pub(crate) mod leader_streams;
+pub mod offsets;
+mod oversized;
+pub mod produce;
+pub mod produce_stream;
+pub mod retry;
+pub mod submit;

@@ -1,0 +1,422 @@
+//! Stores the batch of a Produce request, and checks those of streams for
+//! [`produce_stream`](super::produce_stream).
+//!
+//! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
+//! producer or message id can be retried until its deadline, because it is stored only once.
+
+use futures_util::future::Either;
+use prost::Message as _;
+use quipu_engine::cluster::command::TopicConfig;
+use quipu_engine::partition::{
+    Acks, Appended, CONTINUES, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED, PendingAppend,
+    Rejection, RequestError, set_message_id,
+};
+use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
+use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes};
+use quipu_protocol::proto::internal::TransactionRef;
+use quipu_protocol::proto::v1::{
+    Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
+};
+use quipu_protocol::types::NodeId;
+use tokio::time::timeout_at;
+
+use super::by_key::produce_by_key;
+use super::retry;
+use crate::context::{Context, Route};
+use crate::counters::{Counters, add};
+use crate::leaders::{Kind, send_to_leader};
+use crate::limits::compute::Computation;
+use crate::limits::quota::check_space;
+use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
+use crate::lookup::PartitionRef;
+use crate::peer::RequestContext;
+use crate::queue::length;
+use crate::{Error, convert};
+
+/// Maximum length of the id of a message.
+const MESSAGE_ID_BYTES_MAX: usize = 1_024;
+
+/// Serves a Produce request.
+pub async fn produce(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    match request.partition {
+        Some(_) => produce_to_partition(context, request, call).await,
+        None => produce_by_key(context, request, call).await,
+    }
+}
+
+/// Stores a batch in the partition that its request names: sends it to the leader until it is
+/// stored, rejected, or out of time.
+pub(super) async fn produce_to_partition(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let checked = check(context, request).await?;
+    store(context, &checked, call).await
+}
+
+/// Sends a batch to the leader of its partition until it is stored, rejected, or out of time.
+pub async fn store(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
+    send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
+}
+
+async fn attempt(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+    hint: Option<NodeId>,
+) -> Result<ProduceResponse, Error> {
+    match context.route(checked.target.log, hint) {
+        Route::Local(handle) => append(context, &handle, checked, call).await,
+        Route::Remote(node) if call.may_forward => forward(context, node, checked, call).await,
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(checked.target.log)),
+    }
+}
+
+async fn append(
+    context: &Context,
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let appending = submit_to(handle, checked, call).await?;
+    let outcome = checked.outcome(context, appending);
+    timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Submits a batch to the local replica. Waits for space in its queue, but not for the outcome.
+pub(super) async fn submit_to(
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<PendingAppend, Error> {
+    let batch = checked.batch.clone();
+    let submitted = async {
+        match checked.transaction {
+            Some(transaction) if transaction.number > 0 => {
+                handle.begin_and_submit(transaction, batch, checked.acks).await
+            }
+            _ => handle.submit(batch, checked.acks).await,
+        }
+    };
+    let submitted = timeout_at(call.deadline, submitted).await.map_err(|_| Error::Overloaded)?;
+    Ok(submitted?)
+}
+
+async fn forward(
+    context: &Context,
+    node: NodeId,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let forwarded = context.forward(node, checked.to_forward(), call);
+    timeout_at(call.deadline, forwarded).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Checks a request. Follows the newest metadata if necessary.
+pub(super) async fn check(
+    context: &Context,
+    request: ProduceRequest,
+) -> Result<ValidatedRequest, Error> {
+    let partition = request.partition.ok_or_else(no_partition)?;
+    let target = context.target(&request.topic, &request.topic_id, partition).await?;
+    check_for(context, request, target).await
+}
+
+pub(crate) fn no_partition() -> Error {
+    Error::field("partition", "given in each request of a stream")
+}
+
+/// Checks a request for a partition: at once, or on another thread if it has to decompress much.
+pub(crate) fn check_for(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+) -> Computation<ValidatedRequest> {
+    if !target.accepts_records {
+        let context = context.clone();
+        let refuse = async move { Err(context.confirmed_read_only_error(&request.topic).await) };
+        return Either::Right(Box::pin(refuse));
+    }
+    if let Err(full) = check_space(context, target.topic_id.into()) {
+        return Either::Right(Box::pin(std::future::ready(Err(full))));
+    }
+    let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
+    let checking = context.compute(bytes, move |scratch| validate(request, target, scratch));
+    if length::is_limited_here(context, &target) {
+        let context = context.clone();
+        return Either::Right(Box::pin(async move {
+            let checked = checking.await?;
+            length::check_room(&context, &target, &checked.batch).await?;
+            Ok(checked)
+        }));
+    }
+    checking
+}
+
+/// Checks the checksum, the encoding and the sizes of a batch against the limits of its topic, and
+/// that each record has a key if the topic is compacted. `scratch` is the memory for decompression.
+fn validate(
+    request: ProduceRequest,
+    target: PartitionRef,
+    scratch: &mut Scratch,
+) -> Result<ValidatedRequest, Error> {
+    let mut limits = batch_limits(&target.config);
+    if request.kafka != KafkaBatch::Unspecified as i32 {
+        // The node that converted this Kafka batch has checked its original size already.
+        limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
+    }
+    let verified = batch::verify(&request.batch, request.crc, &limits, scratch)?;
+    if target.needs_keys {
+        check_keys(&verified)?;
+    }
+    let summary = verified.summary();
+    let crc = verified.crc();
+    ValidatedRequest::new(request, target, summary, crc)
+}
+
+/// Checks that all records have a key.
+///
+/// # Errors
+/// [`Error::KeyRequired`].
+pub(super) fn check_keys(batch: &Verified<'_>) -> Result<(), Error> {
+    if let Some(index) = batch.records().position(|record| record.key.is_none()) {
+        return Err(Error::KeyRequired { record_index: index as u32 });
+    }
+    Ok(())
+}
+
+fn acks_of(number: i32) -> Result<Acks, Error> {
+    match ApiAcks::try_from(number) {
+        Ok(ApiAcks::Unspecified | ApiAcks::Quorum) => Ok(Acks::Quorum),
+        Ok(ApiAcks::Leader) => Ok(Acks::Leader),
+        Ok(ApiAcks::None) => Ok(Acks::None),
+        Err(_) => Err(Error::field("acks", "0 to 3")),
+    }
+}
+
+/// Returns the flags for the entry of a batch.
+fn flags_of(kafka: i32) -> Result<u16, Error> {
+    match KafkaBatch::try_from(kafka) {
+        Ok(KafkaBatch::Unspecified) => Ok(0),
+        Ok(KafkaBatch::Next) => Ok(MAY_REPEAT_CHANGED),
+        Ok(KafkaBatch::Continues) => Ok(MAY_REPEAT_CHANGED | CONTINUES),
+        Err(_) => Err(Error::field("kafka", "0 to 2")),
+    }
+}
+
+/// Fails if a request cannot have a message id.
+pub(super) fn check_message_id(request: &ProduceRequest, records: u32) -> Result<(), Error> {
+    if request.message_id.len() > MESSAGE_ID_BYTES_MAX {
+        return Err(Error::field("message_id", format!("at most {MESSAGE_ID_BYTES_MAX} bytes")));
+    }
+    if request.producer.is_some() {
+        return Err(Error::field("message_id", "missing, because `producer` is given"));
+    }
+    if records != 1 {
+        return Err(Error::field("batch", "a single record, because `message_id` is given"));
+    }
+    Ok(())
+}
+
+/// Returns the limits for the batches of a topic.
+pub(super) fn batch_limits(config: &TopicConfig) -> batch::Limits {
+    let defaults = batch::Limits::default();
+    let batch_bytes_max = config.batch_bytes_max.unwrap_or(BATCH_BYTES).min(BATCH_BYTES_MAX);
+    batch::Limits {
+        batch_bytes_max,
+        record_bytes_max: record_bytes_max(config),
+        uncompressed_bytes_max: defaults.uncompressed_bytes_max.max(4 * batch_bytes_max),
+        ..defaults
+    }
+}
+
+/// Returns the limits for a Kafka batch after its conversion to Quipu's format. They can exceed
+/// the limits of the topic, because the conversion can make a batch larger.
+pub(super) fn converted_limits(config: &TopicConfig, is_compressed: bool) -> batch::Limits {
+    let mut limits = batch_limits(config);
+    limits.batch_bytes_max = match limits.batch_bytes_max {
+        ..=BATCH_BYTES => BATCH_BYTES,
+        large => 2 * large,
+    };
+    limits.header_name_bytes_max = batch::Limits::LARGEST.header_name_bytes_max;
+    // Kafka limits the size after compression.
+    if is_compressed && config.record_bytes_max.is_none() {
+        limits.record_bytes_max = batch::Limits::LARGEST.record_bytes_max;
+    }
+    limits
+}
+
+/// A request whose fields and batch are valid.
+#[derive(Debug, Clone)]
+pub struct ValidatedRequest {
+    pub target: PartitionRef,
+    pub batch: storage::Entry,
+    pub(super) acks: Acks,
+    /// The transaction of the batch. If its `number` is not 0, [`submit_to`] first begins the
+    /// transaction in the partition.
+    transaction: Option<TransactionRef>,
+    /// The request for other nodes.
+    request: ProduceRequest,
+}
+
+impl ValidatedRequest {
+    /// Creates the entry of a valid batch from the other fields of its request.
+    ///
+    /// # Errors
+    /// [`Error::InvalidField`].
+    pub(super) fn new(
+        request: ProduceRequest,
+        target: PartitionRef,
+        summary: Summary,
+        crc: u32,
+    ) -> Result<Self, Error> {
+        let acks = acks_of(request.acks)?;
+        let mut batch = storage::Entry::new(EntryKind::Records, 0, 0, request.batch.clone(), crc)
+            .with_records(0, summary.record_count);
+        batch.header.format = summary.codec.number() as u8;
+        batch.header.flags = flags_of(request.kafka)?;
+        if let Some(sequence) = request.producer {
+            if sequence.producer_id == 0 || sequence.producer_id >= FIRST_MESSAGE_ID {
+                return Err(Error::field(
+                    "producer.producer_id",
+                    "an id that InitProducer returned",
+                ));
+            }
+            let epoch = u16::try_from(sequence.producer_epoch)
+                .map_err(|_| Error::field("producer.producer_epoch", "at most 65535"))?;
+            batch.header.producer_id = sequence.producer_id;
+            batch.header.producer_epoch = epoch;
+            batch.header.base_sequence = sequence.base_sequence;
+        }
+        if !request.message_id.is_empty() {
+            check_message_id(&request, summary.record_count)?;
+            set_message_id(&mut batch.header, &request.message_id);
+        }
+        let transaction = if request.transaction.is_empty() {
+            None
+        } else {
+            let decoded = TransactionRef::decode(request.transaction.clone());
+            Some(decoded.map_err(|_| Error::field("transaction", "missing"))?)
+        };
+        if transaction.is_some() {
+            batch.header.flags |= TRANSACTIONAL;
+        }
+        Ok(Self { target, batch, acks, transaction, request })
+    }
+
+    /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it
+    /// in the partition.
+    pub(crate) fn add_to(&mut self, transaction: TransactionRef, base_sequence: u32) {
+        let TransactionRef { producer_id, producer_epoch, .. } = transaction;
+        self.request.producer =
+            Some(ProducerSequence { producer_id, producer_epoch, base_sequence });
+        self.request.transaction = transaction.encode_to_vec().into();
+        self.transaction = Some(transaction);
+        let header = &mut self.batch.header;
+        header.flags |= TRANSACTIONAL;
+        header.producer_id = producer_id;
+        header.producer_epoch = producer_epoch as u16;
+        header.base_sequence = base_sequence;
+    }
+
+    /// Returns true if repeated requests store the batch only once.
+    fn is_idempotent(&self) -> bool {
+        self.batch.header.producer_id != 0
+    }
+
+    /// Lets the partition accept this batch after a gap in the sequence numbers.
+    ///
+    /// DURABILITY: see [`CONTINUES`].
+    pub(super) fn continue_after_gap(&mut self) {
+        self.batch.header.flags |= CONTINUES;
+        self.request.kafka = KafkaBatch::Continues.into();
+    }
+
+    /// Returns the request for another node. It names the id of the topic, so that the batch
+    /// cannot get into a new topic of the same name.
+    pub(super) fn to_forward(&self) -> ProduceRequest {
+        let topic_id = self.target.topic_id.to_string();
+        let crc = Some(self.batch.header.payload_crc);
+        ProduceRequest { topic_id, crc, ..self.request.clone() }
+    }
+
+    /// Waits for the result of the local replica.
+    pub(super) async fn outcome(
+        &self,
+        context: &Context,
+        appending: PendingAppend,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appending.outcome().await;
+        if let Ok(Appended { is_duplicate: true, base_offset, .. }) = appended
+            && self.is_from_kafka()
+        {
+            retry::check_local(context, self, base_offset).await?;
+        }
+        self.response(context, appended)
+    }
+
+    /// Like [`Self::outcome`], but returns `None` if the result needs a wait.
+    pub(super) fn try_outcome(
+        &self,
+        context: &Context,
+        appending: &mut PendingAppend,
+    ) -> Option<Result<ProduceResponse, Error>> {
+        if self.is_from_kafka() {
+            return None;
+        }
+        Some(self.response(context, appending.try_outcome()?))
+    }
+
+    fn is_from_kafka(&self) -> bool {
+        self.batch.header.flags & MAY_REPEAT_CHANGED != 0
+    }
+
+    /// Creates the response for the result of the local replica. Counts a stored batch.
+    fn response(
+        &self,
+        context: &Context,
+        appended: Result<Appended, RequestError>,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appended.map_err(|error| match error {
+            RequestError::NotLeader { .. } => context.not_leader(self.target.log),
+            RequestError::Rejected(Rejection::ReadOnlyMirror | Rejection::Sealed) => {
+                context.read_only_error(&self.request.topic)
+            }
+            error => error.into(),
+        })?;
+        self.count_stored(context.counters(), appended.is_duplicate);
+        Ok(ProduceResponse {
+            topic_id: self.target.topic_id.to_string(),
+            base_offset: appended.base_offset,
+            record_count: self.batch.header.record_count,
+            durability: convert::durability(appended.durability).into(),
+            positions: Vec::new(),
+            is_duplicate: appended.is_duplicate,
+        })
+    }
+
+    fn count_stored(&self, counters: &Counters, is_duplicate: bool) {
+        let bytes = self.batch.payload.len() as u64;
+        let records = self.batch.header.record_count.into();
+        add(&counters.batches_in, 1);
+        add(&counters.duplicates, is_duplicate.into());
+        add(&counters.bytes_in, bytes);
+        add(&counters.records_in, records);
+        let topic = counters.topic(self.target.topic_id);
+        add(&topic.bytes_in, bytes);
+        add(&topic.records_in, records);
+    }
+}
+
+#[cfg(test)]
+mod tests;

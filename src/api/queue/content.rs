@@ -1,0 +1,169 @@
+//! Reads the content of records for a queue.
+//!
+//! A topic with `retention=consumed` keeps its log from the first record on that a group still
+//! needs. So that one dead letter does not keep the whole log, the queue keeps the content of such
+//! records in its state.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use quipu_engine::group::Group;
+use quipu_engine::partition::{
+    Command, Content, DeliveryId, Handle, SETTLED_MAX, SettleRecords, Settlement,
+};
+use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
+use quipu_protocol::proto::v1 as api;
+
+use crate::commands::execute;
+use crate::consume::records::select;
+use crate::context::Context;
+use crate::error::Error;
+use crate::group::partitions::GroupPartition;
+use crate::limits::read_buffer::Disconnect;
+use crate::log::fetch::fetch;
+use crate::lookup::PartitionRef;
+use crate::peer::{CallSource, RequestContext};
+
+/// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
+/// delete their files at different times.
+pub(super) async fn fetch_from(
+    context: &Context,
+    topic: &str,
+    target: &PartitionRef,
+    offsets: Range<u64>,
+    call: RequestContext,
+) -> Result<api::FetchResponse, Error> {
+    let request = |leader_only| api::FetchRequest {
+        stored_batches: true,
+        topic: topic.to_owned(),
+        topic_id: target.topic_id.to_string(),
+        partition: target.partition,
+        offset: offsets.start,
+        max_bytes: 0,
+        // The replica of this node may get the records a little later.
+        max_wait_ms: 1_000,
+        leader_only,
+        end_offset: Some(offsets.end),
+    };
+    let call = call.for_node();
+    match fetch(context, request(false), call, &Disconnect::new()).await {
+        Err(error) if error.log_start().is_some() => {
+            fetch(context, request(true), call, &Disconnect::new()).await
+        }
+        fetched => fetched,
+    }
+}
+
+/// The records that one read has found.
+#[derive(Debug, Default)]
+pub(super) struct Read {
+    /// The records by offset. The other offsets before `end` have no record.
+    pub(super) contents: BTreeMap<u64, Content>,
+    pub(super) end: u64,
+}
+
+/// Reads the first records among some offsets from the log.
+pub(super) async fn read_from(
+    context: &Context,
+    GroupPartition { topic, target }: &GroupPartition,
+    offsets: Range<u64>,
+    call: RequestContext,
+) -> Result<Read, Error> {
+    let response = fetch_from(context, topic, target, offsets.clone(), call).await?;
+    if response.next_offset <= offsets.start {
+        // DURABILITY: the replica does not have the offset yet, which can have a record.
+        return Err(Error::NoLeader);
+    }
+    let mut contents = BTreeMap::new();
+    for stored in response.batches {
+        let append_time_ms = stored.append_time_ms;
+        for (offset, record) in select(context, stored, offsets.clone()).await? {
+            contents.insert(offset, Content { append_time_ms, record });
+        }
+    }
+    Ok(Read { contents, end: response.next_offset.min(offsets.end) })
+}
+
+/// Reads a single record from the log. Returns `None` if there is none at this offset.
+pub async fn read(
+    context: &Context,
+    GroupPartition { topic, target }: &GroupPartition,
+    offset: u64,
+    call: RequestContext,
+) -> Result<Option<Content>, Error> {
+    let response = fetch_from(context, topic, target, offset..offset + 1, call).await?;
+    for stored in response.batches {
+        let append_time_ms = stored.append_time_ms;
+        let mut found = select(context, stored, offset..offset + 1).await?;
+        if let Some((_, record)) = found.pop() {
+            return Ok(Some(Content { append_time_ms, record }));
+        }
+    }
+    Ok(None)
+}
+
+/// Copies the content of a queue's open records before the offset `end` into the queue's state,
+/// so that the log can delete them. This node must lead the partition. Stops at the first record
+/// that does not fit into the remaining `free` bytes.
+///
+/// # Errors
+/// A record cannot be read, or this node does not lead the partition any more.
+pub async fn keep(
+    context: &Context,
+    queue: &Arc<Group>,
+    partition: &GroupPartition,
+    handle: &Handle,
+    end: u64,
+    mut free: u64,
+) -> Result<(), Error> {
+    let mut from = 0;
+    loop {
+        let mut request = ListOpenRequest {
+            from_offset: from,
+            count_max: SETTLED_MAX as u32,
+            ..Default::default()
+        };
+        request.set_kind(OpenRecordKind::InLog);
+        let mut keep = SettleRecords {
+            group: queue.id,
+            settlement: Some(Settlement::KEEP),
+            ..SettleRecords::default()
+        };
+        let mut is_full = false;
+        let open = handle.open_records(queue.id, request).await?;
+        if open.first().is_none_or(|first| first.offset >= end) {
+            return Ok(());
+        }
+        for open in open.into_iter().take_while(|open| open.offset < end) {
+            let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+            from = open.offset + 1;
+            let Some(content) = read(context, partition, open.offset, call).await? else {
+                continue;
+            };
+            let bytes = content.record.len() as u64;
+            is_full = bytes > free;
+            if is_full {
+                break;
+            }
+            free -= bytes;
+            keep.deliveries.push(DeliveryId {
+                epoch: open.epoch,
+                offset: open.offset,
+                delivery: open.delivery,
+            });
+            keep.contents.push(content);
+        }
+        if !keep.deliveries.is_empty() {
+            let command = (partition.target.log, Command::SettleRecords(keep));
+            let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+            let kept = execute(context, vec![command], call).await;
+            for result in kept {
+                result?;
+            }
+        }
+        if is_full {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The length of a queue, which is the number of records that wait for a worker, and its maximum.
+//!
+//! A full queue either drops its oldest records, or rejects new ones. In the first case, the leader
+//! of each partition [trims](trim) the queue after the records are stored. In the second case, the
+//! leader [checks](check_room) the length before it appends a batch.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::log_of;
+use quipu_engine::group::{Group, MaxLength, PRIORITY_INFIX};
+use quipu_engine::partition::{Command, QueueCounts, TrimQueue};
+use quipu_engine::storage::Entry;
+use quipu_protocol::proto::internal::GroupOffset;
+use quipu_protocol::types::Id;
+
+use super::newest::Newest;
+use crate::commands::execute_one;
+use crate::convert::OffsetSpec;
+use crate::counters::add;
+use crate::group::{lag, partitions};
+use crate::log::offsets::look_up;
+use crate::lookup::PartitionRef;
+use crate::peer::{CallSource, RequestContext};
+use crate::{Context, Error};
+
+/// The records of a queue in all its partitions.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Length {
+    /// The number of records that wait for a worker.
+    pub waiting: u64,
+    /// The number of records that wait for their delivery time.
+    pub delayed: u64,
+    /// The number of dead letters.
+    pub dead: u64,
+}
+
+/// Counts the records of a queue, including the effect of all confirmed commands. Trims the queue
+/// first if it is too long and has no consumer that could take the excess.
+pub async fn measure(
+    context: &Context,
+    queue: &Group,
+    call: RequestContext,
+) -> Result<Length, Error> {
+    let partitions = partitions::all(&*context.local_state()?, queue);
+    let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
+    let mut length = Length::default();
+    for (partition, found) in partitions.iter().zip(found) {
+        let found = found?;
+        let mut waiting = waiting_in(&found);
+        if let Some(MaxLength { records, rejects_new: false }) = queue.max_length
+            && waiting > records
+            && !queue.has_consumers()
+        {
+            let counts = QueueCounts {
+                cursor: found.offset.max(found.log_start_offset),
+                first_pending: found.first_unfinished,
+                blocked: found.blocked,
+                retrying: found.retrying,
+                ..QueueCounts::default()
+            };
+            // If one read does not cover the queue, `control::upkeep` drops the rest in a moment.
+            let mut newest = Newest::default();
+            newest.read(context, partition, counts, records, found.high_watermark, call).await?;
+            if let Some(new) = newest.countable(counts, records) {
+                while trim(context, queue, &partition.target, new.clone(), call).await? > 0 {}
+            }
+            waiting = records;
+        }
+        length.waiting += waiting;
+        length.delayed += found.delayed;
+        length.dead += found.dead_letters;
+    }
+    Ok(length)
+}
+
+fn waiting_in(found: &GroupOffset) -> u64 {
+    let next = (found.offset + found.without_match).max(found.log_start_offset);
+    found.high_watermark.saturating_sub(next) + found.blocked + found.retrying
+}
+
+/// Drops some of the oldest records of a partition, if more than the maximum length wait. `new` is
+/// the result of [`Newest::countable`]. Returns the number of dropped offsets.
+pub async fn trim(
+    context: &Context,
+    queue: &Group,
+    target: &PartitionRef,
+    new: Range<u64>,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(0) };
+    let trim = TrimQueue {
+        group: queue.id,
+        start: queue.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
+        generation: queue.first_generation(),
+        length_max: records,
+        cursor: new.start,
+        end: new.end,
+        keeps_dropped: queue.dead_letter_route.is_some(),
+    };
+    let applied = execute_one(context, target.log, Command::TrimQueue(trim), call).await?;
+    let trimmed = applied.leased.unwrap_or_default();
+    context.counters().count_missed(queue.id, trimmed.skipped);
+    add(&context.counters().queue_trimmed, trimmed.count.into());
+    Ok(trimmed.count.into())
+}
+
+/// Fails if a partition would drop records after a redrive of so many dead letters.
+///
+/// DURABILITY: redriven records are the oldest ones, so the next trim would drop them.
+pub(super) async fn check_redrive(
+    context: &Context,
+    queue: &Group,
+    partitions::GroupPartition { topic, target }: &partitions::GroupPartition,
+    letters: u64,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(()) };
+    let partition = target.partition;
+    let start = queue.start_offset(target.topic_id.into(), partition).unwrap_or(0);
+    let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
+    let mut found = found.expect("the partition has a result")?;
+    // The records in and behind an open transaction take their room as soon as it commits.
+    let end = look_up(context, topic, vec![(OffsetSpec::Latest, *target)], call).await?.pop();
+    found.high_watermark = end.expect("the partition has a result").acknowledged_end;
+    let room = records.saturating_sub(waiting_in(&found));
+    if letters > room {
+        return Err(Error::Precondition(format!(
+            "the queue would drop redriven records: its maximum length leaves room for {room} of \
+             {letters} in {topic}/{partition}; redrive fewer with --max, or raise --max-length"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
+fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
+    let name = &state.topic(topic)?.name;
+    // The topics of further priorities have the name of their queue and a suffix.
+    let main_topic = name.rsplit_once(PRIORITY_INFIX).map(|(queue, _)| queue);
+    for queue in [Some(&**name), main_topic].into_iter().flatten() {
+        if let Some(queue) = state.groups().named(queue)
+            && let Some(MaxLength { records, rejects_new: true }) = queue.max_length
+            && queue.topics.contains(name)
+        {
+            return Some((queue, records));
+        }
+    }
+    None
+}
+
+/// Returns the number of records that a partition accepts now, which is `u64::MAX` unless a queue
+/// limits it.
+pub async fn room(
+    context: &Context,
+    topic: Id,
+    partition: u32,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let state = context.node().state();
+    let Some((queue, length_max)) = rejecting(&state, topic) else { return Ok(u64::MAX) };
+    let start = (log_of(topic, partition), queue.start_offset(topic, partition).unwrap_or(0));
+    let found = lag::measure(context, queue.id, vec![start], call).await.pop();
+    Ok(length_max.saturating_sub(waiting_in(&found.expect("the partition has a result")?)))
+}
+
+/// Returns true if this node must call [`check_room`] before it appends a batch to a partition.
+pub(crate) fn is_limited_here(context: &Context, target: &PartitionRef) -> bool {
+    let node = context.node();
+    rejecting(&node.state(), target.topic_id.into()).is_some()
+        && node.replica(target.log).is_some_and(|handle| handle.is_leader())
+}
+
+/// Fails if the queue of a partition that this node leads is full, unless it has the batch already.
+pub async fn check_room(
+    context: &Context,
+    target: &PartitionRef,
+    batch: &Entry,
+) -> Result<(), Error> {
+    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+    if room(context, target.topic_id.into(), target.partition, call).await? > 0 {
+        return Ok(());
+    }
+    // A producer that has lost the response must not be told that its batch was refused.
+    let handle =
+        context.node().replica(target.log).ok_or_else(|| context.not_leader(target.log))?;
+    if handle.is_duplicate(batch).await? { Ok(()) } else { Err(Error::QueueTooLong) }
+}

@@ -1,0 +1,90 @@
+//! Open records: those that a queue has passed and that are not finished. The leader of their
+//! partition lists them.
+
+use quipu_engine::partition::{DeliveryId, GroupId, Handle, QueueRef};
+use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};
+use quipu_protocol::types::LogId;
+
+use crate::context::{Context, Route};
+use crate::error::Error;
+use crate::leaders::{Kind, send_to_leader};
+use crate::peer::{RequestContext, forward};
+
+/// Maximum number of records that are listed at once.
+pub(super) const COUNT_MAX: u32 = 1_000;
+
+/// Returns the id of the last delivery of a record, with which a command can settle the record.
+pub(super) fn delivery_id(record: &OpenRecord) -> DeliveryId {
+    DeliveryId { epoch: record.epoch, offset: record.offset, delivery: record.delivery }
+}
+
+/// Returns open records of a queue in a partition. Sets the ids in the request.
+pub(super) async fn list(
+    context: &Context,
+    queue: GroupId,
+    log: LogId,
+    request: ListOpenRequest,
+    call: RequestContext,
+) -> Result<Vec<OpenRecord>, Error> {
+    Ok(ask(context, queue, log, request, call).await?.records)
+}
+
+/// Like [`list`], but also returns the position of the queue.
+pub(super) async fn ask(
+    context: &Context,
+    queue: GroupId,
+    log: LogId,
+    request: ListOpenRequest,
+    call: RequestContext,
+) -> Result<ListOpenResponse, Error> {
+    let request = ListOpenRequest { group_id: Some(queue), log_id: Some(log.into()), ..request };
+    let attempt = |hint| {
+        let request = request.clone();
+        async move {
+            match context.route(log, hint) {
+                Route::Local(handle) => list_here(&handle, queue, request).await,
+                Route::Remote(node) if call.may_forward => {
+                    Ok(forward(context.channel(node)?, request, call).await?)
+                }
+                Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
+            }
+        }
+    };
+    send_to_leader(Kind::Query, call, attempt).await
+}
+
+/// Lists up to `COUNT_MAX` open records from the replica on this node, after a quorum has confirmed
+/// that the replica leads. Also returns the cursor: the first offset that the queue has not passed.
+async fn list_here(
+    handle: &Handle,
+    queue: GroupId,
+    request: ListOpenRequest,
+) -> Result<ListOpenResponse, Error> {
+    // A new leader may not have applied the last commands of the previous one yet.
+    handle.read_index().await?;
+    let count_max = request.count_max.min(COUNT_MAX);
+    let queue_ref = QueueRef { group: queue, start: request.start };
+    // The cursor is read before the records. So a record below the cursor that is not open in the
+    // list is really finished, and was not just taken between the two reads.
+    let cursor = handle.queue_counts(queue_ref).await?.cursor;
+    let mut records = handle.open_records(queue, ListOpenRequest { count_max, ..request }).await?;
+    let log_start = handle.log_start();
+    for record in &mut records {
+        // The log no longer has the record, and the queue has not kept a copy of it.
+        record.is_deleted = record.offset < log_start && record.record.is_none();
+    }
+    Ok(ListOpenResponse { records, cursor })
+}
+
+/// Serves the request of another node, for a partition that this node leads.
+pub async fn serve(
+    context: &Context,
+    request: ListOpenRequest,
+    _: RequestContext,
+) -> Result<ListOpenResponse, Error> {
+    let log = LogId::of(request.log_id);
+    let Route::Local(handle) = context.route(log, None) else {
+        return Err(context.not_leader(log));
+    };
+    list_here(&handle, request.group_id.unwrap_or_default(), request).await
+}

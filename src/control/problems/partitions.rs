@@ -1,0 +1,148 @@
+//! Rules about partitions. [`quipu_engine::cluster::PartitionHealth`] judges their health; this
+//! module adds remedies.
+
+use quipu_api::convert::is_internal;
+use quipu_engine::cluster::State;
+use quipu_protocol::proto::v1::{Finding, Partition, UnavailableReason};
+use quipu_protocol::types::text::node_names;
+
+use super::silence::Silences;
+
+/// Returns the findings of a partition. Nodes that are down, and replicas that have stopped, are
+/// findings of their nodes, too.
+pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> Vec<Finding> {
+    let about = format!("{topic}/{}", partition.index);
+    let mut findings = Vec::new();
+    if partition.leader_id == 0 {
+        findings.push(of_offline(&about, partition, silences));
+    }
+    let behind = nodes(partition, &[UnavailableReason::Behind]);
+    // A replica can only catch up with a leader.
+    if partition.leader_id != 0 && !behind.is_empty() {
+        let what = format!("the replica on {} has to catch up", node_names(&behind));
+        let remedy = "restart no other node until this is done; if it takes long, check the disk \
+                      and the network of the node";
+        findings.push(Finding::problem(&about, what, remedy));
+    }
+    if !partition.target_replicas.is_empty() {
+        let what = format!("moving to {}", node_names(&partition.target_replicas));
+        findings.push(Finding::note(&about, what, "wait until it is done"));
+    }
+    findings
+}
+
+/// Returns a note for each topic with a single replica, if the cluster has room for three. A topic
+/// gets no further replicas when its cluster grows.
+pub(super) fn of_single_replicas(state: &State) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if state.nodes().count() < 3 {
+        return findings;
+    }
+    // The cluster itself adds replicas to internal topics.
+    for topic in state.topics().filter(|topic| !is_internal(&topic.name)) {
+        if topic.partitions.iter().any(|partition| partition.desired_replicas().len() == 1) {
+            let what = "one replica: the loss of a single disk loses records";
+            let remedy = "give each partition three nodes: see `quipu cluster move --help`";
+            findings.push(Finding::note(&topic.name, what, remedy));
+        }
+    }
+    findings
+}
+
+/// Returns the problem of a partition without a leader. The remedy depends on how many of its
+/// replicas are down, stopped or lost.
+fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Finding {
+    use UnavailableReason::{Behind, NodeDown, Stopped};
+    // Without a leader, a replica is behind only if its node has lost it. It cannot vote then.
+    let lost = nodes(partition, &[NodeDown, Stopped, Behind]);
+    let down = nodes(partition, &[NodeDown]);
+    if lost.len() * 2 < partition.replicas.len() {
+        // A majority of the replicas runs, and should be able to elect a leader.
+        let what = "offline: it accepts no records, because its replicas elect no leader";
+        let replicas = node_names(&partition.replicas);
+        let remedy = format!("check the network between {replicas}, and their logs");
+        return Finding::problem(about, what, remedy);
+    }
+    let names = node_names(&lost);
+    let what = format!("offline: it accepts no records without its replicas on {names}");
+    let running = silences.running(&lost);
+    let remedy = if !running.is_empty() {
+        // A node that still runs has its data, so no advice may give that data up.
+        format!("let {} take part again: see its own findings", node_names(&running))
+    } else if down.is_empty() && lost.len() == partition.replicas.len() {
+        format!(
+            "check the data of {names}; if no copy is left, the records need a backup; to look for \
+             a copy, and for the next steps: quipu recover --all"
+        )
+    } else if down.is_empty() {
+        format!("check the data of {names}; if it is lost or damaged for good: quipu recover --all")
+    } else if down.len() < partition.replicas.len() {
+        // The command shows its plan, and asks before it changes anything.
+        format!("start {}; if they are lost for good: quipu recover --all", node_names(&down))
+    } else {
+        format!("start {names}")
+    };
+    Finding::problem(about, what, remedy)
+}
+
+/// Returns the nodes whose replicas are unavailable for one of these reasons.
+fn nodes(partition: &Partition, reasons: &[UnavailableReason]) -> Vec<u64> {
+    let unavailable = partition.unavailable_replicas.iter();
+    let found = unavailable.filter(|replica| reasons.contains(&replica.reason()));
+    found.map(|replica| replica.node_id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_protocol::proto::v1::{Silence, SilenceCause, UnavailableReplica};
+
+    use super::*;
+
+    fn partition(leader_id: u64, unavailable: &[(u64, UnavailableReason)]) -> Partition {
+        let unavailable = unavailable.iter().map(|(node_id, reason)| UnavailableReplica {
+            node_id: *node_id,
+            reason: (*reason).into(),
+        });
+        Partition {
+            leader_id,
+            replicas: vec![1, 2, 3],
+            unavailable_replicas: unavailable.collect(),
+            ..Partition::default()
+        }
+    }
+
+    fn check(partition: &Partition) -> Vec<Finding> {
+        super::check("t", partition, &Silences::default())
+    }
+
+    #[test]
+    fn only_partitions_that_are_offline_or_behind_are_problems() {
+        use UnavailableReason::{Behind, NodeDown, Stopped};
+        assert_eq!(check(&partition(1, &[])), []);
+        assert_eq!(check(&partition(1, &[(2, NodeDown)])), [], "this is a finding of the node");
+        let behind = check(&partition(1, &[(2, Behind)]));
+        assert_eq!(behind[0].what, "the replica on node 2 has to catch up");
+        let offline = &check(&partition(0, &[(1, NodeDown), (3, Stopped)]))[0];
+        assert!(offline.is_problem);
+        assert!(offline.remedy.ends_with("quipu recover --all"));
+        assert!(check(&partition(0, &[]))[0].remedy.contains("network"));
+        let mut silences = Silences::default();
+        silences.add(1, 2, &Silence { cause: SilenceCause::Tls.into(), ..Silence::default() });
+        let running = partition(0, &[(1, NodeDown), (3, NodeDown)]);
+        let remedy = &super::check("t", &running, &silences)[0].remedy;
+        assert!(remedy.contains("node 1") && !remedy.contains("recover"), "{remedy}");
+        let moving = Partition { target_replicas: vec![2], ..partition(1, &[]) };
+        assert!(!check(&moving)[0].is_problem);
+    }
+
+    #[test]
+    fn running_nodes_without_their_data_lead_to_a_recovery() {
+        for reason in [UnavailableReason::Behind, UnavailableReason::Stopped] {
+            let found = check(&Partition { replicas: vec![1], ..partition(0, &[(1, reason)]) });
+            assert_eq!(found.len(), 1, "{found:?}");
+            let remedy = &found[0].remedy;
+            assert!(remedy.contains("quipu recover") && !remedy.contains("start"), "{remedy}");
+            assert!(remedy.contains("no copy is left"), "{remedy}");
+        }
+    }
+}

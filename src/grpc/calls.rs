@@ -1,0 +1,816 @@
+//! The calls of the API. [`ApiService`] is the only way to the functions of [`quipu_api`]: it
+//! admits each call, counts it, checks its client and creates its context. Limits for all calls
+//! belong here.
+//!
+//! A new call needs its entry in `proto/`, with the permissions for it, and its function in
+//! [`dispatch`].
+
+use std::borrow::Cow;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll, ready};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Buf as _;
+use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
+use futures_util::stream::{StreamExt as _, TryStreamExt as _};
+use quipu_api::access::audit::{Actor, Change};
+use quipu_api::access::{Access, Caller, Credential, Principal, View, user};
+use quipu_api::connection::{Connection, Listener};
+use quipu_api::exchange::publisher::Publisher;
+use quipu_api::lifetime::{Messages, StreamContext};
+use quipu_api::limits::PRODUCE_MESSAGE_BYTES_MAX;
+use quipu_api::limits::calls::{CallPermit, Holder};
+use quipu_api::limits::quota::{Throttle, WAIT_MAX};
+use quipu_api::log::{fetch, init_producer, offsets, produce, produce_stream};
+use quipu_api::peer::RequestContext;
+use quipu_api::queue::session::Session;
+use quipu_api::queue::work::WorkStream;
+use quipu_api::shared::Shared;
+use quipu_api::{
+    Context, Counters, Error, cluster, commands, consume, exchange, group, measurements, queue,
+    topic, transaction,
+};
+use quipu_control::problems;
+use quipu_engine::telemetry::tracing::request_span;
+use quipu_protocol::proto::access::Guarded;
+use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
+use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage, Share};
+use quipu_protocol::proto::v1::{FetchRequest, FindProblemsRequest, PullRequest, PullResponse};
+use quipu_protocol::proto::{Method, UnaryRequest};
+use tokio::time::{Instant, timeout};
+use tokio_stream::Stream;
+use tonic::body::Body;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::{Code, Status, Streaming};
+use tracing::{Instrument as _, Span};
+
+use super::decode::{decode, item_bytes};
+
+/// The response to a call.
+pub type Answering = BoxFuture<'static, Response<Body>>;
+
+/// Serves the requests of Kafka clients that other nodes forward.
+#[derive(Clone)]
+pub struct ServeKafka(pub Arc<dyn Fn(ServeKafkaRequest) -> KafkaResponse + Send + Sync>);
+
+type KafkaResponse = BoxFuture<'static, Result<ServeKafkaResponse, Error>>;
+
+impl fmt::Debug for ServeKafka {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ServeKafka")
+    }
+}
+
+/// The API of a running node.
+#[derive(Debug, Clone)]
+pub struct ApiService {
+    state: Context,
+    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
+    access: Option<Access>,
+    features: Arc<Features>,
+}
+
+/// The state that single features keep between their calls.
+#[derive(Debug, Default)]
+struct Features {
+    /// `None` if Kafka's protocol is disabled.
+    kafka: Option<ServeKafka>,
+    key_orders: Arc<queue::key_order::KeyOrders>,
+    problems: Shared<problems::Found>,
+    publisher: Publisher,
+    writers: transaction::Writers,
+}
+
+/// A call that has arrived.
+struct Call {
+    method: Method,
+    state: Context,
+    gate: Gate,
+    features: Arc<Features>,
+    context: RequestContext,
+    request: Request<Body>,
+}
+
+/// A unary call whose request has arrived. It holds its permit and its memory until it is dropped.
+struct Received {
+    method: Method,
+    arrived: Instant,
+    address: IpAddr,
+    is_audited: bool,
+    request_bytes: usize,
+    call: Admitted,
+    _permit: CallPermit,
+    /// Holds the memory for the encoded request.
+    _body: Streaming<BytesList>,
+    /// The memory for the decoded items of the request.
+    _items: Share,
+}
+
+/// The arguments for the function that serves a unary call.
+#[derive(Clone)]
+struct Admitted {
+    state: Context,
+    features: Arc<Features>,
+    context: RequestContext,
+    /// `None` on a node without TLS, and for the calls of other nodes.
+    caller: Option<Arc<Caller>>,
+    /// The account for the memory of the client.
+    client: Client,
+}
+
+impl Admitted {
+    fn view(&self) -> View {
+        Caller::view(self.caller.as_deref())
+    }
+}
+
+/// The origin of a call, which decides whether this node checks the client.
+enum Gate {
+    /// The call comes from a client. `None` on a node without TLS.
+    Client(Option<Access>),
+    /// The call comes from another node, which has checked its client.
+    Node,
+}
+
+impl ApiService {
+    pub fn new(state: Context, access: Option<Access>, kafka: Option<ServeKafka>) -> Self {
+        Self { state, access, features: Arc::new(Features { kafka, ..Features::default() }) }
+    }
+
+    pub fn state(&self) -> &Context {
+        &self.state
+    }
+
+    /// Admits a request that needs several calls, before its body is received.
+    pub async fn admit(&self, request: &mut Request<Body>) -> Result<CallPermit, Error> {
+        let gate = Gate::Client(self.access.clone());
+        Ok(admit(&self.state, gate, Method::Receive, request).await?.1)
+    }
+
+    /// Serves a call.
+    ///
+    /// # Panics
+    /// If a call between nodes comes from the port for clients.
+    pub fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
+        // INVARIANT: calls between nodes have no permissions, so clients must not reach them.
+        assert!(
+            method.is_public() || port == Listener::Peers,
+            "the internal call {method:?} has arrived on the port for {port:?}"
+        );
+        let context = RequestContext::of(request.headers());
+        let gate = match port {
+            Listener::Clients => Gate::Client(self.access.clone()),
+            Listener::Peers => Gate::Node,
+        };
+        let state = self.state.clone();
+        let features = self.features.clone();
+        let call = Call { method, state, gate, features, context, request };
+        let Some(trace) = context.trace else { return dispatch(call) };
+        let span = request_span(method.path().trim_start_matches('/'), &trace);
+        let answering = span.in_scope(|| dispatch(call));
+        let answering = async move {
+            let response = answering.await;
+            tracing::debug!(status = status_of(response.headers()), "answered");
+            response
+        };
+        Box::pin(answering.instrument(span))
+    }
+}
+
+/// Calls a function of [`quipu_api`] with the state of the node, the request and the context.
+macro_rules! unary {
+    ($call:ident, $function:path) => {
+        $call.unary(async |call, request| $function(&call.state, request, call.context).await)
+    };
+}
+
+/// Calls a function of [`quipu_api`] that lists the objects which the client sees.
+macro_rules! list {
+    ($call:ident, $function:path) => {
+        $call.unary(async |call, request| $function(&call.state, &call.view(), request).await)
+    };
+}
+
+/// Calls a function of [`quipu_api`] that can make a route: see [`Caller::route_user`].
+macro_rules! with_route_user {
+    ($call:ident, $function:path) => {
+        $call.unary(async |call, request| {
+            let user = Caller::route_user(call.caller.as_deref());
+            $function(&call.state, request, user, call.context).await
+        })
+    };
+}
+
+/// Calls the function that serves a call.
+fn dispatch(call: Call) -> Answering {
+    match call.method {
+        Method::DescribeCluster => unary!(call, cluster::describe),
+        Method::DescribeNode => call.unary(async |call, request| {
+            let mut node = cluster::node::describe(&call.state, request, call.context).await?;
+            call.view().limit_node(&mut node);
+            Ok(node)
+        }),
+        Method::FindProblems => call.unary(async |call, _: FindProblemsRequest| {
+            problems::find(&call.state, &call.features.problems, &call.view(), call.context).await
+        }),
+        Method::GetMetrics => call.unary(async |call, request| {
+            let mut metrics = cluster::metrics::get(&call.state, request, call.context).await?;
+            call.view().limit_metrics(&mut metrics.text);
+            Ok(metrics)
+        }),
+        Method::ListClients => unary!(call, cluster::clients::list),
+        Method::GetTopology => unary!(call, cluster::topology),
+        Method::DrainNode => unary!(call, cluster::drain),
+        Method::ResumeNode => unary!(call, cluster::resume),
+        Method::MovePartition => unary!(call, cluster::move_partition),
+        Method::TransferLeadership => unary!(call, cluster::transfer),
+        Method::RemoveNode => unary!(call, cluster::remove),
+        Method::RecoverMetadata => unary!(call, cluster::recover::recover_metadata),
+        Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
+        Method::SetBucket => unary!(call, quipu_bucket::calls::set),
+        Method::DescribeBucket => call.unary(async |call, request| {
+            quipu_bucket::calls::describe(&call.state, &call.view(), request, call.context).await
+        }),
+        Method::VerifyBucket => unary!(call, quipu_bucket::verify::verify),
+        Method::Restore => unary!(call, quipu_bucket::restore::calls::start),
+        Method::CancelRestore => unary!(call, quipu_bucket::restore::calls::cancel),
+        Method::CheckBucket => unary!(call, quipu_bucket::calls::check),
+        Method::UploadTail => unary!(call, quipu_api::bucket::flush::serve),
+        Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
+        Method::CreateTopic => unary!(call, topic::create),
+        Method::DescribeTopic => unary!(call, topic::describe),
+        Method::ListTopics => list!(call, topic::list),
+        Method::AlterTopic => unary!(call, topic::alter),
+        Method::AddPartitions => unary!(call, topic::add_partitions),
+        Method::DeleteTopic => unary!(call, topic::delete),
+        Method::DeleteRecords => unary!(call, topic::describe::delete_records),
+        Method::DeleteAllRecords => unary!(call, topic::describe::delete_all_records),
+        Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
+        Method::RecoverPartition => unary!(call, topic::recover::recover),
+        Method::Produce => unary!(call, produce::produce),
+        Method::ProduceStream => call.stream(async |state, request, stream| {
+            // A client may send to several topics, and lack the permission for one of them. So a
+            // refused request gets an error as its response, and the stream continues.
+            let reject = produce_stream::StreamRequest::reject;
+            let caller = caller(&request);
+            let requests =
+                checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller.clone(), reject);
+            produce_stream::produce_stream(state, requests, stream, caller).await
+        }),
+        Method::Fetch => call.unary(async |call, mut request: FetchRequest| {
+            let throttle = Caller::throttle(call.caller.as_deref());
+            request.max_bytes = fetch::bytes_max(request.max_bytes).min(throttle.read_bytes_max());
+            let context = call.context.waiting(fetch::wait_of(&request));
+            fetch::serve(&call.state, request, context, call.client.disconnect()).await
+        }),
+        Method::Consume => call.stream(async |state, request, stream| {
+            consume::consume(state, messages(Method::Consume, request)?, stream).await
+        }),
+        Method::ListOffsets => unary!(call, offsets::list_offsets),
+        Method::InitProducer => unary!(call, init_producer::init_producer),
+        Method::CreateGroup => with_route_user!(call, group::admin::create),
+        Method::DescribeGroup => unary!(call, group::admin::describe),
+        Method::ListGroups => list!(call, group::admin::list),
+        Method::AlterGroup => with_route_user!(call, group::admin::alter),
+        Method::Subscribe => call.unary(async |call, request| {
+            group::subscribe::subscribe(&call.state, call.caller.as_deref(), request, call.context)
+                .await
+        }),
+        Method::Unsubscribe => unary!(call, group::subscribe::unsubscribe),
+        Method::TraceRecord => unary!(call, group::trace::trace),
+        Method::DeleteGroup => unary!(call, group::admin::delete),
+        Method::CommitOffsets => unary!(call, group::offsets::commit_call),
+        Method::FetchOffsets => unary!(call, group::offsets::fetch),
+        Method::ResetOffsets => unary!(call, group::offsets::reset),
+        Method::Receive => call.unary(async |call, request| {
+            let orders = &call.features.key_orders;
+            let session = Session::default();
+            queue::receive::receive(&call.state, orders, &session, &request, call.context).await
+        }),
+        Method::Ack => unary!(call, queue::settle::ack),
+        Method::Nack => unary!(call, queue::settle::nack),
+        Method::Extend => unary!(call, queue::settle::extend),
+        Method::Work => {
+            let orders = call.features.key_orders.clone();
+            call.stream(async |context, request, stream| {
+                let caller = caller(&request);
+                let work =
+                    WorkStream { context, orders, stream, caller, client: account(&request) };
+                Ok(work.serve(messages(Method::Work, request)?))
+            })
+        }
+        Method::ListFailedRecords => unary!(call, queue::failed::list),
+        Method::RedriveRecords => unary!(call, queue::failed::redrive),
+        Method::DropRecords => unary!(call, queue::failed::drop),
+        Method::CreateExchange => with_route_user!(call, exchange::create),
+        Method::ListExchanges => list!(call, exchange::list),
+        Method::DeleteExchange => unary!(call, exchange::delete),
+        Method::Bind => with_route_user!(call, exchange::bind),
+        Method::Unbind => unary!(call, exchange::unbind),
+        Method::ListBindings => list!(call, exchange::list_bindings),
+        Method::Publish => call.unary(async |call, request| {
+            let publisher = &call.features.publisher;
+            let throttle = Caller::throttle(call.caller.as_deref());
+            exchange::publish::publish(&call.state, publisher, &throttle, request, call.context)
+                .await
+        }),
+        Method::Write => call.unary(async |call, request| {
+            let user = Caller::user_name(call.caller.as_deref());
+            let writers = call.features.writers.clone();
+            transaction::write::write(&call.state, writers, request, user, call.context).await
+        }),
+        Method::ListTransactions => call.unary(async |call, request| {
+            transaction::list::list(&call.state, &call.view(), request, call.context).await
+        }),
+        Method::AbortTransaction => unary!(call, transaction::list::abort),
+        Method::GetTransactionalIds => unary!(call, transaction::list::serve),
+        Method::ListOpen => unary!(call, queue::open::serve),
+        Method::FindRecords => unary!(call, queue::search::serve),
+        Method::ApplyCommands => unary!(call, commands::serve),
+        Method::GetGroupOffsets => unary!(call, group::lag::serve),
+        Method::GetMeasurements => unary!(call, measurements::serve),
+        Method::ServeKafka => call.unary(async |call, request| match call.features.kafka.clone() {
+            Some(kafka) => (kafka.0)(request).await,
+            None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
+        }),
+        Method::CreateUser => unary!(call, user::create),
+        Method::ListUsers => list!(call, user::list),
+        Method::AlterUser => unary!(call, user::alter),
+        Method::DeleteUser => unary!(call, user::delete),
+        Method::CreateLink => unary!(call, quipu_link::create),
+        Method::ListLinks => list!(call, quipu_link::list),
+        Method::DescribeLink => unary!(call, quipu_link::describe::describe),
+        Method::AlterLink => unary!(call, quipu_link::alter),
+        Method::PromoteLink => unary!(call, quipu_link::promote::promote),
+        Method::DeleteLink => unary!(call, quipu_link::delete),
+        Method::DescribeOrigin => call.unary(async |call, request| {
+            quipu_link::origin::describe(&call.state, request, call.caller.as_deref()).await
+        }),
+        Method::HandOver => unary!(call, quipu_link::hand_over::respond),
+        Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),
+        Method::ReportCopies => unary!(call, quipu_link::progress::report),
+        Method::Pull => call.stream(async |state, request, stream| {
+            connection(&request).inspect(|connection| connection.set_long_distance());
+            let caller = caller(&request);
+            let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
+            item_bytes(Method::Pull, &message)?;
+            let request: PullRequest = decode(message)?;
+            if let Some(caller) = caller {
+                caller.check(&request).await?;
+            }
+            let throttle = stream.throttle.clone();
+            Ok(throttled(quipu_link::origin::pull(state, request, stream).await?, throttle))
+        }),
+    }
+}
+
+impl Call {
+    /// Serves a call with one request and one response.
+    fn unary<Q, F>(self, serve: impl FnOnce(Admitted, Q) -> F + Send + 'static) -> Answering
+    where
+        Q: UnaryRequest,
+        F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
+    {
+        assert_eq!(self.method, Q::METHOD, "a call has the function of another one");
+        // This function is compiled once for each call of the API. So all steps that do not need
+        // the types of the messages are in functions without type parameters.
+        let client = account(&self.request);
+        let counters = self.state.counters().clone();
+        Box::pin(async move {
+            let measured = counters.begin(Q::METHOD);
+            let answering = async {
+                let (mut received, message) = self.receive().await?;
+                let request: Q = decode(message)?;
+                received.authorize(&request).await?;
+                let change = received.audited_actor().and_then(|actor| {
+                    Change::begin(&received.call.state, actor, Q::METHOD.name(), &request)
+                });
+                let call = received.call.clone();
+                let serving = pin!(async {
+                    let response = serve(call, request).await?;
+                    Ok(BytesList::encode(response, Some(client.clone())))
+                });
+                received.serve(serving, change).await
+            };
+            let outcome = answering.await;
+            measured.end(outcome.as_ref().err());
+            unary_response(outcome, client)
+        })
+    }
+
+    /// Logs in the client of a unary call, and receives its request.
+    async fn receive(self) -> Result<(Received, BytesList), Error> {
+        let Self { method, state, gate, features, context, mut request } = self;
+        let arrived = Instant::now();
+        let bytes_max = match method {
+            Method::Produce | Method::Write | Method::Publish => PRODUCE_MESSAGE_BYTES_MAX,
+            _ if method.is_public() => MESSAGE_BYTES_MAX,
+            _ => PEER_MESSAGE_BYTES_MAX,
+        };
+        let is_audited = matches!(gate, Gate::Client(_)) && method.is_administrative();
+        let address = address(&request);
+        let client = account(&request);
+        let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+        let (message, body) = receive(request, bytes_max, &state).await?;
+        let mut items = client.share();
+        items.set_roughly(item_bytes(method, &message)?);
+        let received = Received {
+            method,
+            arrived,
+            address,
+            is_audited,
+            request_bytes: message.remaining(),
+            call: Admitted { state, features, context, caller, client },
+            _permit: permit,
+            _body: body,
+            _items: items,
+        };
+        Ok((received, message))
+    }
+
+    /// Serves a call with a response stream.
+    fn stream<A, F>(
+        self,
+        open: impl FnOnce(Context, Request<Body>, StreamContext) -> F + Send + 'static,
+    ) -> Answering
+    where
+        A: EncodeMessage + Send + 'static,
+        F: Future<Output = Result<Messages<A>, Error>> + Send + 'static,
+    {
+        let Self { method, state, gate, context, mut request, .. } = self;
+        let client = account(&request);
+        Box::pin(async move {
+            let counters = state.counters().clone();
+            let opening = async {
+                let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+                // A stream ends in order when its token expires, so that clients open it again with
+                // their next token.
+                let lifetime =
+                    caller.as_deref().and_then(Caller::user).and_then(Principal::lifetime);
+                let token_end = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime));
+                let connection_end =
+                    connection(&request).and_then(|connection| connection.expires_at);
+                let stream = StreamContext {
+                    source: context.source(),
+                    expires_at: token_end.into_iter().chain(connection_end).min(),
+                    throttle: Caller::throttle(caller.as_deref()),
+                    address: connection(&request).map(|connection| connection.address),
+                    client: client.disconnect().clone(),
+                    silence: connection(&request)
+                        .map(|from| from.silence.clone())
+                        .unwrap_or_default(),
+                    share: client.share(),
+                    holder: permit.holder().clone(),
+                    _counted: Counters::open_stream(&counters, method, permit),
+                };
+                Ok((caller, open(state, request, stream).await?))
+            };
+            match opening.await {
+                Ok((caller, messages)) => {
+                    let refused = if method == Method::ProduceStream {
+                        // Each request of a produce stream is checked and answered. If the stream
+                        // ended earlier, the client would not know which batches are stored.
+                        None
+                    } else {
+                        caller.map(|caller| caller.refused().boxed())
+                    };
+                    let span = Span::current();
+                    let responses = Responses { messages, refused, span, method, counters };
+                    stream::response(responses, Some(client))
+                }
+                Err(error) => {
+                    counters.count(method, Some(&error));
+                    Status::from(error).into_http()
+                }
+            }
+        })
+    }
+}
+
+impl Received {
+    /// Checks the permissions for the request, and waits until the quota of its user allows it.
+    async fn authorize(&mut self, request: &dyn Guarded) -> Result<(), Error> {
+        let Some(caller) = &self.call.caller else { return Ok(()) };
+        caller.check(request).await?;
+        let throttle = Caller::throttle(Some(caller));
+        let wait_max = quota_wait_max(self.call.context).saturating_sub(self.arrived.elapsed());
+        match self.method {
+            Method::Produce | Method::Write => throttle.write(self.request_bytes, wait_max).await?,
+            // Each copy of a record counts, so `publish` waits after it has routed the records.
+            Method::Publish => {}
+            method if reads_records(method) => throttle.wait_to_read(wait_max).await?,
+            method if !method.is_read_only() => {
+                throttle.change(self.request_bytes, wait_max).await?;
+            }
+            _ => {}
+        }
+        self.call.context = self.call.context.after_wait(self.arrived.elapsed());
+        Ok(())
+    }
+
+    /// Returns the client if the audit log shows this call.
+    fn audited_actor(&self) -> Option<Actor> {
+        if !self.is_audited {
+            return None;
+        }
+        Some(Caller::actor(self.call.caller.as_deref(), self.address))
+    }
+
+    /// Waits for the response, and notes it in the audit log and in the usage of the user.
+    async fn serve(
+        self,
+        serving: Pin<&mut (dyn Future<Output = Result<BytesList, Error>> + Send)>,
+        change: Option<Change>,
+    ) -> Result<BytesList, Error> {
+        let caller = &self.call.caller;
+        // A call that waits for records ends as soon as its user loses the permission.
+        let watched = if waits(self.method) { caller.clone() } else { None };
+        let response = tokio::select! {
+            biased;
+            response = serving => response,
+            Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
+        };
+        if let Some(change) = change {
+            change.end(response.as_ref().err());
+        }
+        let response = response?;
+        if reads_records(self.method) {
+            Caller::throttle(caller.as_deref()).count_read(response.remaining());
+        }
+        Ok(response)
+    }
+}
+
+fn unary_response(outcome: Result<BytesList, Error>, client: Client) -> Response<Body> {
+    match outcome {
+        Ok(response) => stream::response(tokio_stream::once(Ok(response)), Some(client)),
+        Err(error) => Status::from(error).into_http(),
+    }
+}
+
+/// The responses of a stream. Counts the call at their end.
+struct Responses<A> {
+    messages: Messages<A>,
+    /// Resolves when the client may no longer make the call.
+    refused: Option<BoxFuture<'static, Error>>,
+    /// The span of the call.
+    span: Span,
+    method: Method,
+    counters: Arc<Counters>,
+}
+
+impl<A> Stream for Responses<A> {
+    type Item = Result<A, Status>;
+
+    /// Returns the next response, or an error as soon as the client may no longer make the call.
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
+        let Self { messages, refused, span, method, counters } = &mut *self;
+        let _entered = span.enter();
+        if let Some(Poll::Ready(error)) = refused.as_mut().map(|refused| refused.poll_unpin(cx)) {
+            // A future must not be polled again after it has resolved.
+            *refused = None;
+            counters.count(*method, Some(&error));
+            return Poll::Ready(Some(Err(error.into())));
+        }
+        let message = ready!(messages.as_mut().poll_next(cx));
+        match &message {
+            Some(Ok(_)) => {}
+            Some(Err(error)) => counters.count(*method, Some(error)),
+            None => counters.count(*method, None),
+        }
+        Poll::Ready(message.map(|message| message.map_err(Status::from)))
+    }
+}
+
+/// Returns true for calls that wait for records. They end when the client may no longer make them.
+/// All others run to their end, so that the client learns the outcome.
+fn waits(method: Method) -> bool {
+    matches!(method, Method::Fetch | Method::Receive)
+}
+
+/// Returns true for unary calls whose responses count for the read quota.
+fn reads_records(method: Method) -> bool {
+    matches!(method, Method::Fetch | Method::Receive | Method::ListFailedRecords)
+}
+
+/// Returns the time for which a call may wait for the quota of its user. The call keeps half of its
+/// time for its work.
+fn quota_wait_max(context: RequestContext) -> Duration {
+    context.timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2))
+}
+
+/// Lets the responses of a Pull call wait for the read quota of their user.
+fn throttled(responses: Messages<PullResponse>, throttle: Throttle) -> Messages<PullResponse> {
+    let wait = move |response: PullResponse| {
+        let throttle = throttle.clone();
+        async move {
+            throttle.wait_to_read(Duration::MAX).await?;
+            throttle.count_read(response.bytes());
+            Ok(response)
+        }
+    };
+    responses.and_then(wait).boxed()
+}
+
+/// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`]
+/// check the permissions for its requests.
+async fn admit(
+    state: &Context,
+    gate: Gate,
+    method: Method,
+    request: &mut Request<Body>,
+) -> Result<(Option<Arc<Caller>>, CallPermit), Error> {
+    let address = address(request);
+    let (caller, holder) = match gate {
+        Gate::Client(Some(access)) => {
+            let caller = authenticate(access, method, address, request).await?;
+            let holder = caller.holder();
+            (Some(caller), holder)
+        }
+        Gate::Client(None) => (None, Holder::Address(address)),
+        Gate::Node if method.is_public() => (None, Holder::Forwarded),
+        Gate::Node => (None, Holder::Nodes),
+    };
+    let mut permit = state.admit(&holder)?;
+    if caller.is_some() {
+        let wait_max = quota_wait_max(RequestContext::of(request.headers()));
+        permit.slot = Caller::throttle(caller.as_deref()).begin_call(wait_max).await?;
+    }
+    if caller.is_none() && method.is_about_users() {
+        // Without TLS, any client could create a user for itself, and would be an administrator
+        // once the cluster begins to use TLS.
+        let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    Ok((caller, permit))
+}
+
+/// Logs in the client of a call, with its token or else with its client certificate. Stores the
+/// caller in the extensions of the request, where [`caller`] finds it.
+async fn authenticate(
+    access: Access,
+    method: Method,
+    address: IpAddr,
+    request: &mut Request<Body>,
+) -> Result<Arc<Caller>, Error> {
+    let connection = connection(request);
+    let token = token(request.headers());
+    let credential = if connection.is_some_and(|from| !from.is_encrypted) {
+        Err(Error::TlsRequired)
+    } else if let Some(token) = token.as_deref() {
+        Ok(Some(Credential::Token(token)))
+    } else {
+        let certificate = connection.and_then(|from| from.certificate.clone());
+        Ok(certificate.map(Credential::Certificate))
+    };
+    let caller = Caller::admit(access, method, address, credential).await?;
+    if let Some(connection) = connection {
+        Caller::throttle(Some(&caller)).connect(&connection.slots)?;
+        connection.client.set_known();
+        if let Some(user) = caller.user() {
+            connection.entry.note_user(user.name());
+        }
+    }
+    request.extensions_mut().insert(caller.clone());
+    Ok(caller)
+}
+
+/// Returns the token in the `Authorization` header: a bearer token, or the password of HTTP Basic
+/// authentication. Returns `None` if the header is missing or is not ASCII.
+///
+/// Any other header gives the empty token, which is invalid. So such a call is refused, and does
+/// not fall back to the client certificate.
+fn token(header: &HeaderMap) -> Option<Cow<'_, str>> {
+    let mut values = header.get_all(AUTHORIZATION).iter();
+    let (scheme, value) = values.next()?.to_str().ok()?.split_once(' ').unwrap_or_default();
+    if values.next().is_some() {
+        // With several headers, it is unclear which token counts.
+        return Some("".into());
+    }
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(value.into());
+    }
+    if scheme.eq_ignore_ascii_case("basic") {
+        return Some(basic_password(value).unwrap_or_default().into());
+    }
+    Some("".into())
+}
+
+/// Returns the password in the value of HTTP Basic authentication: `USER:PASSWORD` in base64.
+fn basic_password(value: &str) -> Option<String> {
+    let pair = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
+    let (_user, password) = pair.split_once(':')?;
+    Some(password.to_owned())
+}
+
+/// Returns the address of the client that makes a call.
+fn address(request: &Request<Body>) -> IpAddr {
+    connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address)
+}
+
+/// Returns the caller that [`authenticate`] has stored. `None` on a node without TLS, and for the
+/// calls of other nodes.
+fn caller(request: &Request<Body>) -> Option<Arc<Caller>> {
+    request.extensions().get().cloned()
+}
+
+/// Returns the connection that a request came from. Requests in tests have none.
+fn connection(request: &Request<Body>) -> Option<&Connection> {
+    request.extensions().get()
+}
+
+/// Returns the account for the memory of a request and its response.
+fn account(request: &Request<Body>) -> Client {
+    connection(request).map(|connection| connection.client.clone()).unwrap_or_default()
+}
+
+/// Returns the messages of a request stream. It ends with the first one that the client may not
+/// send.
+fn messages<Q>(method: Method, request: Request<Body>) -> Result<Messages<Q>, Error>
+where
+    Q: DecodeMessage + Guarded + Send + 'static,
+{
+    let caller = caller(&request);
+    let mut items = account(&request).share();
+    let throttle = Caller::throttle(caller.as_deref());
+    // These streams carry commits and acknowledgements, which count for the quota of changes.
+    let wait = move |message: BytesList| {
+        let throttle = throttle.clone();
+        async move { throttle.change(message.remaining(), Duration::MAX).await.map(|()| message) }
+    };
+    let decode = move |message: Result<BytesList, Error>| {
+        let message = message?;
+        // The handler of the stream can keep decoded data. So the largest request so far counts
+        // for the client's memory until the stream ends.
+        items.set_roughly(item_bytes(method, &message)?.max(items.bytes()));
+        Ok(decode(message)?)
+    };
+    let requests = requests(request, MESSAGE_BYTES_MAX)?.and_then(wait).map(decode).boxed();
+    Ok(checked(requests, caller, |_, error| Err(error)))
+}
+
+/// Returns the messages of a request stream, without checks.
+fn requests<Q: DecodeMessage>(
+    request: Request<Body>,
+    bytes_max: usize,
+) -> Result<Messages<Q>, Error> {
+    let share = Some(account(&request).share());
+    Ok(stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from).boxed())
+}
+
+/// Checks the permissions for each request. `refuse` replaces the requests that the client may not
+/// send.
+fn checked<Q: Guarded + Send + 'static>(
+    requests: Messages<Q>,
+    caller: Option<Arc<Caller>>,
+    refuse: fn(Q, Error) -> Result<Q, Error>,
+) -> Messages<Q> {
+    let Some(caller) = caller else { return requests };
+    let check = move |request: Q| {
+        let caller = caller.clone();
+        async move {
+            match caller.check(&request).await {
+                Ok(()) => Ok(request),
+                Err(error) => refuse(request, error),
+            }
+        }
+    };
+    requests.and_then(check).boxed()
+}
+
+/// Waits for the only message of a request, for a limited time: a client that never completes its
+/// request must not keep its memory. Also returns the rest of the request, which counts the memory
+/// of the message until it is dropped.
+async fn receive(
+    request: Request<Body>,
+    bytes_max: usize,
+    state: &Context,
+) -> Result<(BytesList, Streaming<BytesList>), Error> {
+    let share = Some(account(&request).share());
+    let mut messages = stream::requests(request, bytes_max, share)?.into_inner();
+    let received = timeout(state.limits().body_timeout, messages.message()).await;
+    let Ok(received) = received else {
+        return Err(Status::deadline_exceeded("the request did not arrive in time").into());
+    };
+    match received {
+        Ok(message) => {
+            let message = message.ok_or_else(|| Status::invalid_argument("there is no request"))?;
+            Ok((message, messages))
+        }
+        Err(status) if status.code() == Code::OutOfRange => {
+            Err(Error::RequestTooLarge { max: bytes_max as u64 })
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Returns the status code if the call failed before its first response message.
+fn status_of(header: &HeaderMap) -> Option<&str> {
+    header.get(Status::GRPC_STATUS)?.to_str().ok()
+}

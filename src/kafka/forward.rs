@@ -1,0 +1,186 @@
+//! Requests that another node serves, because their clients cannot choose one.
+//!
+//! That node checks the user again, so it needs no other rules than for its own clients. Batches
+//! take another way: see [`quipu_api::log::submit`].
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, BytesMut};
+use futures_util::future::BoxFuture;
+use quipu_api::Error;
+use quipu_api::access::{AccessError, Caller, Credential, Principal};
+use quipu_api::peer::{CallSource, RequestContext};
+use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
+use quipu_protocol::proto::stream;
+use quipu_protocol::types::NodeId;
+use tokio::time::Instant;
+
+use super::Server;
+use super::client::Client;
+use super::codec::{Bytes, Malformed, Reader, Value, Writer};
+use super::connection::{Answering, Head, dispatch, numbers};
+use super::messages::apis::Api;
+
+/// Time limit for an answer of the coordinator. Members wait for the others of their group, usually
+/// up to five minutes.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Forwards a request to the coordinator of all groups, and returns its response.
+///
+/// `here` serves the request on this node. It runs if this node is the coordinator, or if the
+/// coordinator is unknown or does not answer. In the last two cases, its response tells the client
+/// to look for the coordinator again.
+pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) -> Answering {
+    Box::pin(async move {
+        let node = client.server.context.node();
+        let Some(coordinator) = node.metadata_leader() else { return here.await };
+        if coordinator == node.id() {
+            return here.await;
+        }
+        match client.forward(coordinator, request, COORDINATOR_TIMEOUT).await {
+            Ok(response) => Ok(Some(vec![response])),
+            Err(error) => {
+                // This node answers instead, and tells the client to find the coordinator again.
+                tracing::debug!(
+                    %error,
+                    "the coordinator does not answer the request of a Kafka client"
+                );
+                here.await
+            }
+        }
+    })
+}
+
+impl Client {
+    /// Sends a request to another node, and returns its response.
+    async fn forward(
+        &self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, Error> {
+        let address = self.address.to_string();
+        let mut request = ServeKafkaRequest {
+            request,
+            address,
+            connection: Some(self.connection),
+            ..Default::default()
+        };
+        if let Some(user) = self.caller.as_deref().and_then(Caller::user) {
+            user.pass_on(&mut request);
+        }
+        let deadline = Instant::now() + timeout;
+        let call = RequestContext {
+            deadline,
+            ..RequestContext::with_default_timeout(CallSource::INTERNAL)
+        };
+        let response = self.server.context.forward(node, request, call).await?;
+        Ok(response.response)
+    }
+
+    /// Sends a part of a request to another node. `head` is the header of the whole request.
+    pub(super) async fn ask<R: Value>(
+        &self,
+        node: NodeId,
+        head: Head,
+        part: &impl Value,
+        timeout: Duration,
+    ) -> Result<R, Error> {
+        let response = self.forward(node, head.request(part), timeout).await?;
+        let read = head.read_response(response);
+        read.map_err(|_| Error::Unexpected("another node has sent a malformed response"))
+    }
+}
+
+impl Head {
+    /// Encodes a request with its header.
+    fn request(self, request: &impl Value) -> Bytes {
+        let Self { api, version, number } = self;
+        let is_flexible = api.is_flexible(version);
+        let mut content = Writer::new(version, is_flexible);
+        request.write(&mut content);
+        let mut header = BytesMut::new();
+        header.put_i16(api as i16);
+        header.put_i16(version);
+        header.put_i32(number);
+        // No client id.
+        header.put_i16(-1);
+        header.put_bytes(0, is_flexible.into());
+        let parts = content.finish();
+        [&[header.freeze()], parts.as_slice()].concat().concat().into()
+    }
+
+    fn read_response<R: Value>(self, mut response: Bytes) -> Result<R, Malformed> {
+        let _length = response.try_get_i32().map_err(|_| Malformed)?;
+        let _number = response.try_get_i32().map_err(|_| Malformed)?;
+        let mut content = Reader::new(response, self.version, self.api.is_flexible(self.version));
+        content.skip_tags()?;
+        R::read(&mut content)
+    }
+}
+
+impl Server {
+    /// Serves the request of a client of another node.
+    ///
+    /// # Errors
+    /// The request is malformed, or the token of the client is no longer valid.
+    pub fn serve_forwarded(
+        &self,
+        request: ServeKafkaRequest,
+    ) -> BoxFuture<'static, Result<ServeKafkaResponse, Error>> {
+        Box::pin(self.clone().answer_forwarded(request))
+    }
+
+    async fn answer_forwarded(
+        self,
+        request: ServeKafkaRequest,
+    ) -> Result<ServeKafkaResponse, Error> {
+        let user = Principal::forwarded(&request).map(Credential::Principal);
+        let ServeKafkaRequest { mut request, address, connection, .. } = request;
+        let malformed = || Error::field("request", "a request that Kafka clients send");
+        let address = address.parse().map_err(|_| Error::field("address", "an IP address"))?;
+        let (key, version, number) = numbers(&mut request).map_err(|_| malformed())?;
+        let api = Api::of(key).ok_or_else(malformed)?;
+        if !api.is_served(version) {
+            return Err(malformed());
+        }
+        if !api.needs_login() {
+            // The connection itself serves these requests. `dispatch` would panic.
+            return Err(malformed());
+        }
+        let head = Head { api, version, number };
+        let (client_id, content) = head.split(request).map_err(|_| malformed())?;
+        let caller = match self.access.clone() {
+            Some(access) => {
+                Some(Caller::admit_sasl(access, head.api.name(), address, Ok(user)).await?)
+            }
+            None => None,
+        };
+        let account = stream::Client::default();
+        let disconnect = account.disconnect().clone();
+        let client = Client {
+            server: self,
+            api: head.api,
+            version,
+            greeting_version: None,
+            account,
+            failed_batches: Default::default(),
+            leaders: Default::default(),
+            address,
+            connection: connection.ok_or_else(malformed)?,
+            is_forwarded: true,
+            caller,
+        };
+        let answering =
+            dispatch(head, client, client_id, content).await.map_err(|_| malformed())?;
+        let response = tokio::select! {
+            response = answering => response.map_err(|_| malformed())?,
+            () = disconnect.cancelled() => {
+                let text = "the token is no longer valid, \
+                            or the node needs the memory of the response";
+                return Err(AccessError::InvalidToken(text.to_owned()).into());
+            }
+        };
+        Ok(ServeKafkaResponse { response: response.unwrap_or_default().concat().into() })
+    }
+}

@@ -1,0 +1,189 @@
+//! DeleteRecords and DescribeLogDirs: the beginning and the size of partitions.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use quipu_api::Error;
+use quipu_api::convert::OffsetSpec;
+use quipu_api::log::offsets::look_up;
+use quipu_api::tasks::join_limited;
+use quipu_api::topic::{self, describe};
+use quipu_engine::cluster::command::{Node, topic_of};
+use quipu_engine::partition::Handle;
+use quipu_protocol::proto::v1::DeleteRecordsRequest as ApiRequest;
+
+use super::client::Client;
+use super::connection::Head;
+use super::error::{self, NONE, STORAGE_ERROR};
+use super::messages::admin::{
+    DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest,
+    DeleteRecordsResponse, DeleteRecordsTopicResult, DescribeLogDirsPartition,
+    DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult, DescribeLogDirsTopic,
+};
+use super::partition_of;
+
+/// The offset that stands for the high watermark.
+const ALL: i64 = -1;
+/// Maximum number of partitions whose records are deleted concurrently.
+const AT_ONCE_MAX: usize = 32;
+/// Time limit for the directory of another node.
+const DIRS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a DeleteRecords request.
+pub(super) async fn delete_records(
+    client: Client,
+    request: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
+    let context = &client.server.context;
+    let timeout_ms = request.timeout_ms;
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let name = topic.name;
+        let access = ApiRequest { name: name.clone(), ..ApiRequest::default() };
+        let allowed = client.check(&access).await.map_err(|error| error::code(context, &error));
+        let one = async |partition: DeleteRecordsPartition| {
+            let partition_index = partition.partition_index;
+            let deleted = match allowed {
+                Err(code) => Err(code),
+                Ok(()) => {
+                    let deleted = delete_before(&client, &name, partition, timeout_ms).await;
+                    deleted.map_err(|error| error::code(context, &error))
+                }
+            };
+            DeleteRecordsPartitionResult {
+                partition_index,
+                low_watermark: deleted.map_or(-1, |log_start| log_start as i64),
+                error_code: deleted.err().unwrap_or(NONE),
+            }
+        };
+        let partitions = join_limited(AT_ONCE_MAX, topic.partitions.into_iter().map(one)).await;
+        topics.push(DeleteRecordsTopicResult { name, partitions });
+    }
+    DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
+}
+
+/// Deletes the records of a partition before an offset. Returns the new log start.
+async fn delete_before(
+    client: &Client,
+    topic: &str,
+    partition: DeleteRecordsPartition,
+    timeout_ms: i32,
+) -> Result<u64, Error> {
+    let context = &client.server.context;
+    let DeleteRecordsPartition { partition_index, offset } = partition;
+    let mut request = ApiRequest {
+        name: topic.to_owned(),
+        partition: partition_of(partition_index),
+        ..ApiRequest::default()
+    };
+    if offset < ALL {
+        return Err(Error::field(topic::BEFORE_OFFSET, "at least 0, or -1"));
+    }
+    // The empty topic id means that only the name selects the topic.
+    let target = context.target(topic, "", request.partition).await?;
+    request.topic_id = target.topic_id.to_string();
+    let ends = vec![(OffsetSpec::Latest, target)];
+    let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
+    let end = ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+    request.before_offset = match u64::try_from(offset) {
+        // The offset is after the end of the log. The leader refuses it, unless the log has grown.
+        Ok(offset) if offset > end.acknowledged_end => offset,
+        // Clients can name the end after an open transaction. The records of that transaction stay.
+        Ok(offset) => offset.min(end.high_watermark),
+        // The offset is `ALL`.
+        Err(_) => end.high_watermark,
+    };
+    assert!(
+        offset == ALL || request.before_offset <= offset.unsigned_abs(),
+        "records before {} would be deleted, but the client has named the offset {offset}",
+        request.before_offset
+    );
+    let delete = |request| describe::delete_records(context, request, client.call(timeout_ms));
+    let deleted = client.change(request, delete).await?;
+    Ok(deleted.log_start_offset)
+}
+
+/// Serves a DescribeLogDirs request: the partitions of a node, in its one data directory. Nodes
+/// with the same address are one broker with several directories.
+pub(super) async fn describe_dirs(
+    client: Client,
+    request: DescribeLogDirsRequest,
+    head: Head,
+) -> DescribeLogDirsResponse {
+    let mut results = vec![describe_dir(&client, &request)];
+    if client.is_anywhere() {
+        let node = client.server.context.node();
+        let own = node.client_address(node.id());
+        let state = node.state();
+        let others = state.nodes().filter(|other| Some(&other.address) == own.as_ref());
+        for other in others.map(Node::node_id).filter(|other| *other != node.id()) {
+            let found: DescribeLogDirsResponse =
+                client.ask(other, head, &request, DIRS_TIMEOUT).await.unwrap_or_default();
+            results.extend(found.results);
+        }
+    }
+    DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() }
+}
+
+/// Describes the data directory of this node: its free space, and the size of each requested
+/// replica that the client may see. A request without a list of topics selects all replicas.
+fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLogDirsResult {
+    let node = client.server.context.node();
+    let state = node.state();
+    let wanted: Option<HashSet<(&str, i32)>> = request.topics.as_ref().map(|topics| {
+        let pairs = topics.iter().flat_map(|wanted| {
+            wanted.partitions.iter().map(|partition| (wanted.topic.as_str(), *partition))
+        });
+        pairs.collect()
+    });
+    let view = client.view();
+    let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
+    for handle in node.registry().handles() {
+        let Some((topic, partition)) = topic_of(handle.log()) else { continue };
+        let Some(topic) = state.topic(topic) else { continue };
+        if !view.has_topic(&topic.name) {
+            // The client may not see this topic.
+            continue;
+        }
+        let partition_index = partition as i32;
+        if let Some(wanted) = &wanted
+            && !wanted.contains(&(&*topic.name, partition_index))
+        {
+            continue;
+        }
+        let partition_size = size_of(&handle) as i64;
+        let found = DescribeLogDirsPartition {
+            partition_index,
+            partition_size,
+            ..DescribeLogDirsPartition::default()
+        };
+        topics.entry(topic.name.clone()).or_default().push(found);
+    }
+    let topics = topics.into_iter();
+    let dir = node.dir();
+    let free_bytes = dir.free_bytes();
+    let root = dir.root().display();
+    // Nodes with the same address are one broker for the client, and their directories can have the
+    // same path. The id of the node tells them apart.
+    let log_dir = if node.shares_address() {
+        format!("node {}: {root}", node.id())
+    } else {
+        root.to_string()
+    };
+    DescribeLogDirsResult {
+        error_code: if free_bytes.is_ok() { NONE } else { STORAGE_ERROR },
+        log_dir,
+        topics: topics
+            .map(|(name, partitions)| DescribeLogDirsTopic { name, partitions })
+            .collect(),
+        usable_bytes: free_bytes.map_or(-1, |bytes| bytes as i64),
+        ..DescribeLogDirsResult::default()
+    }
+}
+
+/// Returns the disk space of a partition in bytes.
+fn size_of(handle: &Handle) -> u64 {
+    let reader = handle.reader();
+    let compacted: u64 = reader.compacted_files().iter().map(|file| file.bytes()).sum();
+    compacted + reader.segments().iter().map(|segment| segment.allocated_bytes()).sum::<u64>()
+}

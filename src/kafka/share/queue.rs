@@ -1,0 +1,271 @@
+//! The queue behind a share group, and its settings under Kafka's names.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use quipu_api::convert::check_group_name;
+use quipu_api::group::{admin, subscribe};
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::Rejection;
+use quipu_engine::cluster::command::CommandKind;
+use quipu_engine::group::{AlterGroup, CreateGroup, Group, Mode, Start, StartOffset};
+use quipu_engine::partition::FAILURES_MAX;
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::v1::offset_spec::Spec;
+use quipu_protocol::proto::v1::{self as api, LogBoundary};
+use quipu_protocol::types::now_ms;
+use uuid::Uuid;
+
+use super::call_to_leaders;
+use crate::client::Client;
+use crate::error::{GROUP_ID_NOT_FOUND, INVALID_CONFIG, INVALID_GROUP_ID, Refusal};
+
+const OFFSET_RESET: &str = "share.auto.offset.reset";
+const ATTEMPTS: &str = "share.delivery.count.limit";
+const LEASE: &str = "share.record.lock.duration.ms";
+pub(super) const HEARTBEAT_INTERVAL: Number =
+    Number { name: "share.heartbeat.interval.ms", default: 2_000, allowed: 100..=15_000 };
+pub(super) const SESSION_TIMEOUT: Number =
+    Number { name: "share.session.timeout.ms", default: 45_000, allowed: 20_000..=3_600_000 };
+/// Kafka's default for [`ATTEMPTS`].
+const ATTEMPTS_DEFAULT: u32 = 5;
+const ISOLATION: &str = "share.isolation.level";
+
+/// A setting whose value is a number.
+pub(super) struct Number {
+    name: &'static str,
+    default: u64,
+    allowed: RangeInclusive<u64>,
+}
+
+impl Number {
+    /// Returns the value of the setting for a queue, or the default.
+    pub(super) fn of(&self, queue: &Group) -> u64 {
+        let stored = queue.kafka_settings.get(self.name);
+        stored.and_then(|value| value.parse().ok()).unwrap_or(self.default)
+    }
+}
+
+/// Finds the queue of a share group in the newest metadata.
+pub(super) async fn find(client: &Client, name: &str) -> Result<Arc<Group>, Refusal> {
+    check_group_name(name).map_err(|error| Refusal::new(INVALID_GROUP_ID, error.to_string()))?;
+    let found = admin::find(&client.server.context, name).await;
+    let (_, group) = found.map_err(|error| client.group_refusal(&error))?;
+    if !group.mode().is_queue() {
+        let text = format!(
+            "group {name:?} is a consumer group, so it cannot be a share group; use another name"
+        );
+        return Err(Refusal::new(GROUP_ID_NOT_FOUND, text));
+    }
+    Ok(group)
+}
+
+/// Like [`find`], but first creates a queue without topics if no group has the name.
+pub(super) async fn find_or_create(client: &Client, name: &str) -> Result<Arc<Group>, Refusal> {
+    let context = &client.server.context;
+    if check_group_name(name).is_ok() && context.node().state().groups().named(name).is_none() {
+        let group = Group {
+            id: Uuid::new_v4().into(),
+            name: name.to_owned(),
+            mode: Mode::Queue.into(),
+            start: Start { offset: Some(StartOffset::Latest(true)) },
+            failures_max: ATTEMPTS_DEFAULT,
+            is_share_group: true,
+            ..Group::default()
+        };
+        let logged = api::CreateGroupRequest {
+            name: name.to_owned(),
+            mode: api::GroupMode::Queue.into(),
+            max_attempts: ATTEMPTS_DEFAULT,
+            ..Default::default()
+        };
+        let create = CommandKind::CreateGroup(CreateGroup { group });
+        match client.change(logged, |_| context.propose(create)).await {
+            // Another member was faster.
+            Ok(_) | Err(Error::Metadata(Rejection::GroupExists(_))) => {}
+            Err(error) => return Err(client.group_refusal(&error)),
+        }
+    }
+    find(client, name).await
+}
+
+/// Adds a topic to a queue, unless the queue reads the topic already.
+pub(super) async fn add_topic(client: &Client, queue: &Group, topic: &str) -> Result<(), Refusal> {
+    if queue.entry_for(topic).is_some() {
+        return Ok(());
+    }
+    let start = queue.kafka_settings.get(OFFSET_RESET).and_then(|value| parse_start(value));
+    let spec = Some(start.unwrap_or(Spec::Boundary(LogBoundary::Latest.into())));
+    let request = api::SubscribeRequest {
+        group: queue.name.clone(),
+        topic: topic.to_owned(),
+        start: Some(api::OffsetSpec { spec, allow_future_time: true }),
+        ..Default::default()
+    };
+    let context = &client.server.context;
+    let add = |request| {
+        subscribe::subscribe(context, client.caller.as_deref(), request, call_to_leaders(0))
+    };
+    client.change(request, add).await.map(drop).map_err(|error| client.group_refusal(&error))
+}
+
+/// Returns the duration of a lease in the share group `name`, in milliseconds.
+pub(super) fn lease_ms(client: &Client, name: &str) -> u64 {
+    let state = client.server.context.node().state();
+    let stored = state.groups().named(name).and_then(|queue| queue.kafka_settings.get(LEASE));
+    stored.and_then(|value| value.parse().ok()).unwrap_or(default_lease_ms(client))
+}
+
+fn default_lease_ms(client: &Client) -> u64 {
+    client.server.config.share_lease.as_millis() as u64
+}
+
+/// Returns the settings of a group: each name, its value, and true if the value is not the default.
+pub(crate) async fn settings(
+    client: &Client,
+    name: &str,
+) -> Result<Vec<(&'static str, String, bool)>, Error> {
+    client.may_describe(Permission::Group, name).await?;
+    let state = client.server.context.state(Freshness::Linearizable).await?;
+    let queue = state.groups().named(name).filter(|group| group.mode().is_queue());
+    let attempts = match queue.map(|queue| queue.failures_max) {
+        None => ATTEMPTS_DEFAULT,
+        Some(0) => FAILURES_MAX,
+        Some(attempts) => attempts,
+    };
+    let mut shown = vec![(ATTEMPTS, attempts.to_string(), attempts != ATTEMPTS_DEFAULT)];
+    for (name, default) in [
+        (OFFSET_RESET, "latest".to_owned()),
+        (ISOLATION, "read_committed".to_owned()),
+        (LEASE, default_lease_ms(client).to_string()),
+        (HEARTBEAT_INTERVAL.name, HEARTBEAT_INTERVAL.default.to_string()),
+        (SESSION_TIMEOUT.name, SESSION_TIMEOUT.default.to_string()),
+    ] {
+        let stored = queue.and_then(|queue| queue.kafka_settings.get(name));
+        shown.push((name, stored.cloned().unwrap_or(default), stored.is_some()));
+    }
+    Ok(shown)
+}
+
+/// Changes the settings of a group. A value of `None` restores the default. Tools do this before
+/// the first member joins, so this can create the queue.
+pub(crate) async fn alter_settings(
+    client: &Client,
+    name: &str,
+    changes: Vec<(String, Option<String>)>,
+    validate_only: bool,
+) -> Result<(), Refusal> {
+    client.may(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
+    let mut kafka_settings = BTreeMap::new();
+    let mut failures_max = None;
+    for (key, value) in changes {
+        check_setting(&key, value.as_deref())?;
+        if key == ATTEMPTS {
+            failures_max =
+                Some(value.and_then(|value| value.parse().ok()).unwrap_or(ATTEMPTS_DEFAULT));
+        } else {
+            kafka_settings.insert(key, value.unwrap_or_default());
+        }
+    }
+    if validate_only || (kafka_settings.is_empty() && failures_max.is_none()) {
+        return Ok(());
+    }
+    let id = find_or_create(client, name).await?.id;
+    let logged = api::AlterGroupRequest {
+        group: name.to_owned(),
+        max_attempts: failures_max,
+        ..Default::default()
+    };
+    let alter = CommandKind::AlterGroup(AlterGroup {
+        id,
+        failures_max,
+        kafka_settings,
+        ..AlterGroup::default()
+    });
+    let altered = client.change(logged, |_| client.server.context.propose(alter)).await;
+    altered.map(drop).map_err(|error| client.refusal(&error))
+}
+
+/// Fails unless Quipu supports a setting with this value. `None` stands for the default.
+fn check_setting(key: &str, value: Option<&str>) -> Result<(), Refusal> {
+    let refuse =
+        |expected: &str| Err(Refusal::new(INVALID_CONFIG, format!("{key} must be {expected}")));
+    let allowed = match key {
+        OFFSET_RESET if value.is_some_and(|value| parse_start(value).is_none()) => {
+            return refuse("latest, earliest, or like by_duration:PT12H");
+        }
+        ISOLATION if value.is_some_and(|value| value != "read_committed") => {
+            return refuse("read_committed, because workers get only committed records");
+        }
+        OFFSET_RESET | ISOLATION => return Ok(()),
+        ATTEMPTS => 1..=1_000,
+        LEASE => 1_000..=12 * 60 * 60 * 1_000,
+        _ if key == HEARTBEAT_INTERVAL.name => HEARTBEAT_INTERVAL.allowed,
+        _ if key == SESSION_TIMEOUT.name => SESSION_TIMEOUT.allowed,
+        _ => {
+            return refuse(
+                "a setting that `kafka-configs.sh --describe --all` shows for the group",
+            );
+        }
+    };
+    let Some(value) = value else { return Ok(()) };
+    match value.parse::<u64>() {
+        Ok(number) if allowed.contains(&number) => Ok(()),
+        _ => refuse(&format!("{} to {}", allowed.start(), allowed.end())),
+    }
+}
+
+/// Parses a value of [`OFFSET_RESET`].
+fn parse_start(value: &str) -> Option<Spec> {
+    match value {
+        "earliest" => Some(Spec::Boundary(LogBoundary::Earliest.into())),
+        "latest" => Some(Spec::Boundary(LogBoundary::Latest.into())),
+        _ => {
+            let age_ms = parse_duration_ms(value.strip_prefix("by_duration:")?)?;
+            Some(Spec::TimeMs(now_ms().saturating_sub(age_ms).max(0)))
+        }
+    }
+}
+
+/// Parses a duration of ISO 8601 with whole days, hours, minutes and seconds, like `P1DT12H`.
+fn parse_duration_ms(text: &str) -> Option<i64> {
+    if text.len() > 64 {
+        return None;
+    }
+    if !text.ends_with(['D', 'H', 'M', 'S']) {
+        // `P` and `PT` have no number with a unit, and would count as zero.
+        return None;
+    }
+    let rest = text.strip_prefix('P')?;
+    let (days, time) = rest.split_once('T').unwrap_or((rest, ""));
+    let mut total_ms = 0_i64;
+    for (mut rest, units) in
+        [(days, &[('D', 86_400)][..]), (time, &[('H', 3_600), ('M', 60), ('S', 1)])]
+    {
+        for (unit, seconds) in units {
+            if let Some((number, after)) = rest.split_once(*unit) {
+                total_ms += i64::from(number.parse::<u32>().ok()?) * seconds * 1_000;
+                rest = after;
+            }
+        }
+        if !rest.is_empty() {
+            return None;
+        }
+    }
+    Some(total_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_the_form_of_iso_8601() {
+        assert_eq!(parse_duration_ms("P1DT1H1M1S"), Some(90_061_000));
+        assert_eq!(parse_duration_ms("PT5M"), Some(300_000));
+        for invalid in ["", "P", "PT", "P5M", "PT-1S", "PT1S1H", "1h"] {
+            assert_eq!(parse_duration_ms(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,703 @@
+//! Copies the partitions of other clusters' topics that this node leads.
+//!
+//! Each copy reads the log of the origin from its leader there, and appends the entries to its own
+//! log.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
+use quipu_api::limits::rate::RateLimit;
+use quipu_api::peer::Backoff;
+use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error};
+use quipu_client::{self as client, Client};
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
+use quipu_engine::partition::{
+    CommitCheck, CopyError, CopyStart, Handle, InterruptedTransactions, LogEnd, OriginPosition,
+    RequestError, decode_entry,
+};
+use quipu_engine::storage;
+use quipu_protocol::proto::v1::{
+    self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
+};
+use quipu_protocol::types::LogId;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+use super::partner::Partner;
+use super::wait_for_change;
+
+/// Pauses after failed attempts. Each is twice as long as the one before.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Pause after a difference between the logs was found, which takes many requests.
+const DIVERGED_PAUSE: Duration = Duration::from_secs(15);
+/// Maximum number of messages that are not committed yet.
+const IN_FLIGHT_MAX: usize = 64;
+/// Time limit for committing copied entries. Then the stream is closed, so that its unread data
+/// does not delay other partitions.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of streams of a connection. Servers limit it to 1,000.
+const COPIES_PER_CLIENT: usize = 500;
+
+type Responses = BoxStream<'static, Result<PullResponse, client::Error>>;
+
+/// A partition to copy.
+struct Job {
+    link: Link,
+    handle: Handle,
+    /// Name and id of the topic in the origin.
+    topic: String,
+    topic_id: Uuid,
+    partition: u32,
+    role_version: u64,
+}
+
+/// Runs a copy for each mirrored partition that this node leads.
+pub struct CopyTasks {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    /// The limits by link.
+    limits: HashMap<String, Arc<RateLimit>>,
+    running: HashMap<LogId, RunningCopy>,
+    set: JoinSet<()>,
+}
+
+struct RunningCopy {
+    link: Link,
+    topic_id: Uuid,
+    role_version: u64,
+    client: Client,
+    task: AbortHandle,
+}
+
+impl RunningCopy {
+    /// Returns true if the copy uses the current addresses and credentials of this link.
+    fn is_for(&self, link: &Link) -> bool {
+        Partner::of(&self.link) == Partner::of(link)
+    }
+}
+
+impl Task for CopyTasks {
+    const NAME: &'static str = "link_copies";
+    const EFFECT: &'static str = "the link copies no records";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        self.states.mark_unchanged();
+        self.adjust()
+    }
+
+    async fn wait(&mut self) {
+        wait_for_change(&mut self.states).await;
+    }
+}
+
+impl CopyTasks {
+    pub fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            limits: HashMap::new(),
+            running: HashMap::new(),
+            set: JoinSet::new(),
+        }
+    }
+
+    /// Starts the missing copies, and ends those of partitions that this node no longer leads.
+    fn adjust(&mut self) -> Result<(), Failures> {
+        let jobs = self.jobs();
+        let copies = self.context.copies();
+        self.running.retain(|log, running| {
+            let is_wanted = jobs.get(log).is_some_and(|job| {
+                // The other cluster can have replaced the topic, which changes its id.
+                running.is_for(&job.link)
+                    && job.topic_id == running.topic_id
+                    && job.role_version == running.role_version
+            });
+            if !is_wanted {
+                running.task.abort();
+                copies.end(*log);
+            }
+            is_wanted
+        });
+        while self.set.try_join_next().is_some() {}
+        self.set_limits(&jobs);
+        let mut failures = Failures::default();
+        for (log, job) in jobs {
+            if self.running.contains_key(&log) {
+                continue;
+            }
+            let client = match self.client(&job.link) {
+                Ok(client) => client,
+                Err(error) => {
+                    failures.add(format!("link {}", job.link.name), error);
+                    continue;
+                }
+            };
+            let Some(limit) = self.limits.get(&job.link.name).cloned() else {
+                // The link was deleted a moment ago.
+                continue;
+            };
+            self.context.copies().start(log, &job.link.name);
+            let link = job.link.clone();
+            let topic_id = job.topic_id;
+            let role_version = job.role_version;
+            let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };
+            let task = self.set.spawn(self.context.runner().guard(Self::NAME, copy.run()));
+            self.running.insert(log, RunningCopy { link, topic_id, role_version, client, task });
+        }
+        failures.into_result()
+    }
+
+    /// Gives this node its share of each link's limit: the share of the partitions that it copies.
+    fn set_limits(&mut self, jobs: &HashMap<LogId, Job>) {
+        let state = self.context.node().state();
+        self.limits.retain(|link, _| state.link(link).is_some());
+        for link in state.links() {
+            let all: usize = state
+                .linked_topics()
+                .filter(|topic| state.link_of(topic) == Some(link))
+                .map(|topic| topic.partitions.len())
+                .sum();
+            let own = jobs.values().filter(|job| job.link.name == link.name).count();
+            let share = link.rate_bytes.saturating_mul(own as u64) / all.max(1) as u64;
+            // A share of 0 would mean no limit.
+            let share = share.max(u64::from(link.rate_bytes > 0));
+            self.limits.entry(link.name.clone()).or_default().set(share);
+        }
+    }
+
+    /// Returns the partitions that this node has to copy: those that it leads, unless their link is
+    /// paused.
+    fn jobs(&self) -> HashMap<LogId, Job> {
+        let state = self.context.node().state();
+        if state.links().len() == 0 {
+            return HashMap::new();
+        }
+        let mut jobs = HashMap::new();
+        for (log, _) in state.linked_topics().flat_map(Topic::logs) {
+            let Some(handle) = self.context.node().replica(log) else { continue };
+            if !handle.is_leader() {
+                continue;
+            }
+            let Some((id, partition)) = topic_of(log) else { continue };
+            let Some(topic) = state.topic(id) else { continue };
+            let Some(origin) = topic.origin() else { continue };
+            let Some(link) = state.link_of(topic) else { continue };
+            if link.is_paused {
+                continue;
+            }
+            let job = Job {
+                link: link.clone(),
+                handle,
+                topic: link.original_name(&topic.name).to_owned(),
+                topic_id: origin.remote.topic.uuid(),
+                partition,
+                role_version: topic.role.version,
+            };
+            jobs.insert(log, job);
+        }
+        jobs
+    }
+
+    /// Returns a client with a free stream.
+    fn client(&self, link: &Link) -> Result<Client, client::Error> {
+        let mut used: HashMap<usize, (usize, &Client)> = HashMap::new();
+        for running in self.running.values().filter(|running| running.is_for(link)) {
+            used.entry(running.client.id()).or_insert((0, &running.client)).0 += 1;
+        }
+        match used.into_values().find(|(copies, _)| *copies < COPIES_PER_CLIENT) {
+            Some((_, client)) => Ok(client.clone()),
+            None => Partner::of(link).connect(),
+        }
+    }
+}
+
+/// Reason for which a copy was interrupted.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Origin(#[from] client::Error),
+    #[error(transparent)]
+    Partition(#[from] RequestError),
+    #[error(transparent)]
+    Data(#[from] CopyError),
+    #[error("copied records were not committed in time: a majority of the replicas is down")]
+    NotCommitted,
+    #[error("cannot read the local log: {0}")]
+    Log(#[from] storage::Error),
+    #[error("the origin closed the stream")]
+    Closed,
+    #[error("cannot note that records are missing: {0}")]
+    Metadata(#[from] Error),
+    #[error(
+        "the other cluster has taken over without the records of partition {partition} from \
+         offset {from} on, which are only here; save them with `quipu consume {topic} --partition \
+         {partition} --from {from} --until-end -o json > saved.json`, store them there with \
+         `quipu produce {topic} --input json < saved.json`, then run here `quipu topic delete \
+         {topic}` and `quipu link alter {link} --copy-again {topic}`"
+    )]
+    Diverged { from: u64, topic: String, partition: u32, link: String },
+    #[error(
+        "cannot confirm that the other cluster has the records of partition {partition} from \
+         offset {from} on, because the topic is compacted; save them with `quipu consume {topic} \
+         --partition {partition} --from {from} --until-end -o json > saved.json`, and store there \
+         only what is missing: an old record would replace a newer value of its key; then run \
+         here `quipu topic delete {topic}` and `quipu link alter {link} --copy-again {topic}`"
+    )]
+    NotComparable { from: u64, topic: String, partition: u32, link: String },
+    #[error("the new leader of the origin has entries that the former leader had deleted")]
+    NotDeleted,
+}
+
+impl Failure {
+    /// Returns the state of the partition.
+    fn state(&self) -> MirrorState {
+        match self {
+            Self::Origin(error) => match error.reason() {
+                ErrorReason::Diverged => MirrorState::Diverged,
+                ErrorReason::UnknownTopic | ErrorReason::UnknownTopicId => {
+                    MirrorState::OriginDeleted
+                }
+                ErrorReason::DataLoss => MirrorState::Damaged,
+                _ => MirrorState::Connecting,
+            },
+            Self::Partition(RequestError::DiskFull) => MirrorState::TargetFull,
+            Self::Data(CopyError::Damaged(_)) | Self::Log(_) => MirrorState::Damaged,
+            Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
+                MirrorState::Incompatible
+            }
+            Self::Diverged { .. } | Self::NotComparable { .. } => MirrorState::Diverged,
+            Self::Partition(_)
+            | Self::NotCommitted
+            | Self::Closed
+            | Self::NotDeleted
+            | Self::Metadata(_) => MirrorState::Connecting,
+        }
+    }
+
+    /// Converts the failure to the error that the status of the copy shows in the API.
+    fn detail(&self) -> ErrorDetail {
+        let reason = match self {
+            Self::Origin(error) => error.reason(),
+            Self::Partition(error) => Error::from(error.clone()).detail().reason(),
+            Self::Metadata(error) => error.detail().reason(),
+            Self::Diverged { .. } | Self::NotComparable { .. } => ErrorReason::Diverged,
+            Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed | Self::NotDeleted => {
+                ErrorReason::Unspecified
+            }
+        };
+        ErrorDetail {
+            code: reason.handling().code.into(),
+            reason: reason.into(),
+            message: self.to_string(),
+            ..ErrorDetail::default()
+        }
+    }
+}
+
+/// The copy of one partition.
+struct Copy {
+    context: Context,
+    client: Client,
+    job: Job,
+    limit: Arc<RateLimit>,
+}
+
+impl Copy {
+    /// Copies the partition. After a failure, continues at the end of the local log.
+    async fn run(self) {
+        let log = self.job.handle.log();
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        loop {
+            let started = Instant::now();
+            let Err(failure) = self.copy().await;
+            if started.elapsed() > PAUSE_MAX {
+                backoff.reset();
+            }
+            // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
+            tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
+            let failed = (failure.state(), failure.detail());
+            let is_lasting =
+                matches!(failure, Failure::Diverged { .. } | Failure::NotComparable { .. });
+            self.context.copies().update(log, |status| {
+                status.is_open = false;
+                status.failure = Some(failed);
+            });
+            sleep(if is_lasting { DIVERGED_PAUSE } else { backoff.next_pause() }).await;
+        }
+    }
+
+    /// Requests the entries after those of the partition. Also returns the position that they
+    /// follow, unless the copy starts with a state. `log_end` is the end of the records in the
+    /// partition.
+    async fn open(&self, log_end: u64) -> Result<(Responses, Option<OriginPosition>), Failure> {
+        let origin = log_of(self.job.topic_id.into(), self.job.partition);
+        let position = self.job.handle.origin_position().await?;
+        // The partition can have copied another log before.
+        let position = position.filter(|position| position.log == origin);
+        let end = match position {
+            // The partition has records, but has not copied them from this log, for example as a
+            // former owner. The origin must confirm that its log continues these records.
+            None if log_end > 0 => Some(self.end_at(log_end).await?),
+            _ => None,
+        };
+        if end.is_some()
+            && let Some(from) = self.first_lost_commit(log_end).await?
+        {
+            return Err(self.diverged(from));
+        }
+        let deleted_before = match position {
+            Some(_) => self.job.handle.copied_deletions().await?,
+            None => 0,
+        };
+        let request = PullRequest { deleted_before, ..self.request(position, end) };
+        let opened = self.client.pull(request).await;
+        let reason = opened.as_ref().err().map(client::Error::reason);
+        let only_here_from = match reason {
+            Some(ErrorReason::Diverged) if position.is_none() => {
+                let common_end = self.first_difference(log_end).await?;
+                Some(self.first_lost_commit(common_end).await?.unwrap_or(common_end))
+            }
+            // The other cluster has taken over before it knew of this partition.
+            Some(ErrorReason::UnknownPartition) if position.is_none() && log_end > 0 => {
+                Some(self.job.handle.log_start())
+            }
+            _ => None,
+        };
+        if let Some(from) = only_here_from {
+            return Err(self.diverged(from));
+        }
+        let responses = opened?;
+        self.note_contact(position, None);
+        Ok((responses, position))
+    }
+
+    /// Copies entries until an error.
+    async fn copy(&self) -> Result<Infallible, Failure> {
+        let log_end = self.job.handle.reader().log_end_offset();
+        let (mut responses, mut position) = self.open(log_end).await?;
+        let mut state = BytesMut::new();
+        let mut in_flight = FuturesOrdered::new();
+        loop {
+            let limit = if in_flight.is_empty() { Duration::MAX } else { COMMIT_TIMEOUT };
+            let response = tokio::select! {
+                biased;
+                Some(copied) = in_flight.next() => {
+                    self.note_copied(copied?);
+                    continue;
+                }
+                response = responses.next(), if in_flight.len() < IN_FLIGHT_MAX => {
+                    response.ok_or(Failure::Closed)??
+                }
+                () = sleep(limit) => return Err(Failure::NotCommitted),
+            };
+            let received_bytes = self.note_contact(None, Some(&response));
+            let pause = self.limit.add(received_bytes);
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            if let Some(piece) = response.start {
+                state.extend_from_slice(&piece.state);
+                if !piece.is_complete {
+                    continue;
+                }
+                // The start must follow all entries before it.
+                while let Some(copied) = in_flight.next().await {
+                    self.note_copied(copied?);
+                }
+                let common_end = position.map_or(log_end, |position| position.tip.end_offset);
+                let mut start = self.decode_start(&piece, state.split().freeze(), common_end)?;
+                let interrupted = self.find_interrupted(position, piece.log_start_offset).await?;
+                if let Some(offsets) = interrupted.offsets() {
+                    // The unread data of this stream could block another one on its connection.
+                    drop(responses);
+                    start.committed = self.find_committed(interrupted, offsets).await?;
+                    self.start(start, position, piece.log_start_offset).await?;
+                    (responses, position) = self.open(log_end).await?;
+                    continue;
+                }
+                position = Some(self.start(start, position, piece.log_start_offset).await?);
+            }
+            if response.entries.is_empty() {
+                continue;
+            }
+            let entries: Vec<_> = response
+                .entries
+                .into_iter()
+                .map(|entry| decode_entry(&entry.header, entry.payload))
+                .collect::<Result<_, _>>()?;
+            let after = position.ok_or_else(|| {
+                CopyError::Damaged("entries arrived before the state that they follow".to_owned())
+            })?;
+            let next = entries.last().map_or(after, |last| after.at(&last.header));
+            let submitted = timeout(COMMIT_TIMEOUT, self.job.handle.copy(after, entries)).await;
+            let copied = submitted.map_err(|_| Failure::NotCommitted)??;
+            in_flight.push_back(async move { copied.await.map(|()| next) });
+            position = Some(next);
+        }
+    }
+
+    /// Decodes a start from its last piece and the state of all pieces. `common_end` is the end of
+    /// the records that the local log has before the start.
+    fn decode_start(
+        &self,
+        piece: &PullStart,
+        state: Bytes,
+        common_end: u64,
+    ) -> Result<CopyStart, CopyError> {
+        let start = CopyStart::new(position_of(piece)?, state);
+        CopyStart { role_version: self.job.role_version, common_end, ..start }.check()
+    }
+
+    /// Appends a start to a copy at the position `before`, and returns the new position.
+    async fn start(
+        &self,
+        start: CopyStart,
+        before: Option<OriginPosition>,
+        origin_log_start: u64,
+    ) -> Result<OriginPosition, Failure> {
+        let position = start.position;
+        // A start in the middle of a copy skips the records that the origin has deleted before they
+        // were copied. The gap is recorded before the start, so that no consumer skips it silently.
+        let start_offset = position.tip.end_offset;
+        let first_offset = before.map_or(start_offset, |before| before.tip.end_offset);
+        let end_offset = start_offset.min(origin_log_start);
+        let missed = end_offset.saturating_sub(first_offset);
+        if missed > 0 {
+            let (topic, partition) = topic_of(self.job.handle.log()).expect("a copy has a topic");
+            let gap =
+                Gap { topic, partition, first_offset, end_offset, records: missed, time_ms: 0 };
+            self.context.propose(CommandKind::NoteGap(gap)).await?;
+        }
+        self.job.handle.start_copy(start).await?;
+        if missed > 0 {
+            tracing::error!(
+                link = self.job.link.name,
+                topic = self.job.topic,
+                partition = self.job.partition,
+                missed,
+                "the origin has deleted records before they were copied"
+            );
+            self.context.copies().count(&self.job.link.name, 0, missed);
+        }
+        self.note_copied(position);
+        Ok(position)
+    }
+
+    /// Returns the transactions that are open at `position`, after which the origin has deleted
+    /// entries. Ignores the records that retention has deleted in the origin.
+    async fn find_interrupted(
+        &self,
+        position: Option<OriginPosition>,
+        origin_log_start: u64,
+    ) -> Result<InterruptedTransactions, Failure> {
+        let Some(position) = position else { return Ok(InterruptedTransactions::default()) };
+        if position.is_after_records() {
+            // The start before the compacted records has ended all transactions.
+            return Ok(InterruptedTransactions::default());
+        }
+        let reader = self.job.handle.reader().clone();
+        if reader.log_end_offset() < position.tip.end_offset {
+            return Err(Failure::NotCommitted);
+        }
+        // The first open transaction begins at the high watermark.
+        let offset = self.job.handle.status().high_watermark.max(origin_log_start);
+        let read = spawn_blocking(move || InterruptedTransactions::find(&reader, offset));
+        Ok(read.await.expect("reading headers does not panic")?)
+    }
+
+    /// Reads the origin's compacted records at `offsets`, and returns the producers whose
+    /// interrupted transactions have committed.
+    ///
+    /// DURABILITY: the next start aborts all other transactions. So this function fails unless it
+    /// has seen all records, or else the copy would hide records that the origin still has.
+    async fn find_committed(
+        &self,
+        mut interrupted: InterruptedTransactions,
+        offsets: Range<u64>,
+    ) -> Result<Vec<u64>, Failure> {
+        let origin = log_of(self.job.topic_id.into(), self.job.partition);
+        let position = OriginPosition::after_records(origin, offsets.start);
+        let deleted_before = self.job.handle.copied_deletions().await?;
+        // With this end, the origin fails if it may have removed a tombstone of the transactions.
+        let end = LogEnd { offset: offsets.end, ..LogEnd::default() };
+        let request = PullRequest { deleted_before, ..self.request(Some(position), Some(end)) };
+        let mut responses = self.client.pull(request).await?;
+        let mut next_offset = offsets.start;
+        while next_offset < offsets.end {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            if let Some(piece) = response.start {
+                // The origin has no further records before its start.
+                next_offset = position_of(&piece)?.tip.end_offset;
+            }
+            for entry in response.entries {
+                let entry = decode_entry(&entry.header, entry.payload)?;
+                if !entry.header.is_compacted() {
+                    // The next attempt can copy the ends of the transactions from that leader.
+                    return Err(Failure::NotDeleted);
+                }
+                interrupted.note(&entry)?;
+                next_offset = entry.header.end_offset();
+            }
+        }
+        Ok(interrupted.into_committed())
+    }
+
+    /// Builds a request for the origin's log. The origin continues after `position` in its own log,
+    /// or else at `end`, the end of local records that were not copied from that log. Without both,
+    /// the origin sends its log from the start.
+    fn request(&self, position: Option<OriginPosition>, end: Option<LogEnd>) -> PullRequest {
+        PullRequest {
+            topic: self.job.topic.clone(),
+            topic_id: self.job.topic_id.to_string(),
+            partition: self.job.partition,
+            after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
+            end: end.map(|end| api::LogEnd {
+                offset: end.offset,
+                last_batch: end.last_batch,
+                log_id: self.job.handle.log().0.to_string(),
+            }),
+            // The offset before which the copy may lack tombstones. `open` sets it when it
+            // continues a copy.
+            deleted_before: 0,
+        }
+    }
+
+    /// Returns the end of the record batch with the last record before `offset`.
+    async fn end_at(&self, offset: u64) -> Result<LogEnd, Failure> {
+        let reader = self.job.handle.reader().clone();
+        let read = spawn_blocking(move || LogEnd::at(&reader, offset));
+        Ok(read.await.expect("reading a header does not panic")?)
+    }
+
+    /// Returns the first offset at which the local log, which ends at `log_end`, and that of the
+    /// origin have different records.
+    async fn first_difference(&self, log_end: u64) -> Result<u64, Failure> {
+        // Binary search: the origin refuses a request whose end is not part of its log.
+        let mut same = self.job.handle.reader().log_start_offset();
+        let mut different = log_end;
+        while same < different {
+            let middle = same + (different - same) / 2;
+            let end = self.end_at(middle + 1).await?;
+            let next = end.offset;
+            match self.client.pull(self.request(None, Some(end))).await {
+                Ok(_) => same = next,
+                Err(error) if error.reason() == ErrorReason::Diverged => different = middle,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(same)
+    }
+
+    /// Returns the first offset before `common_end` whose transaction is committed here, but
+    /// aborted in the origin. Waits until the origin has ended the transactions in question.
+    async fn first_lost_commit(&self, common_end: u64) -> Result<Option<u64>, Failure> {
+        let log_start = self.job.handle.log_start();
+        if common_end <= log_start {
+            return Ok(None);
+        }
+        let reader = self.job.handle.reader().clone();
+        let read = spawn_blocking(move || CommitCheck::committed_after(&reader, common_end));
+        let committed = read.await.expect("reading headers does not panic")?;
+        if committed.is_empty() {
+            return Ok(None);
+        }
+        let end = self.end_at(common_end).await?;
+        let opened = self.client.pull(self.request(None, Some(end))).await;
+        let reason = opened.as_ref().err().map(client::Error::reason);
+        if matches!(reason, Some(ErrorReason::Diverged | ErrorReason::UnknownPartition)) {
+            // The records differ, too, which the caller finds out with its own request.
+            return Ok(None);
+        }
+        let mut responses = opened?;
+        let mut state = BytesMut::new();
+        let position = loop {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            let Some(piece) = response.start else { continue };
+            state.extend_from_slice(&piece.state);
+            if piece.is_complete {
+                break OriginPosition::from_bytes(&piece.position);
+            }
+        };
+        if position.is_none_or(|position| position.tip.end_offset != common_end) {
+            // The origin has deleted the entries with the outcomes.
+            return Ok(None);
+        }
+        let mut check = CommitCheck::new(&state, &committed)?;
+        while !check.is_complete() {
+            let response = responses.next().await.ok_or(Failure::Closed)??;
+            if response.start.is_some() {
+                // The origin has deleted the next entries meanwhile.
+                break;
+            }
+            for entry in response.entries {
+                check.note(&decode_entry(&entry.header, entry.payload)?.header);
+            }
+        }
+        Ok(check.first_lost().map(|first| first.max(log_start)))
+    }
+
+    fn diverged(&self, from: u64) -> Failure {
+        let topic = self.job.topic.clone();
+        let partition = self.job.partition;
+        let link = self.job.link.name.clone();
+        let state = self.context.node().state();
+        let local = topic_of(self.job.handle.log()).and_then(|(id, _)| state.topic(id));
+        if local.is_some_and(Topic::is_compacted) {
+            // Compaction merges batches, so logs with the same history can look different.
+            return Failure::NotComparable { from, topic, partition, link };
+        }
+        Failure::Diverged { from, topic, partition, link }
+    }
+
+    fn note_copied(&self, position: OriginPosition) {
+        self.context.copies().update(self.job.handle.log(), |status| {
+            status.end_offset = position.tip.end_offset;
+            status.append_time_ms = position.tip.append_time_ms;
+        });
+    }
+
+    /// Notes in the status of the copy that the origin has answered. Returns the size of the
+    /// entries in the response.
+    fn note_contact(
+        &self,
+        position: Option<OriginPosition>,
+        response: Option<&PullResponse>,
+    ) -> u64 {
+        let size = |response: &PullResponse| {
+            response.entries.iter().map(|entry| entry.payload.len() as u64).sum()
+        };
+        let received_bytes = response.map_or(0, size);
+        self.context.copies().count(&self.job.link.name, received_bytes, 0);
+        self.context.copies().update(self.job.handle.log(), |status| {
+            status.failure = None;
+            status.is_open = true;
+            status.contact = std::time::Instant::now();
+            status.received_bytes += received_bytes;
+            if let Some(position) = position {
+                status.end_offset = position.tip.end_offset;
+                status.append_time_ms = position.tip.append_time_ms;
+            }
+            if let Some(response) = response {
+                // The response can have waited on the way, behind a limit or a slow line.
+                status.high_watermark = status.high_watermark.max(response.high_watermark);
+            }
+        });
+        received_bytes
+    }
+}
+
+/// Returns the position that the entries after a start follow.
+fn position_of(start: &PullStart) -> Result<OriginPosition, CopyError> {
+    OriginPosition::from_bytes(&start.position)
+        .ok_or_else(|| CopyError::Damaged("a position is invalid".to_owned()))
+}

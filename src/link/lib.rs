@@ -1,0 +1,435 @@
+//! Links: this cluster copies topics of other clusters, their origins, and topics move between
+//! clusters.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `rules` | the decisions of all other files, without I/O |
+//! | `partner` | the addresses of other clusters, and their answers |
+//! | `follow` | gives up topics that others took over; creates and changes copies of their topics |
+//! | `copy`, `rate_limit` | copies the partitions that this node leads |
+//! | `reports` | reports the copies to their origins, and measures what they lack |
+//! | `describe` | the state of a link, collected from all nodes |
+//! | `promote` | checks that topics can move to this cluster, and begins the move |
+//! | `hand_over` | the steps of a move, in both clusters |
+//! | `roles` | writes the roles of topics to the logs of their partitions |
+//! | `origin` | the other side: sends topics and logs to other clusters |
+//! | `progress` | the other side: knows what other clusters have copied and still need |
+//!
+//! The background tasks compare the desired state with the actual one at intervals, so a missed
+//! change is corrected soon. The leader of the metadata follows the other clusters and takes the
+//! steps of moves. Each node copies the partitions that it leads.
+
+#![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
+// Nothing fails in silence: a result is handled, or ignored with a stated reason.
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
+pub mod copy;
+pub mod describe;
+pub mod follow;
+pub mod hand_over;
+pub mod origin;
+mod partner;
+pub mod progress;
+pub mod promote;
+pub mod reports;
+pub mod roles;
+pub mod rules;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_api::access::View;
+use quipu_api::page::Page;
+use quipu_api::peer::RequestContext;
+use quipu_api::{Context, Error, Freshness, convert};
+use quipu_client::{Client, ClientConfig, Tls, Token};
+use quipu_engine::cluster::command::{CommandKind, Link, LinkAccess, RemoveLink, SetLink};
+use quipu_engine::cluster::{Rejection, State, next_tick};
+use quipu_engine::group::link_group_name;
+use quipu_engine::group::subscription::is_linked;
+use quipu_protocol::proto::v1::{self as api, ErrorReason, KeepRecordsRequest};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use self::follow::existing_topics;
+use self::partner::{Origin, client_config, connect, is_refusal, unreachable};
+use self::rules::{Counterpart, counterpart, selected};
+
+/// Interval at which the background tasks compare the desired state with the actual one.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a change of a link is repeated, because other requests change it at the same
+/// time.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for telling the origin of a deleted link.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Creates a link, after its origin has answered.
+pub async fn create(
+    context: &Context,
+    request: api::CreateLinkRequest,
+    _: RequestContext,
+) -> Result<api::CreateLinkResponse, Error> {
+    convert::check_name(&request.name)?;
+    check_patterns(&request.topics, &request.excluded_topics)?;
+    check_rename(&request.rename)?;
+    let access = checked_access(request.access)?;
+    let state = context.state(Freshness::Linearizable).await?;
+    if state.link(&request.name).is_some() {
+        return Err(Rejection::LinkExists(request.name).into());
+    }
+    let origin = Origin::describe(&request.servers, access.as_ref()).await?;
+    if access.is_some() {
+        check_user(context, &request.servers, access.as_ref()).await?;
+    }
+    let mut link = Link {
+        name: request.name,
+        cluster: other_cluster(context, &origin)?.into(),
+        servers: Vec::new(),
+        given_servers: request.servers,
+        deleted_topics: Vec::new(),
+        topics: request.topics,
+        excluded_topics: request.excluded_topics,
+        is_paused: false,
+        hand_overs: Vec::new(),
+        groups: Vec::new(),
+        rename: request.rename,
+        rate_bytes: request.rate_bytes,
+        access,
+        with_webhooks: request.with_webhooks,
+        topology: None,
+    };
+    link.set_servers(&origin.servers);
+    if link.with_webhooks {
+        Origin::with_webhooks(&link).await?;
+    }
+    let copied: Vec<_> = selected(&link, &origin.topics)
+        .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
+        .collect();
+    let response = api::CreateLinkResponse {
+        topic_count: copied.len() as u32,
+        partition_count: copied
+            .iter()
+            .map(|topic| topic.partition_count)
+            .fold(0, u32::saturating_add),
+        existing_topics: existing_topics(&state, &link, &origin),
+        link: Some(shown(&link)),
+    };
+    if !request.validate_only {
+        let nodes = origin.servers.clone();
+        let set = SetLink { link: link.settings(), previous: None, nodes };
+        context.propose(CommandKind::SetLink(set)).await?;
+        keep_records(context, &link, &origin).await;
+    }
+    Ok(response)
+}
+
+/// Lets the origin of a new link keep the records that this cluster needs. After a failure,
+/// [`follow::follow`] tries again.
+async fn keep_records(context: &Context, link: &Link, origin: &Origin) {
+    context.try_catch_up().await;
+    let Ok(client) = connect(link) else { return };
+    if let Err(error) = follow::keep_records(context, &client, link, origin).await {
+        tracing::warn!(
+            link = link.name,
+            %error,
+            "the origin keeps no records for this cluster yet"
+        );
+    }
+}
+
+/// Lists a page of the links, by name.
+pub async fn list(
+    context: &Context,
+    view: &View,
+    request: api::ListLinksRequest,
+) -> Result<api::ListLinksResponse, Error> {
+    context.try_catch_up().await;
+    let state = context.state(Freshness::SinceStart).await?;
+    if !view.is_complete() {
+        // A user who may see only a part of the cluster sees no links.
+        return Ok(api::ListLinksResponse::default());
+    }
+    let links = state.links().skip_while(|link| link.name < request.page_token);
+    let mut response = api::ListLinksResponse::default();
+    let (links, next) = Page::beside(&response).take(links.map(shown), usize::MAX);
+    response.links = links;
+    response.next_page_token = next.map(|link| link.name).unwrap_or_default();
+    Ok(response)
+}
+
+/// Changes a link.
+pub async fn alter(
+    context: &Context,
+    mut request: api::AlterLinkRequest,
+    _: RequestContext,
+) -> Result<api::AlterLinkResponse, Error> {
+    check_patterns(&request.topics, &request.excluded_topics)?;
+    let name = request.name.clone();
+    let access = checked_access(request.access.take())?;
+    let other = if request.servers.is_empty() && access.is_none() {
+        None
+    } else {
+        let known = find(&*context.state(Freshness::Linearizable).await?, &name)?;
+        let servers = if request.servers.is_empty() { &known.servers } else { &request.servers };
+        let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
+        Some(other_cluster(context, &origin.await?)?)
+    };
+    let link = change(context, &name, |link| {
+        apply(&request, other, link)?;
+        link.access = access.clone().or(link.access.take());
+        Ok(())
+    });
+    let link = link.await?;
+    Ok(api::AlterLinkResponse { link: Some(shown(&link)) })
+}
+
+/// Changes the settings of a link as requested. `other` is the cluster that answers at new
+/// addresses.
+fn apply(
+    request: &api::AlterLinkRequest,
+    other: Option<Uuid>,
+    link: &mut Link,
+) -> Result<(), Error> {
+    if let Some(other) = other {
+        if other != link.cluster.uuid() {
+            let expected = format!("addresses of the same cluster, {}", link.cluster.uuid());
+            return Err(Error::field("servers", expected));
+        }
+        if !request.servers.is_empty() {
+            link.given_servers.clone_from(&request.servers);
+        }
+    }
+    if !request.topics.is_empty() {
+        link.topics.clone_from(&request.topics);
+    }
+    if !request.excluded_topics.is_empty() || request.clear_excluded_topics {
+        link.excluded_topics.clone_from(&request.excluded_topics);
+    }
+    for topic in &request.copy_again {
+        if !is_linked(&link.topics, &link.excluded_topics, topic) {
+            let text = format!("the topics of link {} do not include {topic}", link.name);
+            return Err(Error::Precondition(text));
+        }
+    }
+    link.deleted_topics.retain(|name| !request.copy_again.contains(name));
+    link.is_paused = request.paused.unwrap_or(link.is_paused);
+    link.rate_bytes = request.rate_bytes.unwrap_or(link.rate_bytes);
+    Ok(())
+}
+
+/// Changes the settings of a link, and returns it. Begins again if another request has changed them
+/// in the meantime.
+async fn change(
+    context: &Context,
+    name: &str,
+    change: impl Fn(&mut Link) -> Result<(), Error>,
+) -> Result<Link, Error> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    loop {
+        let state = context.state(Freshness::Linearizable).await?;
+        let known = find(&state, name)?;
+        let mut link = known.clone();
+        change(&mut link)?;
+        let nodes = state.cluster(link.cluster).map_or(&[][..], |cluster| &cluster.servers[..]);
+        link.set_servers(nodes);
+        let previous = Some(known.settings());
+        let set = SetLink { link: link.settings(), previous, nodes: nodes.to_vec() };
+        match context.propose(CommandKind::SetLink(set)).await {
+            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < deadline => {}
+            changed => return changed.map(|_| link),
+        }
+    }
+}
+
+/// Deletes a link, and keeps its topics.
+pub async fn delete(
+    context: &Context,
+    request: api::DeleteLinkRequest,
+    _: RequestContext,
+) -> Result<api::DeleteLinkResponse, Error> {
+    let state = context.state(Freshness::Linearizable).await?;
+    if request.forget {
+        return forget(context, &state, request.name).await;
+    }
+    let link = find(&state, &request.name)?;
+    let remove = RemoveLink { name: request.name, lost_cluster: None, adopts_added_topics: true };
+    context.propose(CommandKind::RemoveLink(remove)).await?;
+    let cluster = context.node().cluster().0;
+    let is_renamed = !link.rename.is_empty();
+    let cluster_id = cluster.to_string();
+    let request =
+        KeepRecordsRequest { cluster_id, renamed: is_renamed, ..KeepRecordsRequest::default() };
+    let config = client_config(&link.servers, link.access.as_ref());
+    let config = ClientConfig { timeout: RELEASE_TIMEOUT, ..config };
+    let released = match Client::new(config) {
+        Ok(client) => client.keep_records(request).await,
+        Err(error) => Err(error),
+    };
+    let failed = released.err().map(|error| unreachable(&link.servers, &error).detail());
+    Ok(api::DeleteLinkResponse {
+        origin_error: failed,
+        group: link_group_name(cluster, is_renamed),
+        cluster_id: link.cluster.uuid().to_string(),
+    })
+}
+
+/// Forgets a cluster that is gone for good, and deletes the link to it. `name` is that of the link,
+/// or the id of the cluster.
+async fn forget(
+    context: &Context,
+    state: &State,
+    name: String,
+) -> Result<api::DeleteLinkResponse, Error> {
+    let link = state.link(&name);
+    let id = match link {
+        Some(link) => Some(link.cluster),
+        None => Uuid::try_parse(&name).ok().map(Into::into),
+    };
+    let Some(lost) = id.and_then(|id| state.cluster(id)) else {
+        return Err(Rejection::UnknownLink(name).into());
+    };
+    if link.is_none()
+        && let Some(remaining) = state.links().find(|other| other.cluster == lost.id)
+    {
+        return Err(Error::Precondition(format!(
+            "link {0} still copies that cluster; run `quipu link delete {0} --forget`",
+            remaining.name
+        )));
+    }
+    let config = client_config(&lost.servers, link.and_then(|link| link.access.as_ref()));
+    let described = match Client::new(ClientConfig { timeout: RELEASE_TIMEOUT, ..config }) {
+        Ok(client) => Origin::of(&client).await,
+        Err(error) => Err(error),
+    };
+    let is_running = match described {
+        // A new cluster can have the addresses of the lost cluster.
+        Ok(origin) => origin.cluster == lost.id.uuid(),
+        Err(error) => is_refusal(&error),
+    };
+    if is_running {
+        return Err(Error::Precondition(format!(
+            "the cluster at {} answers, so it is not lost; without `--forget`, only the link is \
+             deleted",
+            lost.servers.join(", ")
+        )));
+    }
+    let name = link.map(|link| link.name.clone()).unwrap_or_default();
+    let remove = RemoveLink { name, lost_cluster: Some(lost.id), adopts_added_topics: true };
+    context.propose(CommandKind::RemoveLink(remove)).await?;
+    let cluster_id = lost.id.uuid().to_string();
+    Ok(api::DeleteLinkResponse { cluster_id, ..Default::default() })
+}
+
+/// Checks that the user of a link may tell the origin which records this cluster needs.
+async fn check_user(
+    context: &Context,
+    servers: &[String],
+    access: Option<&LinkAccess>,
+) -> Result<(), Error> {
+    let refused = |error| unreachable(servers, &error);
+    let client = Client::new(client_config(servers, access)).map_err(refused)?;
+    // Without copies, the report has no effect.
+    let cluster_id = context.node().cluster().0.to_string();
+    let report = api::ReportCopiesRequest { cluster_id, ..Default::default() };
+    match client.report_copies(report).await {
+        Err(error) if error.reason() == ErrorReason::PermissionDenied => Err(refused(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the CA certificates and the token with which a link logs in to its origin, and returns
+/// them in the form that the metadata stores. `None` stays `None`.
+fn checked_access(access: Option<api::OriginAccess>) -> Result<Option<LinkAccess>, Error> {
+    let Some(api::OriginAccess { ca, token }) = access else { return Ok(None) };
+    if Tls::with_authorities(ca.as_bytes()).is_err() {
+        return Err(Error::field("access.ca", "certificates in PEM form, like ca.crt"));
+    }
+    let token = match Token::parse(&token) {
+        // The token of an issuer names no user. It would expire soon, but a link stores its token.
+        Ok(token) if !token.user().is_empty() => token,
+        _ => {
+            let expected = "a token of the other cluster, which begins with quipu_";
+            return Err(Error::field("access.token", expected));
+        }
+    };
+    Ok(Some(LinkAccess { ca, token: token.reveal().to_owned() }))
+}
+
+fn find(state: &State, name: &str) -> Result<Link, Error> {
+    let link = state.link(name).cloned();
+    link.ok_or_else(|| Rejection::UnknownLink(name.to_owned()).into())
+}
+
+/// Returns the id of the origin's cluster, unless it is this one.
+fn other_cluster(context: &Context, origin: &Origin) -> Result<Uuid, Error> {
+    if origin.cluster == context.node().cluster().0 {
+        return Err(Error::field("servers", "addresses of another cluster; these are of this one"));
+    }
+    Ok(origin.cluster)
+}
+
+/// Checks that each pattern can match a name.
+fn check_patterns(topics: &[String], excluded_topics: &[String]) -> Result<(), Error> {
+    for topic in topics.iter().chain(excluded_topics) {
+        let checked = convert::check_name(&topic.replace('*', "x"));
+        checked.map_err(|_| Error::InvalidName(topic.clone()))?;
+    }
+    Ok(())
+}
+
+/// Checks that different topics get different names.
+fn check_rename(rename: &str) -> Result<(), Error> {
+    if rename.is_empty() {
+        return Ok(());
+    }
+    let is_pattern = rename.matches('*').count() == 1 && rename != "*";
+    if !is_pattern || convert::check_name(&rename.replace('*', "x")).is_err() {
+        return Err(Error::field("rename", "a name with one `*` for the topic, like east.*"));
+    }
+    Ok(())
+}
+
+/// Converts a link to its form in the API, which leaves out the credentials for the origin.
+fn shown(link: &Link) -> api::Link {
+    api::Link {
+        name: link.name.clone(),
+        origin_cluster_id: link.cluster.uuid().to_string(),
+        servers: link.servers.clone(),
+        topics: link.topics.clone(),
+        excluded_topics: link.excluded_topics.clone(),
+        paused: link.is_paused,
+        rate_bytes: link.rate_bytes,
+        deleted_topics: link.deleted_topics.clone(),
+        rename: link.rename.clone(),
+    }
+}
+
+/// Waits for a change of the metadata. If the cluster shares topics with others, waits at most for
+/// [`CHECK_INTERVAL`], because changes of leaders and timeouts cause work, too.
+async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
+    let mut changed = timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.ok();
+    if changed.is_none() && !shares_topics(&states.borrow().clone()) {
+        changed = Some(states.changed().await);
+    }
+    if let Some(Err(_)) = changed {
+        // The node is stopping.
+        std::future::pending::<()>().await;
+    }
+}
+
+fn shares_topics(state: &State) -> bool {
+    state.links().next().is_some() || state.linked_topics().next().is_some()
+}
+
+/// Adds the background tasks of links to `tasks`.
+pub fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
+    let runner = context.runner();
+    tasks.spawn(runner.guard("link_partners", follow::follow_clusters(context.clone())));
+    tasks.spawn(runner.run(follow::OwnerCheck::new(context)));
+    tasks.spawn(runner.run(copy::CopyTasks::new(context)));
+    tasks.spawn(runner.run(reports::Reporters::new(context)));
+    tasks.spawn(runner.run(hand_over::HandOvers::new(context)));
+    tasks.spawn(runner.run(roles::Roles::new(context)));
+}

@@ -1,0 +1,249 @@
+//! Reports the copies of this node to their origins, and measures what they lack.
+//!
+//! The streams that copy records do not show how far a copy is behind: they can be limited, paused
+//! or hung. So each node asks the leaders of the origin every second, over a connection of its own.
+//!
+//! A report also names the first record that this cluster still needs, because it is not copied or
+//! a group here has not read it. The origin keeps the records of topics with `retention=consumed`
+//! from there on.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_api::group::progress::group_offsets;
+use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Freshness};
+use quipu_client::{Client, ClientConfig};
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::partition::Handle;
+use quipu_protocol::proto::v1::{CopyLag, CopyProgress, ErrorReason, ReportCopiesRequest};
+use quipu_protocol::types::LogId;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use super::partner::Partner;
+use super::wait_for_change;
+
+/// Time limit for the answer of the origin.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time between two reports.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of partitions in a report.
+const COPIES_MAX: usize = 1_000;
+/// Interval at which the first needed records are reported. Each change is an entry in the log of
+/// the origin. Lower offsets are reported at once.
+const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs a [`Reporter`] for each link.
+pub struct Reporters {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    running: HashMap<String, (Partner, AbortHandle)>,
+    tasks: JoinSet<()>,
+}
+
+impl Reporters {
+    pub fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            running: HashMap::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+}
+
+impl Task for Reporters {
+    const NAME: &'static str = "link_reports";
+    const EFFECT: &'static str = "the lag of the link is unknown, and its origin keeps all \
+                                  records that this cluster may need";
+
+    /// Keeps one `Reporter` running for each link. Restarts a reporter if the addresses or the
+    /// credentials of its link have changed.
+    async fn step(&mut self) -> Result<(), Failures> {
+        let state = self.states.borrow_and_update().clone();
+        self.context.copies().retain_links(|name| state.link(name).is_some());
+        self.running.retain(|name, (partner, task)| {
+            let is_current = state.link(name).is_some_and(|link| Partner::of(link) == *partner);
+            if !is_current {
+                task.abort();
+            }
+            is_current
+        });
+        // Remove the aborted tasks from the set.
+        while self.tasks.try_join_next().is_some() {}
+        let mut failures = Failures::default();
+        for link in state.links() {
+            if self.running.contains_key(&link.name) {
+                continue;
+            }
+            let partner = Partner::of(link);
+            let config = ClientConfig { timeout: RESPONSE_TIMEOUT, ..partner.client_config() };
+            match Client::new(config) {
+                Ok(client) => {
+                    let context = self.context.clone();
+                    let name = link.name.clone();
+                    let reporter =
+                        Reporter { context, link: name, client, reported: HashMap::new() };
+                    let task =
+                        self.tasks.spawn(self.context.runner().guard(Self::NAME, reporter.run()));
+                    self.running.insert(link.name.clone(), (partner, task));
+                }
+                Err(error) => failures.add(format!("link {}", link.name), error),
+            }
+        }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        wait_for_change(&mut self.states).await;
+    }
+}
+
+/// Reports the copies of a link.
+struct Reporter {
+    context: Context,
+    link: String,
+    client: Client,
+    /// The needed offsets that the origin has stored, with the time of the report.
+    reported: HashMap<LogId, (u64, Instant)>,
+}
+
+/// A copied partition that this node leads.
+struct Copy<'a> {
+    topic: &'a Topic,
+    partition: u32,
+    handle: Handle,
+}
+
+impl Reporter {
+    async fn run(mut self) {
+        let mut states = self.context.node().watch_state();
+        loop {
+            let state = states.borrow_and_update().clone();
+            if let Some(link) = state.link(&self.link) {
+                self.report(&state, link).await;
+            }
+            sleep(PAUSE).await;
+            wait_for_change(&mut states).await;
+        }
+    }
+
+    /// Tells the origin the progress of each copy of the link that this node leads, and notes the
+    /// lags that the origin returns.
+    async fn report(&mut self, state: &State, link: &Link) {
+        let copies = self.copies(state, link);
+        let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
+        // Forget the status of partitions that this node no longer leads.
+        self.context.copies().set_all(&link.name, link.is_paused, &logs);
+        self.reported.retain(|log, _| logs.contains(log));
+        // A group that this node does not know yet may need records that all others have read.
+        let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
+        let mut groups = None;
+        if is_any_kept && let Ok(state) = self.context.state(Freshness::Linearizable).await {
+            groups = Some(state);
+        }
+        for copies in copies.chunks(COPIES_MAX) {
+            let mut progress = Vec::with_capacity(copies.len());
+            for copy in copies {
+                progress.push(self.progress(copy, groups.as_deref()).await);
+            }
+            let cluster_id = self.context.node().cluster().0.to_string();
+            let renamed = !link.rename.is_empty();
+            let request = ReportCopiesRequest { cluster_id, copies: progress.clone(), renamed };
+            match self.client.report_copies(request).await {
+                Ok(lags) => {
+                    // The origin answers in the order of the request.
+                    for ((copy, sent), lag) in copies.iter().zip(&progress).zip(&lags) {
+                        self.note(copy, sent, lag);
+                    }
+                }
+                Err(error) => {
+                    // Without answers, the lag of the link grows, and `quipu doctor` reports that.
+                    tracing::debug!(link = link.name, %error, "cannot measure what copies lack");
+                }
+            }
+        }
+    }
+
+    fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
+        let mut copies = Vec::new();
+        for handle in self.context.node().registry().select(Handle::is_leader) {
+            let Some((topic_id, partition)) = topic_of(handle.log()) else { continue };
+            let Some(topic) = state.topic(topic_id) else { continue };
+            if state.link_of(topic) == Some(link) {
+                copies.push(Copy { topic, partition, handle });
+            }
+        }
+        copies
+    }
+
+    /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
+    async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
+        let log = copy.handle.log();
+        let has_contact = self.context.copies().get(log).is_some_and(|status| status.has_contact);
+        if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
+            let tip = position.tip;
+            self.context.copies().note_stored(log, tip.end_offset, tip.append_time_ms);
+        }
+        let end_offset = copy.handle.status().high_watermark;
+        let mut needed = if copy.topic.config.is_kept_until_consumed {
+            match groups {
+                Some(state) => needed_offset(state, copy, end_offset).await,
+                // An unknown group may need any record. The origin keeps its stored offset.
+                None => None,
+            }
+        } else if copy.topic.is_compacted() {
+            // Compaction has to keep the records that delete their keys until they are copied.
+            Some(end_offset)
+        } else {
+            None
+        };
+        if let Some(offset) = needed
+            && let Some((reported, at)) = self.reported.get(&log)
+            && offset >= *reported
+            && at.elapsed() < NEEDED_INTERVAL
+        {
+            // Each change is an entry in the log of the origin. Only a lower offset is urgent.
+            needed = None;
+        }
+        CopyProgress {
+            topic_id: copy
+                .topic
+                .origin()
+                .map_or_else(String::new, |origin| origin.remote.topic.uuid().to_string()),
+            partition: copy.partition,
+            end_offset,
+            needed_offset: needed,
+        }
+    }
+
+    /// Notes the answer of the origin to the progress that was `sent` for a copy.
+    fn note(&mut self, copy: &Copy<'_>, sent: &CopyProgress, lag: &CopyLag) {
+        let log = copy.handle.log();
+        if let Some(error) = &lag.error {
+            // The origin answers, but has deleted the topic. There will be no further records.
+            if error.reason() == ErrorReason::UnknownTopicId {
+                self.context.copies().update(log, |status| status.note_lag(0, 0));
+            }
+            return;
+        }
+        if let Some(needed) = sent.needed_offset {
+            self.reported.insert(log, (needed, Instant::now()));
+        }
+        self.context.copies().update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
+    }
+}
+
+/// Returns the first offset that is not copied or that a group of this cluster has not read.
+///
+/// DURABILITY: returns `None` if the offsets of the groups are unknown. The origin then keeps what
+/// it keeps now.
+async fn needed_offset(state: &State, copy: &Copy<'_>, end_offset: u64) -> Option<u64> {
+    let offsets = group_offsets(state, copy.topic, copy.partition, &copy.handle).await?;
+    let read = offsets.into_iter().map(|found| found.offset).min();
+    Some(read.map_or(end_offset, |read| read.min(end_offset)))
+}

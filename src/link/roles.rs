@@ -1,0 +1,109 @@
+//! Writes the roles of topics to the logs of their partitions.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quipu_api::tasks::{Failures, Task, join_limited};
+use quipu_api::transaction::coordinator::ask_outcome;
+use quipu_api::{Context, Error};
+use quipu_engine::cluster::State;
+use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
+use quipu_protocol::types::LogId;
+use tokio::sync::watch;
+
+use super::rules::role_of;
+use super::wait_for_change;
+
+/// Maximum number of partitions that are changed at the same time.
+const CHANGES_MAX: usize = 64;
+/// Maximum number of attempts in one step to change the role of a partition. Clients can begin new
+/// transactions between two attempts.
+const TRIES_MAX: usize = 10;
+
+/// Changes the roles of partitions that this node leads, as the metadata specifies.
+pub struct Roles {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    /// The term and the role version of partitions that need no change.
+    done: HashMap<LogId, (u64, u64)>,
+}
+
+/// A partition that may not have its role yet.
+struct DueChange {
+    handle: Handle,
+    /// The term and the role version, for [`Roles::done`].
+    key: (u64, u64),
+    set: SetRole,
+}
+
+impl Roles {
+    pub fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            done: HashMap::new(),
+        }
+    }
+}
+
+impl Task for Roles {
+    const NAME: &'static str = "link_roles";
+    const EFFECT: &'static str = "a topic that moves between clusters accepts no records";
+
+    /// Writes the role of each linked topic to its partitions that this node leads. Skips the
+    /// partitions that are known to have this version of the role in the current term.
+    async fn step(&mut self) -> Result<(), Failures> {
+        let context = &self.context;
+        let state = self.states.borrow_and_update().clone();
+        self.done.retain(|log, _| context.node().replica(*log).is_some());
+        let mut due = Vec::new();
+        for topic in state.linked_topics() {
+            for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
+                let key = (handle.status().term, topic.role.version);
+                if handle.is_leader() && self.done.get(&handle.log()) != Some(&key) {
+                    due.push(DueChange { handle, key, set: role_of(topic) });
+                }
+            }
+        }
+        let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
+            (handle.log(), key, set_role(context, &handle, set).await)
+        });
+        let mut failures = Failures::default();
+        for (log, key, changed) in join_limited(CHANGES_MAX, changes).await {
+            match changed {
+                Ok(()) => drop(self.done.insert(log, key)),
+                Err(error) => failures.add(context.partition_name(log), error),
+            }
+        }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        wait_for_change(&mut self.states).await;
+    }
+}
+
+/// Changes the role of a partition, unless it has that role already. Aborts its open transactions
+/// first, because the other cluster cannot learn their outcome.
+async fn set_role(context: &Context, handle: &Handle, set: SetRole) -> Result<(), Error> {
+    if handle.role().await?.role.version >= set.version {
+        return Ok(());
+    }
+    let mut obstacle = Error::from(RequestError::Rejected(Rejection::TransactionOpen));
+    for _ in 0..TRIES_MAX {
+        match handle.command(Command::SetRole(set)).await {
+            Err(RequestError::Rejected(Rejection::TransactionOpen)) => {}
+            done => return Ok(done.map(drop)?),
+        }
+        let log = handle.log();
+        let aborts = handle.open_transactions().await?.into_iter().map(|open| async move {
+            ask_outcome(context, log, &open.id, Duration::ZERO, true).await
+        });
+        if let Some(error) = join_all(aborts).await.into_iter().find_map(Result::err) {
+            obstacle = error;
+        }
+    }
+    Err(obstacle)
+}

@@ -1,0 +1,274 @@
+//! Dead-letter queues: each shows the dead letters of the queues whose policy names it.
+//!
+//! The dead letters stay in their own queues, where `quipu queue dead-letters` shows them as well.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::tasks::join_limited;
+use quipu_api::topic;
+use quipu_engine::cluster::State;
+use quipu_protocol::proto::v1::{
+    AlterTopicRequest, Delivery, DescribeGroupRequest, DropRecordsRequest, FailedRecord,
+    FailedRecordFilter, ListFailedRecordsRequest, RedriveRecordsRequest,
+};
+use quipu_protocol::types::{EXPIRES_AT, now_ms};
+use serde::{Deserialize, Serialize};
+
+use super::queues::{OfQueue, describe};
+use super::settings::{LAST_MOVE_TASK, Settings};
+use super::{Caller, name_in};
+use crate::aws::error::{Fault, FaultKind};
+use crate::aws::store::produce;
+use crate::aws::{name_in_arn, sns};
+
+/// Number of dead letters that are dropped at a time, so that they share a sync.
+const CONCURRENT_DROPS: usize = 64;
+
+/// The queues by the dead-letter queue that their policy names, as of a version of the metadata.
+/// Looking at all topics in each request would take too long.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Sources(Arc<ArcSwap<Known>>);
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The index of the last metadata command.
+    index: u64,
+    by_target: HashMap<String, Vec<String>>,
+}
+
+impl Sources {
+    /// Returns the queues whose dead letters a queue shows.
+    pub(super) fn of(&self, state: &State, queue: &str) -> Vec<String> {
+        let mut known = self.0.load_full();
+        if known.index != state.applied_index() {
+            let mut by_target: HashMap<String, Vec<String>> = HashMap::new();
+            for topic in state.topics().filter(|topic| is_queue(state, &topic.name)) {
+                if let Some(target) = Settings(Some(topic)).dead_letter_queue() {
+                    by_target.entry(target).or_default().push(topic.name.clone());
+                }
+            }
+            known = Arc::new(Known { index: state.applied_index(), by_target });
+            self.0.store(known.clone());
+        }
+        known.by_target.get(queue).cloned().unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct SourceQueues {
+    #[serde(rename = "queueUrls")]
+    queue_urls: Vec<String>,
+}
+
+pub(super) async fn list_sources(caller: &Caller, request: OfQueue) -> Result<SourceQueues, Fault> {
+    let name = name_in(&request.queue_url)?;
+    describe(caller, name).await?;
+    let queue_urls = caller.sources_of(name).iter().map(|source| caller.url(source)).collect();
+    Ok(SourceQueues { queue_urls })
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct StartMoveTask {
+    source_arn: String,
+    destination_arn: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MoveTask {
+    task_handle: String,
+}
+
+/// Delivers dead letters again, in the queues where they are. They all have moved when the request
+/// ends.
+pub(super) async fn move_messages(
+    caller: &Caller,
+    request: StartMoveTask,
+) -> Result<MoveTask, Fault> {
+    let name = name_in_arn(&request.source_arn);
+    let sources = caller.sources_of(name);
+    let target = request.destination_arn.as_deref().map(name_in_arn);
+    let selected: Vec<&String> =
+        sources.iter().filter(|source| target.is_none_or(|target| target == *source)).collect();
+    if selected.is_empty() {
+        // The error below names the source queues, so the user must be allowed to see this queue.
+        caller
+            .check(&DescribeGroupRequest { group: name.to_owned(), ..Default::default() })
+            .await?;
+        let message = match target {
+            Some(target) => format!(
+                "the dead letters of {name:?} can only return to {sources:?}, not to {target:?}"
+            ),
+            None => format!("{name:?} is no dead-letter queue: no RedrivePolicy names it"),
+        };
+        return Err(Fault::new(FaultKind::UnsupportedOperation, message));
+    }
+    let started_timestamp = now_ms();
+    let redrive = |source: &String| {
+        let filter = FailedRecordFilter { group: source.clone(), ..Default::default() };
+        RedriveRecordsRequest { filter: Some(filter), ..Default::default() }
+    };
+    let mut requests: Vec<_> = selected.into_iter().map(redrive).collect();
+    // If the user may use no source at all, the first call fails and says which permission is
+    // missing.
+    if requests.iter().any(|request| caller.may(request)) {
+        requests.retain(|request| caller.may(request));
+    }
+    let mut moved = 0;
+    let mut expired = 0;
+    for request in requests {
+        let redriven = caller.call(request).await?;
+        moved += redriven.records;
+        expired += redriven.expired;
+    }
+    let task = FinishedTask {
+        status: if expired == 0 { "COMPLETED" } else { "FAILED" }.to_owned(),
+        failure_reason: match expired {
+            0 => None,
+            _ => Some("expired messages stay in the dead-letter queue".to_owned()),
+        },
+        source_arn: caller.arn(name),
+        destination_arn: target.map(|target| caller.arn(target)),
+        approximate_number_of_messages_moved: moved,
+        approximate_number_of_messages_to_move: moved + expired,
+        started_timestamp,
+    };
+    note_task(caller, name, &task).await;
+    Ok(MoveTask { task_handle: format!("{name}-{started_timestamp}") })
+}
+
+/// The result of the last `StartMessageMoveTask` of a dead-letter queue.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct FinishedTask {
+    status: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure_reason: Option<String>,
+    source_arn: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    destination_arn: Option<String>,
+    approximate_number_of_messages_moved: u64,
+    approximate_number_of_messages_to_move: u64,
+    /// Milliseconds since 1970.
+    started_timestamp: i64,
+}
+
+/// Stores a task with the attributes of its queue, for clients that wait until
+/// `ListMessageMoveTasks` shows its end.
+///
+/// The node does this in its own name: the user has moved the messages, and need not be allowed to
+/// manage the topic.
+async fn note_task(caller: &Caller, name: &str, task: &FinishedTask) {
+    let text = serde_json::to_string(task).expect("the keys are text");
+    let set = HashMap::from([(LAST_MOVE_TASK.to_owned(), text)]);
+    let request = AlterTopicRequest { name: name.to_owned(), set, reset: Vec::new() };
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    if let Err(error) = topic::alter(&caller.context, request, call).await {
+        tracing::info!(%error, queue = name, "cannot store the result of a message move task");
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListMoveTasks {
+    source_arn: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MoveTasks {
+    results: Vec<FinishedTask>,
+}
+
+/// Returns the last task of a dead-letter queue, if it has had one.
+pub(super) async fn list_tasks(
+    caller: &Caller,
+    request: ListMoveTasks,
+) -> Result<MoveTasks, Fault> {
+    let name = name_in_arn(&request.source_arn);
+    describe(caller, name).await?;
+    // Another node may have stored the task a moment ago.
+    caller.context.try_catch_up().await;
+    let state = caller.metadata();
+    let settings = Settings(state.topic_named(name));
+    let task = settings.get(LAST_MOVE_TASK).and_then(|text| serde_json::from_str(text).ok());
+    Ok(MoveTasks { results: task.into_iter().collect() })
+}
+
+/// Moves the dead letters of a queue into the topic of its dead-letter queue, before the queue or
+/// its policy is removed.
+///
+/// DURABILITY: users know the dead letters as the messages of that other queue, so they must stay
+/// there. Each one is copied before it is dropped. If the request fails in between, its repetition
+/// copies some messages a second time.
+pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
+    let state = caller.metadata();
+    let Some(target) = Settings(state.topic_named(name)).dead_letter_queue() else {
+        return Ok(());
+    };
+    if target == name {
+        // The queue is its own dead-letter queue, so the dead letters have nowhere to move.
+        return Ok(());
+    }
+    for queue in [name, target.as_str()] {
+        if !is_queue(&state, queue) || state.topic_named(queue).is_none() {
+            return Ok(());
+        }
+    }
+    let filter = Some(FailedRecordFilter { group: name.to_owned(), ..Default::default() });
+    let mut request = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
+    loop {
+        let page = caller.call(request.clone()).await?;
+        let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
+        let records = page.records.into_iter().filter_map(|letter| {
+            // The copy is no longer in the topic of its subscription, so it needs its SNS envelope
+            // now.
+            let FailedRecord { topic, partition, offset, record, first_failed_ms, .. } = letter;
+            let letter = Delivery {
+                topic,
+                partition,
+                offset,
+                record,
+                append_time_ms: first_failed_ms,
+                ..Delivery::default()
+            };
+            sns::notification::wrap(&state, name, letter).record
+        });
+        let without_ids = records.map(|mut record| {
+            // DURABILITY: a dead letter does not expire, but its copy is an ordinary record.
+            record.headers.retain(|header| header.name != EXPIRES_AT);
+            (String::new(), record)
+        });
+        let without_ids = without_ids.collect();
+        if let (_, Some(fault)) = produce(caller, &target, without_ids).await {
+            return Err(fault);
+        }
+        let drops: Vec<_> = drops.into_iter().map(|request| caller.call(request)).collect();
+        for dropped in join_limited(CONCURRENT_DROPS, drops).await {
+            dropped?;
+        }
+        if page.next_page_token.is_empty() {
+            return Ok(());
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+fn drop_of(queue: &str, letter: &FailedRecord) -> DropRecordsRequest {
+    let filter = FailedRecordFilter {
+        group: queue.to_owned(),
+        topic: letter.topic.clone(),
+        partition: Some(letter.partition),
+        offset: Some(letter.offset),
+        ..FailedRecordFilter::default()
+    };
+    DropRecordsRequest { filter: Some(filter), ..DropRecordsRequest::default() }
+}
+
+fn is_queue(state: &State, name: &str) -> bool {
+    state.groups().named(name).is_some_and(|group| group.mode().is_queue())
+}

@@ -1,0 +1,522 @@
+//! Reads the records of partitions through `Consume`, and writes them as lines or as events for
+//! browsers.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use memchr::memmem::Finder;
+use prost::encoding::message;
+use quipu_api::Error;
+use quipu_api::consume::records::RECORDS_FIELD;
+use quipu_protocol::batch::{
+    HeaderLine, HexOrText, RecordLine, Scratch, split_schema_id, verify_stored,
+};
+use quipu_protocol::filter::Filter;
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::error::{message_of, reason_of};
+use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
+use quipu_protocol::proto::stream::{self, Client, Share};
+use quipu_protocol::proto::v1::consume_response::Message;
+use quipu_protocol::proto::v1::{
+    Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
+    ErrorReason, StoredRecord, consume_request,
+};
+use quipu_protocol::types::text::time;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+use tokio_stream::StreamExt as _;
+use tonic::{Code, Status, Streaming};
+
+use super::call::{self, Port};
+use super::{TextThreads, connect};
+
+/// Bytes of records after which a position follows. A client that lost its connection gets about as
+/// many again.
+const POSITION_BYTES: usize = 64 << 10;
+/// Time after which a position follows.
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+/// Size of the text after which the reader waits for its client. The text of small records is
+/// hundreds of times their size.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum size of the newest records, in bytes.
+const NEWEST_BYTES_MAX: usize = 16 << 20;
+
+/// The next offset of each partition: `0:88212,1:87003`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Position(pub BTreeMap<u32, u64>);
+
+impl FromStr for Position {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let mut offsets = BTreeMap::new();
+        for part in text.split(',') {
+            let (partition, offset) = part.split_once(':').ok_or(())?;
+            let partition = partition.parse::<u32>().map_err(|_| ())?;
+            let offset = offset.parse::<u64>().map_err(|_| ())?;
+            offsets.insert(partition, offset);
+        }
+        Ok(Self(offsets))
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (n, (partition, offset)) in self.0.iter().enumerate() {
+            write!(f, "{}{partition}:{offset}", if n == 0 { "" } else { "," })?;
+        }
+        Ok(())
+    }
+}
+
+/// The form of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// An object in each line.
+    Lines,
+    /// Server-sent events.
+    Events,
+}
+
+impl Format {
+    pub(super) fn media_type(self) -> &'static str {
+        match self {
+            Self::Lines => "application/x-ndjson",
+            Self::Events => "text/event-stream",
+        }
+    }
+
+    fn record(self, record: &RecordLine<'_>) -> Vec<u8> {
+        let mut text = if self == Self::Events { b"data: ".to_vec() } else { Vec::new() };
+        serde_json::to_writer(&mut text, record).expect("writing to memory does not fail");
+        text.extend_from_slice(if self == Self::Events { b"\n\n" } else { b"\n" });
+        text
+    }
+
+    fn position(self, next: &Position) -> Vec<u8> {
+        let text = match self {
+            Self::Lines => format!("{{\"next\":\"{next}\"}}\n"),
+            // Browsers send the last id when they connect again.
+            Self::Events => format!("id: {next}\n\n"),
+        };
+        text.into()
+    }
+
+    /// Returns the text for anything else.
+    fn event(self, name: &str, content: &Value) -> Vec<u8> {
+        let text = match self {
+            Self::Lines => format!("{}\n", json!({ name: content })),
+            Self::Events => format!("event: {name}\ndata: {content}\n\n"),
+        };
+        text.into()
+    }
+}
+
+/// Selects the records of a response.
+#[derive(Debug)]
+pub(super) struct Selection {
+    pub format: Format,
+    /// The position of an earlier response that this one continues.
+    pub from: Position,
+    /// The ends of the acknowledged records before the response began. Only an open transaction
+    /// keeps the later high watermark of a leader below these ends. `None` if they are unknown.
+    pub acknowledged: Option<Position>,
+    /// Begin with so many of the newest records.
+    pub newest: Option<usize>,
+    /// The maximum number of records.
+    pub records_max: u64,
+    /// Only records with this text in the key, the value or a header.
+    pub text: Option<Finder<'static>>,
+    pub filter: Option<Filter>,
+    /// Continue with new records. Otherwise, the response ends where the partitions ended when it
+    /// began.
+    pub follows: bool,
+}
+
+impl Selection {
+    /// Returns true if a record contains the text and matches the filter, as far as these are set.
+    fn wants(&self, record: &StoredRecord) -> Result<bool, Error> {
+        if let Some(text) = &self.text {
+            let headers = record.headers.iter().filter_map(|header| header.value.as_ref());
+            let mut parts = record.key.iter().chain(&record.value).chain(headers);
+            if !parts.any(|part| text.find(part).is_some()) {
+                return Ok(false);
+            }
+        }
+        let Some(filter) = &self.filter else { return Ok(true) };
+        // Filters read the records of batches. The first fields of a `StoredRecord` are those of
+        // such a record.
+        let mut batch = Vec::new();
+        message::encode(RECORDS_FIELD, record, &mut batch);
+        let mut scratch = Scratch::default();
+        let mut records = verify_stored(&batch, None, 1, &mut scratch)?.records();
+        Ok(records.any(|record| filter.matches(&record)))
+    }
+}
+
+/// Reads the records of a response.
+pub(super) struct Reader {
+    messages: Streaming<ConsumeResponse>,
+    topic: String,
+    selection: Selection,
+    client: Client,
+    threads: TextThreads,
+    unwritten: Option<Unwritten>,
+    /// The newest records, until the partitions were read to their ends.
+    newest: Option<Newest>,
+    /// The ends that the partitions had when the response began.
+    ends: BTreeMap<u32, u64>,
+    next: Position,
+    /// The bytes of records since the last position.
+    unmarked: usize,
+    /// The time for the next position, once it has changed.
+    mark_at: Option<Instant>,
+    /// Text that was not sent yet.
+    out: Vec<u8>,
+    has_ended: bool,
+}
+
+/// The records of a message that are not written yet.
+struct Unwritten {
+    partition: u32,
+    records: std::vec::IntoIter<StoredRecord>,
+    /// The size of all records of the message.
+    bytes: usize,
+    /// The offset after the message.
+    next_offset: u64,
+}
+
+impl Reader {
+    /// Begins to read.
+    ///
+    /// # Errors
+    /// The status of the call.
+    pub(super) async fn open(
+        mut port: Port,
+        head: &Parts,
+        request: ConsumeAssign,
+        selection: Selection,
+        client: Client,
+        threads: TextThreads,
+    ) -> Result<Self, Status> {
+        let topic = request.topic.clone();
+        let request = ConsumeRequest { message: Some(consume_request::Message::Assign(request)) };
+        let requests = call::with_head(head, tokio_stream::once(Ok(request)));
+        let path = Method::Consume.path();
+        let mut messages: Streaming<ConsumeResponse> =
+            stream::call(&mut port, path, requests, PEER_MESSAGE_BYTES_MAX).await?;
+        let Some(Message::Assigned(assigned)) = messages.message().await?.and_then(|m| m.message)
+        else {
+            return Err(Status::internal("the stream did not begin with its partitions"));
+        };
+        let assigned = assigned.assignments;
+        let mut reader = Self {
+            messages,
+            topic,
+            newest: selection.newest.map(|count| Newest::new(count, client.share())),
+            selection,
+            client,
+            threads,
+            unwritten: None,
+            ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
+            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect()),
+            unmarked: 0,
+            mark_at: None,
+            out: Vec::new(),
+            has_ended: false,
+        };
+        for Assignment { partition, next_offset, high_watermark, .. } in assigned {
+            reader.put_held_back(partition, next_offset.max(high_watermark));
+            let from_offset = reader.selection.from.0.get(&partition).copied();
+            if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
+                reader.put_gap(partition, from_offset, next_offset);
+            }
+        }
+        reader.check_ends();
+        if reader.selection.follows && reader.mark_at.is_none() {
+            // A client that loses its connection before the first record continues here.
+            reader.mark();
+        }
+        Ok(reader)
+    }
+
+    /// Returns the next part of the response, and the reader for the rest. `None` at the end.
+    pub(super) async fn next(mut self) -> Option<(Bytes, Self)> {
+        while self.out.is_empty() && !self.has_ended {
+            let Some(unwritten) = self.unwritten.take() else {
+                self.receive().await;
+                continue;
+            };
+            let bytes = unwritten.bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
+            let threads = self.threads.clone();
+            let write = move || {
+                if let Err(error) = self.write_chunk(unwritten) {
+                    self.fail(&error.into());
+                }
+                self
+            };
+            self = threads.convert(bytes, write).await.ok()?;
+            // A search can go on for long without a record.
+            if self.mark_at.is_some_and(|at| at <= Instant::now()) {
+                self.mark();
+            }
+        }
+        let out = std::mem::take(&mut self.out);
+        if out.is_empty() {
+            return None;
+        }
+        Some((self.client.hold(out.into()), self))
+    }
+
+    /// Waits for the next message, or for the time of the next position.
+    async fn receive(&mut self) {
+        let next = self.messages.next();
+        let message = match self.mark_at {
+            Some(at) => timeout_at(at, next).await,
+            None => Ok(next.await),
+        };
+        match message {
+            Ok(Some(Ok(message))) => self.take(message),
+            Ok(Some(Err(status))) => self.fail(&status),
+            Ok(None) => self.fail(&Status::unavailable("the node stops")),
+            Err(_) => self.mark(),
+        }
+    }
+
+    /// Handles a message of the `Consume` stream. Records are only kept in `unwritten`, so that
+    /// `next` can convert them in chunks, on another thread if they are large.
+    fn take(&mut self, message: ConsumeResponse) {
+        match message.message {
+            Some(Message::Data(data)) => {
+                let ConsumeData { partition, next_offset, .. } = data;
+                let bytes = data.credit_used_bytes as usize;
+                let records = data.records.into_iter();
+                self.unwritten = Some(Unwritten { partition, records, bytes, next_offset });
+            }
+            Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset })) => {
+                // The stream has no group, so the id of an assignment is the number of its
+                // partition.
+                let partition = assignment_id as u32;
+                self.put_gap(partition, from_offset, to_offset);
+                self.advance(partition, to_offset);
+                self.check_ends();
+            }
+            // The topic has got new partitions, which become part of the position.
+            Some(Message::Assigned(added)) if self.selection.follows => {
+                for Assignment { partition, next_offset, .. } in added.assignments {
+                    self.advance(partition, next_offset);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Writes records until the text has [`CHUNK_BYTES`], and keeps the others for later.
+    fn write_chunk(&mut self, mut unwritten: Unwritten) -> Result<(), Error> {
+        let Unwritten { partition, next_offset, .. } = unwritten;
+        while let Some(record) = unwritten.records.next() {
+            if record.offset >= self.end_of(partition) {
+                break;
+            }
+            self.write(partition, &record)?;
+            if self.has_ended {
+                return Ok(());
+            }
+            if self.out.len() >= CHUNK_BYTES {
+                self.unwritten = Some(unwritten);
+                return Ok(());
+            }
+        }
+        self.advance(partition, next_offset);
+        self.check_ends();
+        Ok(())
+    }
+
+    /// Writes a record, if it is selected.
+    fn write(&mut self, partition: u32, record: &StoredRecord) -> Result<(), Error> {
+        let offset = record.offset;
+        let is_new = offset >= self.ends.get(&partition).copied().unwrap_or(0);
+        let key = (record.append_time_ms, partition, offset);
+        let is_too_old =
+            !is_new && self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));
+        if is_too_old || !self.selection.wants(record)? {
+            return Ok(());
+        }
+        let headers = record.headers.iter().map(|header| HeaderLine {
+            name: &header.name,
+            value: HexOrText(header.value.as_deref().unwrap_or_default()),
+        });
+        let value = record.value.as_deref().map(split_schema_id);
+        let line = RecordLine {
+            topic: &self.topic,
+            partition,
+            offset,
+            append_time: time(record.append_time_ms).into(),
+            event_time_ms: record.event_time_ms,
+            key: record.key.as_deref().map(HexOrText),
+            value: value.map(|(_, value)| HexOrText(value)),
+            schema_id: value.and_then(|(id, _)| id),
+            headers: headers.collect(),
+        };
+        let text = self.selection.format.record(&line);
+        match &mut self.newest {
+            Some(newest) if !is_new => {
+                newest.add(key, text);
+                return Ok(());
+            }
+            // A client that follows gets all new records, also while other partitions are still
+            // read to their ends.
+            Some(newest) => self.out.extend(newest.take_partition(partition)),
+            None => {}
+        }
+        self.unmarked += text.len();
+        self.out.extend(text);
+        self.selection.records_max -= 1;
+        self.has_ended = self.selection.records_max == 0;
+        if self.has_ended || self.unmarked >= POSITION_BYTES {
+            self.advance(partition, offset + 1);
+            self.mark();
+        }
+        Ok(())
+    }
+
+    /// Names records that were deleted. Those before the newest ones do not matter.
+    fn put_gap(&mut self, partition: u32, from_offset: u64, to_offset: u64) {
+        if self.newest.is_none() {
+            let gap = json!({
+                "partition": partition,
+                "from_offset": from_offset,
+                "to_offset": to_offset,
+            });
+            self.out.extend(self.selection.format.event("gap", &gap));
+        }
+    }
+
+    /// Names the acknowledged records from `from_offset` on, which the response will lack. If their
+    /// end is unknown, the line has no end, so that the response does not look complete.
+    fn put_held_back(&mut self, partition: u32, from_offset: u64) {
+        let ends = self.selection.acknowledged.as_ref();
+        let to_offset = ends.map(|ends| ends.0.get(&partition).copied().unwrap_or(0));
+        if to_offset.is_none_or(|to_offset| from_offset < to_offset) {
+            let held_back = json!({
+                "partition": partition,
+                "from_offset": from_offset,
+                "to_offset": to_offset,
+            });
+            self.out.extend(self.selection.format.event("held_back", &held_back));
+        }
+    }
+
+    /// Returns the offset before which the response ends in a partition.
+    fn end_of(&self, partition: u32) -> u64 {
+        if self.selection.follows {
+            return u64::MAX;
+        }
+        // A partition that was added after the response began had no records then.
+        self.ends.get(&partition).copied().unwrap_or(0)
+    }
+
+    /// Notes that a partition was read up to an offset.
+    fn advance(&mut self, partition: u32, offset: u64) {
+        self.next.0.insert(partition, offset.min(self.end_of(partition)));
+        self.mark_at.get_or_insert_with(|| Instant::now() + POSITION_INTERVAL);
+    }
+
+    /// Writes the position. It follows the records that it covers.
+    fn mark(&mut self) {
+        self.mark_at = None;
+        self.unmarked = 0;
+        if self.newest.is_none() {
+            self.out.extend(self.selection.format.position(&self.next));
+        }
+    }
+
+    /// Completes the response, or its first part, if the partitions were read to the ends that they
+    /// had.
+    fn check_ends(&mut self) {
+        let is_at_end =
+            |(partition, end)| self.next.0.get(partition).is_some_and(|next| next >= end);
+        if !self.ends.iter().all(is_at_end) {
+            return;
+        }
+        let newest = self.newest.take();
+        self.has_ended = !self.selection.follows;
+        if newest.is_some() || self.has_ended {
+            self.out.extend(
+                newest.into_iter().flat_map(|newest| newest.records.into_values()).flatten(),
+            );
+            self.mark();
+        }
+    }
+
+    /// Ends the response early.
+    fn fail(&mut self, status: &Status) {
+        self.has_ended = true;
+        if self.newest.is_none() {
+            self.mark();
+        }
+        // A client that follows continues at another node.
+        let is_temporary = match reason_of(status) {
+            Some(ErrorReason::NodeDraining | ErrorReason::ConnectionExpired) => true,
+            Some(reason) => reason.handling().retry_after_ms.is_some(),
+            None => status.code() == Code::Unavailable,
+        };
+        if !self.selection.follows || !is_temporary {
+            let failure =
+                json!({ "code": connect::code_name(status.code()), "message": message_of(status) });
+            self.out.extend(self.selection.format.event("failed", &failure));
+        }
+    }
+}
+
+/// The newest records that were read, as text.
+#[derive(Debug)]
+struct Newest {
+    count: usize,
+    /// Counts the text for the client.
+    share: Share,
+    /// By append time, partition and offset.
+    records: BTreeMap<(i64, u32, u64), Vec<u8>>,
+    bytes: usize,
+}
+
+impl Newest {
+    fn new(count: usize, share: Share) -> Self {
+        Self { count, share, records: BTreeMap::new(), bytes: 0 }
+    }
+
+    /// Returns true if there are enough newer records.
+    fn is_too_old(&self, key: (i64, u32, u64)) -> bool {
+        let oldest = self.records.first_key_value();
+        self.records.len() == self.count && oldest.is_some_and(|(oldest, _)| key < *oldest)
+    }
+
+    /// Removes the records of a partition, and returns their text.
+    fn take_partition(&mut self, partition: u32) -> Vec<u8> {
+        let mut taken = Vec::new();
+        self.records.retain(|(_, of, _), text| {
+            if *of == partition {
+                taken.append(text);
+            }
+            *of != partition
+        });
+        self.bytes -= taken.len();
+        taken
+    }
+
+    fn add(&mut self, key: (i64, u32, u64), text: Vec<u8>) {
+        self.bytes += text.len();
+        self.records.insert(key, text);
+        while self.records.len() > self.count
+            || self.bytes > NEWEST_BYTES_MAX && self.records.len() > 1
+        {
+            let Some((_, oldest)) = self.records.pop_first() else { break };
+            self.bytes -= oldest.len();
+        }
+        self.share.set_roughly(self.bytes);
+    }
+}
