@@ -14,7 +14,7 @@ use quipu_api::queue::declared::{self, Membership};
 use quipu_api::queue::receive::Found;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::Rejection;
-use quipu_engine::group::{Group, QueueRole, REPLY_PREFIX};
+use quipu_engine::group::{Group, QueueRole, REPLY_PREFIX, Sessions};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::types::Id;
@@ -295,8 +295,7 @@ impl Consumers {
             }
             let state = context.node().state();
             let Some(queue) = state.groups().get(queue.id) else { break };
-            let Some(found) = Found::find(context, &client.server.key_orders, queue, wait).await?
-            else {
+            let Some(found) = Found::find(context, queue, wait).await? else {
                 continue;
             };
             let Some(delivery) = found.lease(context, 1, LEASE, None).await?.pop() else {
@@ -339,7 +338,7 @@ impl Watch {
     /// queue. Meanwhile, calls `activate` when a single active consumer gets its turn.
     async fn until_removed(&self, activate: impl Fn()) -> Option<Exception> {
         let context = self.client.context();
-        let mut changes = context.sessions().watch(self.queue, &context.node().state());
+        let mut changes = context.feature::<Sessions>().watch(self.queue, &context.node().state());
         let mut is_active = false;
         loop {
             changes.mark_unchanged();

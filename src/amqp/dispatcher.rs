@@ -299,7 +299,7 @@ impl Task {
 
     /// Waits for a consumer and for a record, and delivers records. Returns their number.
     async fn round(&mut self) -> Result<usize, Error> {
-        let Server { context, key_orders, .. } = &*self.server;
+        let Server { context, .. } = &*self.server;
         let last = self.found.take();
         let waiting = async {
             if self.dispatcher.wait_for_room().await {
@@ -313,7 +313,7 @@ impl Task {
                 return Ok(None);
             };
             drop(state);
-            let found = Found::find(context, key_orders, &queue, SEARCH_TIME).await;
+            let found = Found::find(context, &queue, SEARCH_TIME).await;
             if self.lead.records > 0.0 {
                 sleep(LEAD_PAUSE.mul_f32(self.lead.records)).await;
             }

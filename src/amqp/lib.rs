@@ -69,7 +69,6 @@ use quipu_api::Context;
 use quipu_api::access::Access;
 use quipu_api::exchange::publisher::Publisher;
 use quipu_api::peer::{CallSource, RequestContext};
-use quipu_api::queue::key_order::KeyOrders;
 use quipu_api::transaction::Writers;
 use quipu_engine::telemetry::LogLimit;
 use quipu_protocol::proto::stream;
@@ -90,7 +89,6 @@ pub struct Server {
     access: Option<Access>,
     publisher: Publisher,
     dispatchers: Dispatchers,
-    key_orders: KeyOrders,
     writers: Writers,
     log: LogLimit,
     user_id_log: LogLimit,
@@ -104,7 +102,6 @@ impl Server {
             access,
             publisher: Publisher::default(),
             dispatchers: Dispatchers::default(),
-            key_orders: KeyOrders::default(),
             writers: Writers::default(),
             log: LogLimit::default(),
             user_id_log: LogLimit::default(),

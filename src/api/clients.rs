@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwap;
 use quipu_protocol::proto::stream::ClientMemory;
 
 use super::access::audit::AuditLog;
@@ -9,6 +10,7 @@ use super::access::refused::RefusedCalls;
 use super::cluster::clients::ConnectedClients;
 use super::counters::Counters;
 use super::limits::quota::Usages;
+use crate::limits::quota::FullTopics;
 
 /// The clients of a node. The port for clients opens before the node runs, so this state is older
 /// than the [`Context`](super::Context).
@@ -20,6 +22,8 @@ pub struct Clients {
     pub memory: OnceLock<ClientMemory>,
     /// The bytes, connections and calls of each user, which quotas limit.
     pub usages: Usages,
+    /// The topics that refuse records because of a quota.
+    pub full_topics: ArcSwap<FullTopics>,
     pub audit: AuditLog,
     pub refused: RefusedCalls,
 }

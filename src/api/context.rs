@@ -1,23 +1,18 @@
 //! The state that all services of a node share.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic, topic_of};
-use quipu_engine::cluster::{CommandResult, Copies, Node, State};
-use quipu_engine::group::Sessions;
+use http::Extensions;
+use quipu_engine::cluster::command::{CommandKind, Id, Topic, topic_of};
+use quipu_engine::cluster::{CommandResult, Node, State};
 use quipu_engine::partition::Handle;
 use quipu_engine::shutdown::{Shutdown, Stage};
 use quipu_engine::telemetry::Metrics;
 use quipu_protocol::batch::Scratch;
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::UnaryRequest;
-use quipu_protocol::proto::internal::GetMeasurementsResponse;
-use quipu_protocol::types::{LogId, NodeId, now_ms};
-use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use quipu_protocol::types::{LogId, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::access::{Issuer, OidcConfig};
@@ -26,22 +21,13 @@ use super::clients::Clients;
 use super::counters::Counters;
 use super::error::Error;
 use super::freshness::Confirmations;
-use super::history::History;
 use super::limits::Limits;
 use super::limits::calls::{CallLimit, CallPermit, Holder};
 use super::limits::compute::{Computation, ThreadBudget};
-use super::limits::quota::FullTopics;
 use super::limits::read_buffer::ReadBuffer;
-use super::measurements::Measurements;
-use super::obstacle::Obstacle;
-use super::queue::scanned::Scanned;
-use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 use crate::tasks::Runner;
 
-/// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead
-/// of the clock.
-const PRODUCER_IDS: u64 = 100;
 /// Maximum number of concurrent searches through the files of logs.
 const COPY_CHECKS_MAX: usize = 2;
 /// Time limit for finding the leader of the metadata for a command.
@@ -65,10 +51,6 @@ struct Inner {
     clients: Arc<Clients>,
     metrics: Arc<Metrics>,
     runner: Runner,
-    /// The last measurements of this node.
-    own_measurements: ArcSwap<GetMeasurementsResponse>,
-    all_measurements: Shared<Measurements>,
-    history: std::sync::Mutex<History>,
     shutdown: Shutdown,
     calls: CallLimit,
     read_buffer: ReadBuffer,
@@ -77,20 +59,9 @@ struct Inner {
     batch_checks: ThreadBudget,
     copy_checks: ThreadBudget,
     filter_runs: ThreadBudget,
-    scanned: Scanned,
     confirmations: Confirmations,
-    refilling: Mutex<()>,
-    /// Locked while a call places new replicas.
-    placing: Mutex<()>,
-    /// Each sender of a webhook holds a read lock until its last request has ended.
-    pushing: RwLock<()>,
-    /// The topics that refuse records, because of a quota.
-    full_topics: ArcSwap<FullTopics>,
-    not_compacted: ArcSwap<BTreeMap<LogId, Obstacle>>,
-    sessions: Arc<Sessions>,
-    copies: Arc<Copies>,
-    /// True once the node has asked the other clusters whether they have taken over topics.
-    has_checked_owners: AtomicBool,
+    /// An `Arc<T>` for each type `T` that [`Context::feature`] has created.
+    features: RwLock<Extensions>,
 }
 
 /// The location of a partition's leader.
@@ -121,14 +92,8 @@ impl Context {
             channels,
             issuer: Issuer::new(oidc),
             clients,
-            not_compacted: ArcSwap::default(),
             metrics,
             runner,
-            own_measurements: ArcSwap::default(),
-            pushing: RwLock::default(),
-            full_topics: ArcSwap::default(),
-            all_measurements: Shared::default(),
-            history: std::sync::Mutex::default(),
             shutdown: Shutdown::new(),
             calls: CallLimit::new(limits.requests_in_flight_max),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
@@ -137,19 +102,25 @@ impl Context {
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
             copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
             filter_runs: ThreadBudget::new(limits.batch_checks_max),
-            scanned: Scanned::default(),
             confirmations: Confirmations::default(),
-            refilling: Mutex::default(),
-            placing: Mutex::default(),
-            sessions: Arc::default(),
-            copies: Arc::default(),
-            has_checked_owners: AtomicBool::new(false),
+            features: RwLock::default(),
             limits,
         }))
     }
 
     pub fn node(&self) -> &Arc<Node> {
         &self.0.node
+    }
+
+    /// Returns this node's instance of `T`, and creates it on first use. A feature declares the
+    /// state that it keeps between requests as a type in its own module, and needs no field here.
+    pub fn feature<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let features = &self.0.features;
+        if let Some(state) = features.read().expect("no thread panics with the lock").get() {
+            return Arc::clone(state);
+        }
+        let mut features = features.write().expect("no thread panics with the lock");
+        Arc::clone(features.get_or_insert_default())
     }
 
     /// Returns the channels to other nodes.
@@ -172,16 +143,6 @@ impl Context {
         self.0.issuer.as_ref()
     }
 
-    /// Returns the sessions of the group members that this node serves.
-    pub fn sessions(&self) -> &Arc<Sessions> {
-        &self.0.sessions
-    }
-
-    /// Returns the copies of other clusters' partitions that this node runs.
-    pub fn copies(&self) -> &Copies {
-        &self.0.copies
-    }
-
     /// Returns the memory for records that clients have not read yet.
     pub fn read_buffer(&self) -> &ReadBuffer {
         &self.0.read_buffer
@@ -195,37 +156,8 @@ impl Context {
         &self.0.clients
     }
 
-    /// Returns the partitions of this node that keep all records although they should be compacted.
-    pub fn not_compacted(&self) -> &ArcSwap<BTreeMap<LogId, Obstacle>> {
-        &self.0.not_compacted
-    }
-
     pub(super) fn confirmations(&self) -> &Confirmations {
         &self.0.confirmations
-    }
-
-    pub fn scanned(&self) -> &Scanned {
-        &self.0.scanned
-    }
-
-    /// Returns the last measurements of this node.
-    pub fn own_measurements(&self) -> Arc<GetMeasurementsResponse> {
-        self.0.own_measurements.load_full()
-    }
-
-    /// Stores the measurements of this node.
-    pub fn set_measurements(&self, measured: GetMeasurementsResponse) {
-        self.history().add(Instant::now(), self.counters(), &measured.groups);
-        self.0.own_measurements.store(Arc::new(measured));
-    }
-
-    pub(super) fn history(&self) -> std::sync::MutexGuard<'_, History> {
-        self.0.history.lock().expect("no thread panics with the lock")
-    }
-
-    /// Returns the last measurements of all nodes.
-    pub(super) fn all_measurements(&self) -> &Shared<Measurements> {
-        &self.0.all_measurements
     }
 
     /// Returns the metrics of this node.
@@ -303,27 +235,6 @@ impl Context {
         }
     }
 
-    /// Makes [`Self::wait_for_webhooks`] wait until the result is dropped.
-    pub async fn begin_pushing(&self) -> RwLockReadGuard<'_, ()> {
-        self.0.pushing.read().await
-    }
-
-    /// Waits until a node that drains has the answers to all its requests to webhooks, and has
-    /// stored them.
-    pub async fn wait_for_webhooks(&self) {
-        drop(self.0.pushing.write().await);
-    }
-
-    pub fn full_topics(&self) -> &ArcSwap<FullTopics> {
-        &self.0.full_topics
-    }
-
-    /// Waits until no other call places new replicas. Topics that are created at the same time
-    /// would otherwise get the same nodes.
-    pub async fn lock_placement(&self) -> MutexGuard<'_, ()> {
-        self.0.placing.lock().await
-    }
-
     /// Runs `read` on a thread that may wait for a disk, as soon as a permit is free.
     pub async fn read_cold<T: Send + 'static>(
         &self,
@@ -370,21 +281,6 @@ impl Context {
         threads.compute(bytes, move |scratch| computation(scratch, filter.as_deref()))
     }
 
-    /// Notes that this node knows which topics other clusters have taken over.
-    pub fn confirm_ownership(&self) {
-        self.0.has_checked_owners.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns false if another cluster accepts the records of a topic, or can have taken it over
-    /// while this node was down.
-    pub(super) fn accepts_records(&self, state: &State, topic: &Topic) -> bool {
-        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner
-        // never gets.
-        let is_checked =
-            state.clusters().len() == 0 || self.0.has_checked_owners.load(Ordering::Relaxed);
-        topic.accepts_records() && is_checked
-    }
-
     /// Proposes a metadata command, and returns its result.
     ///
     /// # Errors
@@ -429,33 +325,6 @@ impl Context {
             }
             return Err(if may_be_done { Error::OutcomeUnknown } else { error.into() });
         }
-    }
-
-    /// Returns an unused producer id.
-    ///
-    /// # Errors
-    /// As [`Self::propose`].
-    pub async fn producer_id(&self) -> Result<u64, Error> {
-        loop {
-            if let Some(id) = self.node().take_producer_id() {
-                return Ok(id);
-            }
-            // One refill runs at a time, so that no ids are wasted.
-            let _permit = self.0.refilling.lock().await;
-            if let Some(id) = self.node().take_producer_id() {
-                return Ok(id);
-            }
-            self.refill_producer_ids().await?;
-        }
-    }
-
-    /// Reserves producer ids for this node, which has none left.
-    async fn refill_producer_ids(&self) -> Result<(), Error> {
-        let first = self.node().cluster().lowest_producer_id(now_ms());
-        let allocate = AllocateProducerIds { count: PRODUCER_IDS, first };
-        let first = self.propose(CommandKind::AllocateProducerIds(allocate)).await?;
-        self.node().put_producer_ids(first..first.saturating_add(PRODUCER_IDS));
-        Ok(())
     }
 
     /// Returns the location of a partition's leader. `hint` is the leader that another node has

@@ -4,6 +4,7 @@
 //! So a node says that a topic does not exist only after it has applied the newest metadata.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quipu_engine::cluster::command::{Id, RoleState, Topic, TopicConfig};
 use quipu_engine::cluster::{Rejection, State};
@@ -47,6 +48,10 @@ pub struct PartitionRef {
     /// True if the topic is compacted by key.
     pub needs_keys: bool,
 }
+
+/// True once the node has asked the other clusters whether they have taken over topics.
+#[derive(Default)]
+struct OwnersChecked(AtomicBool);
 
 impl Context {
     /// Finds a topic by name, and by id if one is given. Follows the newest metadata if necessary.
@@ -153,6 +158,21 @@ impl Context {
         let needs_keys = found_topic.is_compacted();
         let topic_id = found.id();
         Ok(PartitionRef { topic_id, partition, log, config, accepts_records, needs_keys })
+    }
+
+    /// Notes that this node knows which topics other clusters have taken over.
+    pub fn confirm_ownership(&self) {
+        self.feature::<OwnersChecked>().0.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns false if another cluster accepts the records of a topic, or can have taken it over
+    /// while this node was down.
+    pub(super) fn accepts_records(&self, state: &State, topic: &Topic) -> bool {
+        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner
+        // never gets.
+        let is_checked = state.clusters().len() == 0
+            || self.feature::<OwnersChecked>().0.load(Ordering::Relaxed);
+        topic.accepts_records() && is_checked
     }
 
     /// Returns the reason why a topic does not accept records.

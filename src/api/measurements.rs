@@ -2,20 +2,24 @@
 //! client measures nothing, so it is fast with any number of partitions and groups.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::internal::{
     GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords, ReplicaSize, Stall,
 };
 use quipu_protocol::types::{Id, LogId, now_ms};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::context::Context;
 use super::error::Error;
+use crate::counters::Counters;
+use crate::history::History;
 use crate::peer::{CallSource, RequestContext};
+use crate::shared::Shared;
 
 /// Time for which callers share the measurements of all nodes.
 const SHARED_FOR: Duration = Duration::from_secs(1);
@@ -38,6 +42,31 @@ impl Size {
             one_replica: self.one_replica + other.one_replica,
             all_replicas: self.all_replicas + other.all_replicas,
         }
+    }
+}
+
+/// The measurements that a node remembers.
+#[derive(Debug, Default)]
+pub struct Measured {
+    own: ArcSwap<GetMeasurementsResponse>,
+    of_all_nodes: Shared<Measurements>,
+    history: Mutex<History>,
+}
+
+impl Measured {
+    /// Returns the last measurements of this node.
+    pub fn own(&self) -> Arc<GetMeasurementsResponse> {
+        self.own.load_full()
+    }
+
+    /// Stores new measurements of this node, and adds them to its history.
+    pub fn set_own(&self, counters: &Counters, measured: GetMeasurementsResponse) {
+        self.history().add(Instant::now(), counters, &measured.groups);
+        self.own.store(Arc::new(measured));
+    }
+
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().expect("no thread panics with the lock")
     }
 }
 
@@ -107,7 +136,7 @@ pub async fn collect(context: &Context) -> Result<Arc<Measurements>, Error> {
         Ok(all)
     };
     // Only its age makes a shared result outdated, so the check of its content is always true.
-    context.all_measurements().get(SHARED_FOR, |_| true, compute).await
+    context.feature::<Measured>().of_all_nodes.get(SHARED_FOR, |_| true, compute).await
 }
 
 /// Returns the measurements of this node to another one.
@@ -121,7 +150,7 @@ pub async fn serve(
 
 fn of_this_node(context: &Context) -> GetMeasurementsResponse {
     let missed = context.counters().missed.recent(now_ms());
-    GetMeasurementsResponse { missed, ..(*context.own_measurements()).clone() }
+    GetMeasurementsResponse { missed, ..(*context.feature::<Measured>().own()).clone() }
 }
 
 #[cfg(test)]

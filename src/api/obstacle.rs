@@ -1,5 +1,14 @@
 //! The reasons why a node does not compact a partition, for `quipu doctor` and the metrics.
 
+use std::collections::BTreeMap;
+
+use arc_swap::ArcSwap;
+use quipu_protocol::types::LogId;
+
+/// The partitions of this node that keep all records although they should be compacted.
+#[derive(Debug, Default)]
+pub struct Obstacles(pub ArcSwap<BTreeMap<LogId, Obstacle>>);
+
 /// The reason why the compaction of a partition is late.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {

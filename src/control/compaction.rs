@@ -9,7 +9,7 @@ use std::time::Duration;
 use quipu_api::clock::{self, ReliableTime};
 use quipu_api::counters::add;
 use quipu_api::group::progress::group_offsets;
-use quipu_api::obstacle::{Cause, Obstacle};
+use quipu_api::obstacle::{Cause, Obstacle, Obstacles};
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, peer};
 use quipu_engine::cluster::State;
@@ -108,7 +108,7 @@ impl Task for Compaction {
         self.start_pass().await;
         let failures = self.failures.lasting(self.config.delay);
         let problems = failures.chain(self.obstacles.lasting(self.config.delay)).collect();
-        self.context.not_compacted().store(Arc::new(problems));
+        self.context.feature::<Obstacles>().0.store(Arc::new(problems));
         Ok(())
     }
 

@@ -20,7 +20,8 @@ use quipu_api::{Context, Error, clock};
 use quipu_engine::cluster::command::{self, CommandKind, Id};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
 use quipu_engine::group::{
-    DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, disconnect_grace, plan, subscription,
+    DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, Sessions, disconnect_grace, plan,
+    subscription,
 };
 use quipu_engine::wait;
 use quipu_protocol::types::NodeId;
@@ -50,7 +51,7 @@ pub(crate) async fn publish_groups(context: Context) {
     let mut states = context.node().watch_state();
     loop {
         let state = states.borrow_and_update().clone();
-        context.sessions().follow(&state);
+        context.feature::<Sessions>().follow(&state);
         if states.changed().await.is_err() {
             return;
         }
@@ -75,7 +76,7 @@ impl Task for SessionExpiry {
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         let now = std::time::Instant::now();
-        let overdue = self.context.sessions().expired(|| node.state(), node.id(), now);
+        let overdue = self.context.feature::<Sessions>().expired(|| node.state(), node.id(), now);
         Ok(remove_members(&self.context, overdue).await?)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quipu_api::Context;
 use quipu_api::group::progress::{self, Progress};
 use quipu_api::limits::quota::find_full_topics;
+use quipu_api::measurements::Measured;
 use quipu_api::tasks::{Failures, Task};
 use quipu_engine::cluster::{Rounds, tick};
 use quipu_engine::partition::Handle;
@@ -59,7 +60,7 @@ impl Task for Measurer {
         let replicas: Vec<_> = spawn_blocking(sizes).await.expect("measuring a log does not panic");
         let full = find_full_topics(&context.node().state(), &replicas);
         let has_full_topics = !full.is_empty();
-        context.full_topics().store(Arc::new(full));
+        context.clients().full_topics.store(Arc::new(full));
         let (groups, stalls) = progress::measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become
         // due.
@@ -69,12 +70,10 @@ impl Task for Measurer {
         };
         self.pause_max =
             if !has_full_topics && groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
-        context.set_measurements(GetMeasurementsResponse {
-            replicas,
-            groups,
-            stalls,
-            ..Default::default()
-        });
+        context.feature::<Measured>().set_own(
+            context.counters(),
+            GetMeasurementsResponse { replicas, groups, stalls, ..Default::default() },
+        );
         // Forget the counters of deleted topics and users.
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));

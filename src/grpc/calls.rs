@@ -81,7 +81,6 @@ pub struct ApiService {
 struct Features {
     /// `None` if Kafka's protocol is disabled.
     kafka: Option<ServeKafka>,
-    key_orders: Arc<queue::key_order::KeyOrders>,
     problems: Shared<problems::Found>,
     publisher: Publisher,
     writers: transaction::Writers,
@@ -289,22 +288,17 @@ fn dispatch(call: Call) -> Answering {
         Method::FetchOffsets => unary!(call, group::offsets::fetch),
         Method::ResetOffsets => unary!(call, group::offsets::reset),
         Method::Receive => call.unary(async |call, request| {
-            let orders = &call.features.key_orders;
             let session = Session::default();
-            queue::receive::receive(&call.state, orders, &session, &request, call.context).await
+            queue::receive::receive(&call.state, &session, &request, call.context).await
         }),
         Method::Ack => unary!(call, queue::settle::ack),
         Method::Nack => unary!(call, queue::settle::nack),
         Method::Extend => unary!(call, queue::settle::extend),
-        Method::Work => {
-            let orders = call.features.key_orders.clone();
-            call.stream(async |context, request, stream| {
-                let caller = caller(&request);
-                let work =
-                    WorkStream { context, orders, stream, caller, client: account(&request) };
-                Ok(work.serve(messages(Method::Work, request)?))
-            })
-        }
+        Method::Work => call.stream(async |context, request, stream| {
+            let caller = caller(&request);
+            let work = WorkStream { context, stream, caller, client: account(&request) };
+            Ok(work.serve(messages(Method::Work, request)?))
+        }),
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),

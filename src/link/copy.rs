@@ -16,8 +16,8 @@ use quipu_api::peer::Backoff;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error};
 use quipu_client::{self as client, Client};
-use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
+use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{
     CommitCheck, CopyError, CopyStart, Handle, InterruptedTransactions, LogEnd, OriginPosition,
     RequestError, decode_entry,
@@ -114,7 +114,7 @@ impl CopyTasks {
     /// Starts the missing copies, and ends those of partitions that this node no longer leads.
     fn adjust(&mut self) -> Result<(), Failures> {
         let jobs = self.jobs();
-        let copies = self.context.copies();
+        let copies = self.context.feature::<Copies>();
         self.running.retain(|log, running| {
             let is_wanted = jobs.get(log).is_some_and(|job| {
                 // The other cluster can have replaced the topic, which changes its id.
@@ -146,7 +146,7 @@ impl CopyTasks {
                 // The link was deleted a moment ago.
                 continue;
             };
-            self.context.copies().start(log, &job.link.name);
+            self.context.feature::<Copies>().start(log, &job.link.name);
             let link = job.link.clone();
             let topic_id = job.topic_id;
             let role_version = job.role_version;
@@ -328,7 +328,7 @@ impl Copy {
             let failed = (failure.state(), failure.detail());
             let is_lasting =
                 matches!(failure, Failure::Diverged { .. } | Failure::NotComparable { .. });
-            self.context.copies().update(log, |status| {
+            self.context.feature::<Copies>().update(log, |status| {
                 status.is_open = false;
                 status.failure = Some(failed);
             });
@@ -487,7 +487,7 @@ impl Copy {
                 missed,
                 "the origin has deleted records before they were copied"
             );
-            self.context.copies().count(&self.job.link.name, 0, missed);
+            self.context.feature::<Copies>().count(&self.job.link.name, 0, missed);
         }
         self.note_copied(position);
         Ok(position)
@@ -660,7 +660,7 @@ impl Copy {
     }
 
     fn note_copied(&self, position: OriginPosition) {
-        self.context.copies().update(self.job.handle.log(), |status| {
+        self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
             status.end_offset = position.tip.end_offset;
             status.append_time_ms = position.tip.append_time_ms;
         });
@@ -677,8 +677,8 @@ impl Copy {
             response.entries.iter().map(|entry| entry.payload.len() as u64).sum()
         };
         let received_bytes = response.map_or(0, size);
-        self.context.copies().count(&self.job.link.name, received_bytes, 0);
-        self.context.copies().update(self.job.handle.log(), |status| {
+        self.context.feature::<Copies>().count(&self.job.link.name, received_bytes, 0);
+        self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
             status.failure = None;
             status.is_open = true;
             status.contact = std::time::Instant::now();

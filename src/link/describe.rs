@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use quipu_api::page::{Page, parse_partition_token, partition_token};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
-use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, topic_of};
+use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
 use tokio::time::timeout;
@@ -204,7 +204,7 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
 /// groups in these partitions. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-    for (log, status) in context.copies().all() {
+    for (log, status) in context.feature::<Copies>().all() {
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
         if state.link_of(topic) != Some(link) {

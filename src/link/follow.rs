@@ -15,7 +15,7 @@ use quipu_engine::cluster::command::{
     Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, TopicConfig,
     Topology,
 };
-use quipu_engine::cluster::{State, placement, tick};
+use quipu_engine::cluster::{Copies, State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
 use quipu_engine::group::{Group, Mode, link_group_name};
 use quipu_protocol::proto::{replicated, v1 as api};
@@ -46,7 +46,7 @@ pub async fn follow_clusters(context: Context) {
         let current = if is_leader {
             partners(&context).into_iter().collect()
         } else {
-            context.copies().forget_not_copied();
+            context.feature::<Copies>().forget_not_copied();
             HashSet::new()
         };
         // A cluster that does not answer must not delay the others.
@@ -300,7 +300,7 @@ pub(super) async fn follow(
     forget_deleted(context, link, origin).await?;
     let state = context.local_state()?;
     let not_copied = existing_topics(&state, link, origin).len();
-    context.copies().note_not_copied(&link.name, not_copied as u64);
+    context.feature::<Copies>().note_not_copied(&link.name, not_copied as u64);
     keep_records(context, client, link, origin).await?;
     if link.is_paused {
         return result;

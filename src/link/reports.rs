@@ -15,8 +15,8 @@ use quipu_api::group::progress::group_offsets;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Freshness};
 use quipu_client::{Client, ClientConfig};
-use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::{CopyLag, CopyProgress, ErrorReason, ReportCopiesRequest};
 use quipu_protocol::types::LogId;
@@ -65,7 +65,7 @@ impl Task for Reporters {
     /// credentials of its link have changed.
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.states.borrow_and_update().clone();
-        self.context.copies().retain_links(|name| state.link(name).is_some());
+        self.context.feature::<Copies>().retain_links(|name| state.link(name).is_some());
         self.running.retain(|name, (partner, task)| {
             let is_current = state.link(name).is_some_and(|link| Partner::of(link) == *partner);
             if !is_current {
@@ -138,7 +138,7 @@ impl Reporter {
         let copies = self.copies(state, link);
         let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
         // Forget the status of partitions that this node no longer leads.
-        self.context.copies().set_all(&link.name, link.is_paused, &logs);
+        self.context.feature::<Copies>().set_all(&link.name, link.is_paused, &logs);
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
         let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
@@ -184,10 +184,11 @@ impl Reporter {
     /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
     async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
         let log = copy.handle.log();
-        let has_contact = self.context.copies().get(log).is_some_and(|status| status.has_contact);
+        let has_contact =
+            self.context.feature::<Copies>().get(log).is_some_and(|status| status.has_contact);
         if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
             let tip = position.tip;
-            self.context.copies().note_stored(log, tip.end_offset, tip.append_time_ms);
+            self.context.feature::<Copies>().note_stored(log, tip.end_offset, tip.append_time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
         let mut needed = if copy.topic.config.is_kept_until_consumed {
@@ -227,14 +228,16 @@ impl Reporter {
         if let Some(error) = &lag.error {
             // The origin answers, but has deleted the topic. There will be no further records.
             if error.reason() == ErrorReason::UnknownTopicId {
-                self.context.copies().update(log, |status| status.note_lag(0, 0));
+                self.context.feature::<Copies>().update(log, |status| status.note_lag(0, 0));
             }
             return;
         }
         if let Some(needed) = sent.needed_offset {
             self.reported.insert(log, (needed, Instant::now()));
         }
-        self.context.copies().update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
+        self.context
+            .feature::<Copies>()
+            .update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
     }
 }
 

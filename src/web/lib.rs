@@ -33,6 +33,7 @@ use std::pin::Pin;
 use std::thread::available_parallelism;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
@@ -146,12 +147,16 @@ impl Web {
     }
 
     /// Answers a request. `port` serves the gRPC calls that this needs.
-    pub async fn answer(
+    pub fn answer(
         self,
         port: Port,
         from: Source,
-        mut request: Request<Body>,
-    ) -> Response<Body> {
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(self.respond(port, from, request))
+    }
+
+    async fn respond(self, port: Port, from: Source, mut request: Request<Body>) -> Response<Body> {
         let is_head = request.method() == Method::HEAD;
         if is_head {
             *request.method_mut() = Method::GET;

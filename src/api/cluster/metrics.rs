@@ -10,6 +10,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::group::admin::find;
 use crate::limits::RESPONSE_BYTES_MAX;
+use crate::measurements::Measured;
 use crate::peer::RequestContext;
 
 /// Maximum number of names in a request.
@@ -38,7 +39,7 @@ pub async fn get(
     if let Some(name) = history_of_group {
         // The samples have the lag of the named group. An empty name means all groups.
         let group = if name.is_empty() { None } else { Some(find(context, name).await?.1.id) };
-        let history = context.history().samples(Instant::now(), group);
+        let history = context.feature::<Measured>().history().samples(Instant::now(), group);
         return Ok(api::GetMetricsResponse { text: String::new(), history });
     }
     let metrics = context.metrics().clone();

@@ -15,7 +15,7 @@ use quipu_protocol::types::{LogId, now_ms};
 use super::{ALIVE_WITHIN, quarantine};
 use crate::context::Context;
 use crate::error::Error;
-use crate::obstacle::Obstacle;
+use crate::obstacle::{Obstacle, Obstacles};
 use crate::peer::RequestContext;
 use crate::tasks::Failure;
 
@@ -65,7 +65,7 @@ pub async fn describe(
         replica_limit: replica_limit(context).unwrap_or_default(),
         revocation_list_expires_ms: tls.and_then(NodeTls::revocation_list_expires_ms).unwrap_or(0),
         full_users: Vec::from_iter(BTreeSet::from_iter(
-            context.full_topics().load().values().cloned(),
+            context.clients().full_topics.load().values().cloned(),
         )),
     })
 }
@@ -118,7 +118,7 @@ fn stopped(context: &Context) -> Vec<api::StoppedReplica> {
 /// Returns the partitions that this node cannot compact.
 fn uncompacted(context: &Context) -> Vec<api::UncompactedPartition> {
     let state = context.node().state();
-    let problems = context.not_compacted().load();
+    let problems = context.feature::<Obstacles>().0.load();
     let describe = |(log, obstacle): (&LogId, &Obstacle)| {
         let (topic, partition) = topic_of(*log)?;
         let topic = state.topic(topic)?.name.clone();

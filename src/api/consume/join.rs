@@ -6,7 +6,7 @@ use std::time::Duration;
 use quipu_engine::cluster::Rejection;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::group::subscription::topics;
-use quipu_engine::group::{Group, JoinGroup, Member, Mode, Session, session_timeout};
+use quipu_engine::group::{Group, JoinGroup, Member, Mode, Session, Sessions, session_timeout};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ConsumeJoin, ErrorReason};
 use quipu_protocol::types::NAME_BYTES_MAX;
@@ -82,8 +82,8 @@ pub(super) async fn join(
             (id, propose(context, &group, &join, id, false, address).await?)
         }
     };
-    let session = context.sessions().begin(group.id, id, number);
-    let mut group_updates = context.sessions().watch(group.id, &context.node().state());
+    let session = context.feature::<Sessions>().begin(group.id, id, number);
+    let mut group_updates = context.feature::<Sessions>().watch(group.id, &context.node().state());
     // Waits until the metadata of this node has the join, or no longer has the group.
     let is_in = |group: &Option<Arc<Group>>| group.as_ref().is_none_or(|g| g.generation >= number);
     let joined =

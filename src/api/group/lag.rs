@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::leaders::{self, Kind};
 use crate::log::fetch::{read, waits_for_bucket};
 use crate::peer::RequestContext;
+use crate::queue::scanned::Scanned;
 
 /// The replicas that confirm the state of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +100,7 @@ async fn inspect_local(
     let offset = position.as_ref().map_or(start, |position| position.offset);
     // The offsets after the cursor in which the filter of a queue has found no match. The queue
     // will never deliver them, so they must not count as lag.
-    let without_match = context.scanned().after(handle.log(), group, queue.cursor);
+    let without_match = context.feature::<Scanned>().after(handle.log(), group, queue.cursor);
     let oldest = queue.after(without_match).first_pending.max(log_start_offset);
     let oldest_ms =
         if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };

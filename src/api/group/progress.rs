@@ -15,6 +15,7 @@ use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::task::{spawn_blocking, yield_now};
 
 use crate::Context;
+use crate::queue::scanned::Scanned;
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a
 /// record takes longer.
@@ -68,7 +69,7 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
             let log_start = handle.log_start();
             let status = handle.status();
             let cursor = position.queue.map_or(offset, |queue| queue.cursor);
-            let without_match = context.scanned().after(log, group.id, cursor);
+            let without_match = context.feature::<Scanned>().after(log, group.id, cursor);
             let (first, records) =
                 position.lag(offset, without_match, log_start..status.high_watermark);
             if records > 0 {

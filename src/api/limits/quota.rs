@@ -362,7 +362,7 @@ pub fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullTopics {
 /// # Errors
 /// [`Error::TopicFull`].
 pub(crate) fn check_space(context: &Context, topic: Id) -> Result<(), Error> {
-    match context.full_topics().load().get(&topic) {
+    match context.clients().full_topics.load().get(&topic) {
         Some(user) => Err(Error::TopicFull { user: user.clone() }),
         None => Ok(()),
     }

@@ -19,5 +19,6 @@ pub mod offsets;
 mod oversized;
 pub mod produce;
 pub mod produce_stream;
+mod producer_ids;
 pub mod retry;
 pub mod submit;

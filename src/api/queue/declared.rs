@@ -11,7 +11,7 @@ use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, Id, 
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::group::{
     AlterGroup, CreateGroup, DeadLetterRoute, DeleteGroup, Group, JoinGroup, LeaveGroups,
-    LeavingMember, Member, Session,
+    LeavingMember, Member, Session, Sessions,
 };
 use quipu_engine::partition::Settlement;
 use quipu_protocol::proto::error::Effect;
@@ -26,6 +26,7 @@ use crate::commands::execute;
 use crate::group::{lag, partitions};
 use crate::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::peer::{Backoff, RequestContext};
+use crate::topic::lock_placement;
 use crate::{Context, Error, Freshness, convert, topic};
 
 /// A use of a queue postpones its expiry by this fraction of its idle time in addition. So not each
@@ -57,7 +58,7 @@ pub async fn create(
     queue.check_max_length()?;
     // The session begins first, so that the owner never counts as disconnected.
     let membership = owner.as_ref().map(|owner| Membership::begin(context, queue.id, owner.id, 0));
-    let placing = context.lock_placement().await;
+    let placing = lock_placement(context).await;
     topic::wait_for_seeds(context, call.deadline).await;
     let topics = loop {
         let topics = place_topics(context, queue)?;
@@ -284,7 +285,7 @@ pub async fn wait_for_dead_letters(context: &Context, queues: Vec<Id>, call: Req
 
 impl Membership {
     fn begin(context: &Context, group: Id, member: Id, session: u64) -> Self {
-        let _session = context.sessions().begin(group, member, session);
+        let _session = context.feature::<Sessions>().begin(group, member, session);
         Self { member: LeavingMember { group, member, session }, _session }
     }
 }

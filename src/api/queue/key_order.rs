@@ -140,7 +140,7 @@ pub(super) type KeyOrdersByTopic = HashMap<Id, Arc<KeyOrder>>;
 
 /// The state of the queues that this node serves, by queue and topic.
 #[derive(Debug, Default)]
-pub struct KeyOrders(Mutex<HashMap<(Id, Id), Arc<KeyOrder>>>);
+struct KeyOrders(Mutex<HashMap<(Id, Id), Arc<KeyOrder>>>);
 
 impl KeyOrders {
     fn known(&self) -> MutexGuard<'_, HashMap<(Id, Id), Arc<KeyOrder>>> {
@@ -159,7 +159,7 @@ impl KeyOrders {
 /// Returns the topics of a queue in which records may have to wait for others in another partition.
 pub(crate) async fn of_topics(
     context: &Context,
-    orders: &KeyOrders,
+
     state: &State,
     queue: &Group,
     call: RequestContext,
@@ -172,7 +172,7 @@ pub(crate) async fn of_topics(
     let has_order = |topic: &&Topic| !topic.additions.is_empty() && topic.successor().is_none();
     let topics: Vec<&Topic> = topics.filter(has_order).collect();
     for topic in topics {
-        let order = of_topic(context, orders, queue, topic, call).await;
+        let order = of_topic(context, &context.feature(), queue, topic, call).await;
         if !order.is_over() {
             found.insert(topic.id, order);
         }

@@ -16,7 +16,7 @@ use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::key_order::{self, KeyOrder, KeyOrders, KeyOrdersByTopic, POLL};
+use super::key_order::{self, KeyOrder, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
 use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
@@ -47,7 +47,6 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(2);
 /// Serves a Receive call.
 pub async fn receive(
     context: &Context,
-    orders: &KeyOrders,
     session: &Session,
     request: &api::ReceiveRequest,
     call: RequestContext,
@@ -80,7 +79,7 @@ pub async fn receive(
                 None => until,
             };
             let attempt = Attempt { context, session, group: &group, demand, until, call };
-            response.deliveries = attempt.run(orders).await?;
+            response.deliveries = attempt.run().await?;
             add(&context.counters().queue_deliveries, response.deliveries.len() as u64);
             demand.is_repeated = false;
         }
@@ -124,7 +123,6 @@ impl Found {
     /// Cancel safe: changes nothing.
     pub async fn find(
         context: &Context,
-        orders: &KeyOrders,
         queue: &Arc<Group>,
         wait: Duration,
     ) -> Result<Option<Self>, Error> {
@@ -138,7 +136,7 @@ impl Found {
         let demand = demand(&api::ReceiveRequest::default())?;
         let attempt =
             Attempt { context, session: &Session::default(), group: queue, demand, until, call };
-        let (partitions, orders) = attempt.partitions(orders).await?;
+        let (partitions, orders) = attempt.partitions().await?;
         let Some(n) = attempt.find_record(&partitions, &orders).await else { return Ok(None) };
         let partition = partitions[n].clone();
         let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
@@ -206,9 +204,9 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Waits for a partition with records, and leases them. Returns no records if another worker
     /// was faster, or if the queue has changed during the wait.
-    async fn run(&self, orders: &KeyOrders) -> Result<Vec<api::Delivery>, Error> {
+    async fn run(&self) -> Result<Vec<api::Delivery>, Error> {
         let Self { context, group, .. } = *self;
-        let (partitions, orders) = self.partitions(orders).await?;
+        let (partitions, orders) = self.partitions().await?;
         if orders.is_empty()
             && let Some(n) = self.partition_in_turn(&partitions)
         {
@@ -229,16 +227,13 @@ impl Attempt<'_> {
     }
 
     /// Returns the partitions to search, the most urgent ones first, and the orders of their keys.
-    async fn partitions(
-        &self,
-        orders: &KeyOrders,
-    ) -> Result<(Vec<GroupPartition>, KeyOrdersByTopic), Error> {
+    async fn partitions(&self) -> Result<(Vec<GroupPartition>, KeyOrdersByTopic), Error> {
         let Self { context, group, call, .. } = *self;
         let state = context.local_state()?;
         let mut partitions = own_partitions(&state, group);
         self.session.keep_own(&mut partitions);
         partitions.sort_by_key(|partition| self.priority(partition));
-        Ok((partitions, key_order::of_topics(context, orders, &state, group, call).await))
+        Ok((partitions, key_order::of_topics(context, &state, group, call).await))
     }
 
     /// Returns false if the queue has changed, for example because it was paused or got another

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::context::{Context, Route};
 use crate::error::Error;
 use crate::peer::{RequestContext, forward};
+use crate::queue::scanned::Scanned;
 
 /// Time after which the leaders are looked up again.
 const ROUND: Duration = Duration::from_secs(5);
@@ -207,7 +208,8 @@ impl Search<'_> {
             if has_enough {
                 return;
             }
-            let without_match = self.context.scanned().after(handle.log(), self.queue, cursor);
+            let without_match =
+                self.context.feature::<Scanned>().after(handle.log(), self.queue, cursor);
             if cursor + without_match >= high_watermark {
                 return;
             }

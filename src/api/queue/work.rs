@@ -18,7 +18,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tracing::Instrument as _;
 
-use super::key_order::KeyOrders;
 use super::session::Session;
 use super::{receive, settle};
 use crate::access::Caller;
@@ -38,7 +37,6 @@ type Counted = (BytesList, Share);
 /// The node's side of a Work call.
 pub struct WorkStream {
     pub context: Context,
-    pub orders: Arc<KeyOrders>,
     pub stream: StreamContext,
     /// `None` on a node without TLS.
     pub caller: Option<Arc<Caller>>,
@@ -144,8 +142,7 @@ impl WorkStream {
                 () = session.ending.cancelled() => return Ok(ReceiveResponse::default()),
             }
             let call = RequestContext::with_default_timeout(self.stream.source);
-            let received =
-                receive::receive(&self.context, &self.orders, session, &request, call).await?;
+            let received = receive::receive(&self.context, session, &request, call).await?;
             throttle.count_read(received.encoded_len());
             Ok(received)
         };

@@ -20,6 +20,7 @@ use quipu_engine::wait;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::NodeId;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -109,7 +110,7 @@ async fn create_named(
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
     // The lock is held until the topic is stored. Otherwise, topics that are created at the same
     // time would get the same nodes.
-    let placing = context.lock_placement().await;
+    let placing = lock_placement(context).await;
     context.try_catch_up().await;
     wait_for_seeds(context, call.deadline).await;
     let state = context.local_state()?;
@@ -510,3 +511,13 @@ pub fn replicas_of(requested: u32, state: &State) -> Result<usize, Error> {
         _ => Err(Error::field(REPLICAS, format!("1 to {REPLICAS_MAX}"))),
     }
 }
+
+/// Waits until no other call places new replicas. Topics that are created at the same time would
+/// otherwise be placed on the same nodes.
+pub async fn lock_placement(context: &Context) -> OwnedMutexGuard<Placing> {
+    context.feature::<Mutex<Placing>>().lock_owned().await
+}
+
+/// The right to place new replicas: see [`lock_placement`].
+#[derive(Debug, Default)]
+pub struct Placing;

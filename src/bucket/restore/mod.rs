@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use quipu_api::bucket::BucketError;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::topic::lock_placement;
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{
     Bucket, Lease, Restore, RestoreOutcome, RestoreReport, RestoredName, TopicRestore,
@@ -285,7 +286,7 @@ impl Job {
         cuts: BTreeMap<u32, Cut>,
     ) -> Result<(), Error> {
         // Without the lock, topics that are created at the same time would get the same nodes.
-        let _placing = self.context.lock_placement().await;
+        let _placing = lock_placement(&self.context).await;
         let state = self.context.state(Freshness::Linearizable).await?;
         let slots = self.context.node().all_replica_slots();
         let partitions = placement::place(

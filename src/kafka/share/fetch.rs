@@ -274,9 +274,7 @@ async fn lease(
     };
     let server = &client.server;
     let call = call_to_leaders(wait_ms);
-    Ok(receive(&server.context, &server.shares.key_orders, &session.receiving, &request, call)
-        .await?
-        .deliveries)
+    Ok(receive(&server.context, &session.receiving, &request, call).await?.deliveries)
 }
 
 /// Notes leased records in their session, and puts them into the response. They are all from one

@@ -32,7 +32,6 @@ mod session;
 use std::time::Duration;
 
 use quipu_api::peer::RequestContext;
-use quipu_api::queue::key_order::KeyOrders;
 use quipu_engine::cluster::tick;
 use tokio::time::Instant;
 
@@ -53,7 +52,6 @@ const TIMEOUT_MS: i32 = 10_000;
 pub(super) struct Shares {
     pub(super) members: Members,
     sessions: Sessions,
-    key_orders: KeyOrders,
 }
 
 impl Shares {

@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use quipu_api::counters::TopicCounters;
 use quipu_api::limits::quota::Usage;
+use quipu_api::measurements::Measured;
+use quipu_api::obstacle::Obstacles;
 use quipu_api::{Context, Counters, code_name};
 use quipu_control::IsReady;
 use quipu_engine::cluster::command::topic_of;
-use quipu_engine::cluster::{CopyStatus, HealthTotals, LinkTotals, Node, State};
+use quipu_engine::cluster::{Copies, CopyStatus, HealthTotals, LinkTotals, Node, State};
+use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
 use quipu_engine::raft;
 use quipu_engine::telemetry::{
@@ -55,7 +58,7 @@ pub(super) fn connect(source: &SampleSource<Snapshot>, context: Context, is_read
     source.set(move || Snapshot {
         state: context.node().state(),
         health: context.node().health(),
-        measured: context.own_measurements(),
+        measured: context.feature::<Measured>().own(),
         is_ready: is_ready.borrow().is_ok(),
         context: context.clone(),
     });
@@ -156,7 +159,7 @@ impl Snapshot {
 
     fn not_compacted(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for obstacle in self.context.not_compacted().load().values() {
+        for obstacle in self.context.feature::<Obstacles>().0.load().values() {
             *counts.entry(format!("{:?}", obstacle.cause).to_lowercase()).or_insert(0) += 1;
         }
         counts.iter().map(|(cause, count)| series(cause, *count)).collect()
@@ -165,7 +168,7 @@ impl Snapshot {
     /// Returns a total or a maximum over the copied partitions of each link.
     fn by_link(&self, value: fn(&CopyStatus) -> u64, add: fn(u64, u64) -> u64) -> Vec<Series> {
         let mut links = BTreeMap::new();
-        for (_, copy) in self.context.copies().all() {
+        for (_, copy) in self.context.feature::<Copies>().all() {
             let value = value(&copy);
             links.entry(copy.link).and_modify(|total| *total = add(*total, value)).or_insert(value);
         }
@@ -175,7 +178,7 @@ impl Snapshot {
     /// Returns the number of copied partitions by link and state.
     fn copies(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for (_, copy) in self.context.copies().all() {
+        for (_, copy) in self.context.feature::<Copies>().all() {
             let state = copy.state().as_str_name().trim_start_matches("MIRROR_STATE_");
             *counts.entry(vec![copy.link, state.to_lowercase()]).or_insert(0) += 1;
         }
@@ -183,7 +186,7 @@ impl Snapshot {
     }
 
     fn link_totals(&self, value: fn(&LinkTotals) -> u64) -> Vec<Series> {
-        let totals = self.context.copies().totals();
+        let totals = self.context.feature::<Copies>().totals();
         totals.iter().map(|(link, totals)| series(link, value(totals))).collect()
     }
 
@@ -480,7 +483,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     CollectedMetric::new(
         "quipu_group_local_members",
         "Members of groups that are connected to this node",
-        Read::Gauge(|s| s.context.sessions().len() as u64),
+        Read::Gauge(|s| s.context.feature::<Sessions>().len() as u64),
     ),
     CollectedMetric::new(
         "quipu_group_partitions_rebalancing",

@@ -24,11 +24,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::Context;
 use quipu_api::outbound::endpoint::AllowList;
 use quipu_api::outbound::http_client::Connector;
 use quipu_api::peer::{Bootstrap, Channels, PoolKind, Transport};
 use quipu_api::tasks::Runner;
+use quipu_api::{Context, queue};
 use quipu_control::reassignment::ReassignmentTask;
 use quipu_control::{IsReady, Readiness, heartbeat, membership, readiness};
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
@@ -288,7 +288,7 @@ impl Server {
         let deadline = deadline.max(Instant::now() + SHUTDOWN_GRACE);
         self.ports.release_clients(&self.context, SHUTDOWN_GRACE, deadline).await;
         // Without its answer, a request to a webhook would count as a failed attempt.
-        wait::until(deadline, self.context.wait_for_webhooks()).await;
+        wait::until(deadline, queue::tasks::wait_for_webhooks(&self.context)).await;
         // Other nodes have returned leaderships if the clients took long.
         self.hand_over(deadline).await;
         self.context.close();

@@ -16,6 +16,7 @@ mod webhook;
 
 use tokio::task::JoinSet;
 
+pub use self::webhook::wait_for_webhooks;
 use crate::Context;
 use crate::outbound::http_client::Connector;
 

@@ -26,8 +26,9 @@ use crate::convert::parse_filter;
 use crate::counters::add;
 use crate::group::partitions::{GroupPartition, target};
 use crate::peer::{CallSource, RequestContext};
-use crate::queue::key_order::{self, KeyOrders};
+use crate::queue::key_order;
 use crate::queue::receive::served_partitions;
+use crate::queue::scanned::Scanned;
 use crate::queue::upcoming::{self, Listing};
 use crate::tasks::{Failures, Task, TasksByKey};
 use crate::{Context, Error, Freshness};
@@ -40,7 +41,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs a scan for each filtered queue in each replica of this node. Runs forever.
 pub(crate) async fn scan_queues(context: Context) {
-    let orders = Arc::<KeyOrders>::default();
     let mut states = context.node().watch_state();
     let mut scans = TasksByKey::new();
     loop {
@@ -48,7 +48,6 @@ pub(crate) async fn scan_queues(context: Context) {
         scans.update(needed(&state, context.node().id()), |key, stop| {
             let scan = Scan {
                 context: context.clone(),
-                orders: orders.clone(),
                 key,
                 unstored: None,
                 replica: None,
@@ -95,7 +94,6 @@ struct ScanKey {
 /// The scan of one queue in one partition. It waits while this node does not lead the partition.
 struct Scan {
     context: Context,
-    orders: Arc<KeyOrders>,
     key: ScanKey,
     /// The progress that is only in memory, because no record has matched.
     unstored: Option<Progress>,
@@ -233,8 +231,7 @@ impl Scan {
         let known = self.unstored.take().filter(|known| known.basis == basis);
         let mut progress = known.unwrap_or(Progress { basis, end: cursor, since: Instant::now() });
 
-        let order =
-            key_order::of_topics(context, &self.orders, &state, queue, call()).await.remove(&topic);
+        let order = key_order::of_topics(context, &state, queue, call()).await.remove(&topic);
         let end = order.as_ref().map_or(u64::MAX, |order| order.end(number));
         let new = progress.end..end.min(status.high_watermark);
         let upcoming = Upcoming {
@@ -291,7 +288,7 @@ impl Scan {
     fn set_progress(&mut self, progress: Option<Progress>) {
         let offsets =
             progress.as_ref().map_or(0..0, |progress| progress.basis.cursor..progress.end);
-        self.context.scanned().set(self.key.log(), self.key.queue, offsets);
+        self.context.feature::<Scanned>().set(self.key.log(), self.key.queue, offsets);
         self.unstored = progress;
     }
 }

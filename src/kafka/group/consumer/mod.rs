@@ -26,7 +26,7 @@ use quipu_engine::cluster::{State, tick};
 use quipu_engine::group::subscription::moved_topic;
 use quipu_engine::group::{
     Assignment, CreateGroup, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeaveGroups,
-    LeavingMember, Member, Mode, ReleaseAssignments, Session,
+    LeavingMember, Member, Mode, ReleaseAssignments, Session, Sessions,
 };
 use quipu_engine::wait;
 use quipu_protocol::proto::access::Permission;
@@ -484,7 +484,7 @@ impl Consumers {
         let served = Served {
             session,
             previous_session: known.map_or(session, |known| known.session),
-            _connected: self.context.sessions().begin(group.id, id, session),
+            _connected: self.context.feature::<Sessions>().begin(group.id, id, session),
             expires_at: Instant::now() + timeout_of(joined),
             held,
             rebalance_timeout: Duration::from_millis(rebalance_timeout_ms.into()),

@@ -18,12 +18,11 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Assignment, Slot, request};
+use super::{Assignment, Sending, Slot, request};
 use crate::counters::add;
 use crate::outbound::endpoint::Endpoint;
 use crate::outbound::http_client::{Connection, Connector};
 use crate::peer::{CallSource, RequestContext};
-use crate::queue::key_order::KeyOrders;
 use crate::queue::session::Session;
 use crate::queue::{receive, settle};
 use crate::receipt::Receipt;
@@ -58,14 +57,14 @@ pub(super) async fn run(
         return stop.cancelled().await;
     };
     let memory = context.clients().memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
-    let _pushing = context.begin_pushing().await;
+    let sending = context.feature::<Sending>();
+    let _running = sending.0.read().await;
     let sender = Sender {
         context: context.clone(),
         connector,
         status,
         assignment,
         endpoint: Arc::new(endpoint),
-        orders: KeyOrders::default(),
         session: Session::until(stop),
         waiting: Mutex::default(),
         resume_at: watch::Sender::new(Instant::now()),
@@ -85,7 +84,6 @@ struct Sender {
     status: Arc<Status>,
     assignment: Assignment,
     endpoint: Arc<Endpoint>,
-    orders: KeyOrders,
     session: Session,
     /// Locked by the one slot that waits on an empty queue. So a new record does not wake all
     /// slots.
@@ -163,9 +161,7 @@ impl Sender {
             ..ReceiveRequest::default()
         };
         while !self.is_stopping() {
-            let received =
-                receive::receive(&self.context, &self.orders, &self.session, &request, call())
-                    .await;
+            let received = receive::receive(&self.context, &self.session, &request, call()).await;
             self.report(&received);
             if let Ok(mut response) = received {
                 return response.deliveries.pop();
