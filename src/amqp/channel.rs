@@ -196,7 +196,7 @@ impl Channel {
             self.client.output.wait_for_room().await;
         }
         let _slot = self.client.throttle.begin_call(Duration::MAX).await?;
-        let _permit = self.client.context().wait_for_permit(&self.client.holder()).await;
+        let _permit = self.client.gate().wait_for_permit(&self.client.caller().holder()).await;
         self.resolve_names(&mut method)?;
         let deadline = Instant::now() + METHOD_TIME_MAX;
         let mut pauses = Backoff::default();
@@ -246,24 +246,27 @@ impl Channel {
     async fn attempt(&mut self, method: &Method) -> Result<Option<Method>, Exception> {
         let client = &*self.client;
         let name = method.name();
+        let caller = &client.caller_of(name);
         let response = match method {
             Method::ExchangeDeclare(declare) => {
-                exchanges::declare(client, name, declare).await?.into()
+                exchanges::declare(client, caller, declare).await?.into()
             }
-            Method::ExchangeDelete(delete) => exchanges::delete(client, name, delete).await?.into(),
+            Method::ExchangeDelete(delete) => {
+                exchanges::delete(client, caller, delete).await?.into()
+            }
             Method::ExchangeBind(_)
             | Method::ExchangeUnbind(_)
             | Method::QueueBind(_)
-            | Method::QueueUnbind(_) => exchanges::set_binding(client, method).await?,
-            Method::QueueDeclare(declare) => queues::declare(client, name, declare).await?.into(),
-            Method::QueuePurge(purge) => queues::purge(client, name, purge).await?.into(),
-            Method::QueueDelete(delete) => queues::delete(client, name, delete).await?.into(),
+            | Method::QueueUnbind(_) => exchanges::set_binding(client, caller, method).await?,
+            Method::QueueDeclare(declare) => queues::declare(client, caller, declare).await?.into(),
+            Method::QueuePurge(purge) => queues::purge(client, caller, purge).await?.into(),
+            Method::QueueDelete(delete) => queues::delete(client, caller, delete).await?.into(),
             Method::BasicQos(qos) => self.consumers.set_prefetch(qos)?.into(),
             Method::BasicConsume(consume) => {
-                return self.consumers.start(name, consume).await.map(|()| None);
+                return self.consumers.start(caller, consume).await.map(|()| None);
             }
             Method::BasicCancel(cancel) => self.consumers.cancel(cancel).await.into(),
-            Method::BasicGet(get) => return self.consumers.get(name, get).await,
+            Method::BasicGet(get) => return self.consumers.get(caller, get).await,
             // Some libraries answer the `basic.cancel` of the server.
             Method::BasicCancelOk(_) => return Ok(None),
             Method::BasicRecover(recover) => {

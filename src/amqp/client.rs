@@ -1,25 +1,18 @@
-//! The state that the channels of a connection share, and what the client may do.
-//!
-//! A node without TLS has no users, and serves all methods. Otherwise, a method needs the
-//! permissions of the gRPC call that does the same, for the names that its queues and exchanges
-//! have in the cluster.
+//! The state that the channels of a connection share.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quipu_api::access::Caller;
-use quipu_api::access::audit::Change;
 use quipu_api::exchange::names::stored_name;
-use quipu_api::limits::calls::Holder;
+use quipu_api::gate::{Caller, Gate};
 use quipu_api::limits::quota::Throttle;
 use quipu_api::queue::declared::Membership;
-use quipu_api::{Context, Error};
 use quipu_engine::cluster::State;
-use quipu_engine::group::{Group, Member, QueueRole, user_of_generated};
+use quipu_engine::group::{Group, Member, QueueRole};
 use quipu_engine::wait;
-use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
-use quipu_protocol::proto::{UnaryRequest, stream};
+use quipu_protocol::proto::access::Guarded;
+use quipu_protocol::proto::stream;
 use quipu_protocol::types::{Id, now_ms};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -41,8 +34,8 @@ pub(super) struct Client {
     pub(super) account: stream::Client,
     pub(super) output: Arc<Output>,
     pub(super) throttle: Throttle,
-    /// The last login. The client can renew its token. `None` on a node without TLS.
-    pub(super) login: watch::Sender<Option<Arc<Caller>>>,
+    /// The last login. The client can renew its token.
+    pub(super) login: watch::Sender<Caller>,
     /// The first reason to close the connection that one of its tasks has found.
     failure: watch::Sender<Option<Exception>>,
     exclusive_queues: Mutex<HashMap<Id, ExclusiveQueue>>,
@@ -57,18 +50,12 @@ pub(super) struct ExclusiveQueue {
     pub(super) is_deleted: bool,
 }
 
-/// The permissions that a method needs. The client's own generated queues need fewer of them.
-struct Needed<'a> {
-    user: &'a str,
-    all: &'a dyn Guarded,
-}
-
 impl Client {
     pub(super) fn new(
         server: Arc<Server>,
         peer: Peer,
         agreement: Agreement,
-        caller: Option<Arc<Caller>>,
+        caller: Caller,
         account: stream::Client,
         output: Arc<Output>,
     ) -> Self {
@@ -79,29 +66,24 @@ impl Client {
             id: Uuid::new_v4().into(),
             account,
             output,
-            throttle: Caller::throttle(caller.as_deref()),
+            throttle: caller.throttle().clone(),
             login: watch::Sender::new(caller),
             failure: watch::Sender::new(None),
             exclusive_queues: Mutex::default(),
         }
     }
 
-    pub(super) fn context(&self) -> &Context {
-        &self.server.context
+    pub(super) fn gate(&self) -> &Gate {
+        &self.server.gate
     }
 
-    pub(super) fn caller(&self) -> Option<Arc<Caller>> {
+    pub(super) fn caller(&self) -> Caller {
         self.login.borrow().clone()
     }
 
-    /// See [`Caller::route_user`].
-    pub(super) fn route_user(&self) -> String {
-        Caller::route_user(self.caller().as_deref())
-    }
-
-    /// Returns the user or IP address whose call limit applies.
-    pub(super) fn holder(&self) -> Holder {
-        self.caller().map_or(Holder::Address(self.peer.address), |caller| caller.holder())
+    /// Returns the caller for a method, which the audit log shows under that name.
+    pub(super) fn caller_of(&self, method: &'static str) -> Caller {
+        self.login.borrow().for_method(method)
     }
 
     /// Returns the name that a queue or an exchange of the client has in the cluster.
@@ -118,11 +100,11 @@ impl Client {
         )
     }
 
-    /// Returns a new name for a queue that the client may use: see [`Object::OwnQueue`].
+    /// Returns a new name for a queue that belongs to the client's user.
     pub(super) fn generate_name(&self, prefix: &str) -> String {
         let random = Uuid::new_v4().simple();
-        match Caller::user_name(self.caller().as_deref()) {
-            user if user.is_empty() => format!("{prefix}{random}"),
+        match self.caller().user_name() {
+            "" => format!("{prefix}{random}"),
             user => format!("{prefix}{random}.{user}"),
         }
     }
@@ -183,7 +165,7 @@ impl Client {
             id,
             join_id: id,
             client_id: tag.chars().filter(|c| !c.is_control()).collect(),
-            node: self.context().node().id().0,
+            node: self.gate().topology().id().0,
             address: self.peer.address.to_string(),
             queue_role: role.into(),
             joined_ms: now_ms(),
@@ -196,69 +178,18 @@ impl Client {
         self.exclusive_queues.lock().expect("no thread panics with the lock")
     }
 
-    /// Fails unless the client has all permissions that `request` needs. `method` is for the audit
-    /// log.
-    pub(super) async fn check(
-        &self,
-        method: &'static str,
-        request: &dyn Guarded,
-    ) -> Result<(), Exception> {
-        let Some(caller) = self.caller() else { return Ok(()) };
-        let needed = Needed { user: &self.agreement.login_name, all: request };
-        Ok(caller.check_method(method, &needed).await?)
-    }
-
-    /// Fails unless the client has a permission for a name in the cluster.
-    pub(super) async fn may(
-        &self,
-        method: &'static str,
-        permission: Permission,
-        name: &str,
-    ) -> Result<(), Exception> {
-        self.check(method, &&[Need::new(permission, Object::Name, name)][..]).await
-    }
-
-    /// Returns true if the client has a permission, as far as this node knows.
-    pub(super) fn has(&self, permission: Permission, name: &str) -> bool {
-        self.caller().is_none_or(|caller| caller.may(&Need::new(permission, Object::Name, name)))
-    }
-
     /// Waits until the client loses one of these permissions, or its login. Never ends on a node
     /// without TLS.
-    pub(super) async fn loses(&self, needs: &[Need<'_>]) -> Exception {
-        let needed = Needed { user: &self.agreement.login_name, all: &needs };
+    pub(super) async fn loses(&self, needs: &dyn Guarded) -> Exception {
         let mut logins = self.login.subscribe();
         loop {
-            let Some(caller) = logins.borrow_and_update().clone() else {
-                return std::future::pending().await;
-            };
+            let caller = logins.borrow_and_update().clone();
             tokio::select! {
-                error = caller.loses(&needed) => return error.into(),
+                error = caller.loses(needs) => return error.into(),
                 // `changed` cannot fail, because this client has the sender.
                 _ = logins.changed() => {}
             }
         }
-    }
-
-    /// Makes a change, and writes it to the audit log as the gRPC call `request`. Changes of
-    /// temporary queues are not `is_audited`, because applications make thousands of them.
-    pub(super) async fn change<R>(
-        &self,
-        method: &'static str,
-        request: &impl UnaryRequest,
-        is_audited: bool,
-        changing: impl Future<Output = Result<R, Error>>,
-    ) -> Result<R, Error> {
-        let mut change = None;
-        if is_audited {
-            let actor = Caller::actor(self.caller().as_deref(), self.peer.address);
-            change = Change::begin(self.context(), actor, method, request);
-        }
-        let result = changing.await;
-        if let Some(change) = change {
-            change.end(result.as_ref().err());
-        }
-        result
     }
 
     /// Closes the connection.
@@ -306,7 +237,7 @@ pub(super) fn lost() -> Exception {
 
 /// Like [`Client::report`], also for a client that has not logged in.
 pub(super) fn report(server: &Server, peer: &Peer, exception: &Exception) {
-    let is_expected = exception.code == Code::NotFound || server.context.is_draining();
+    let is_expected = exception.code == Code::NotFound || server.gate.is_draining();
     let address = peer.address;
     let text = exception.to_string();
     if is_expected {
@@ -315,19 +246,5 @@ pub(super) fn report(server: &Server, peer: &Peer, exception: &Exception) {
     } else if let Some(count) = server.log.count() {
         // The text can have names that the client has chosen, so it is escaped.
         tracing::warn!(%address, count, "refusing AMQP clients: {text:?}");
-    }
-}
-
-impl Guarded for Needed<'_> {
-    fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
-        self.all.needs(&mut |need| {
-            if user_of_generated(&need.name) != Some(self.user) {
-                visit(need);
-                return;
-            }
-            let is_read = need.object == Object::TopicsOfGroup;
-            let permission = if is_read { Permission::Read } else { Permission::Group };
-            visit(Need { permission, object: Object::OwnQueue, name: need.name });
-        });
     }
 }

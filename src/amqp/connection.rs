@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::access::{Caller, password};
-use quipu_api::queue::declared;
+use quipu_api::access::password;
+use quipu_api::gate::NO_NEEDS;
 use quipu_engine::wait;
 use quipu_protocol::proto::stream;
 use quipu_protocol::tls::Stream;
@@ -129,13 +129,13 @@ async fn converse(
     let end = tokio::select! {
         end = connection.read(&mut input) => end,
         exception = client.failed() => exception.into(),
-        exception = client.loses(&[]) => exception.into(),
-        () = client.context().draining() => {
+        exception = client.loses(&NO_NEEDS) => exception.into(),
+        () = client.gate().draining() => {
             Code::ConnectionForced.because("the node is stopping; connect to another node").into()
         }
     };
     // A node that stops waits for its calls, so the end of a connection counts as one.
-    let _permit = client.context().admit(&client.holder());
+    let _permit = client.gate().try_permit(&client.caller().holder());
     let mut ending = std::pin::pin!(connection.end());
     match &end {
         // DURABILITY: many programs publish without confirms, close the connection, and exit. So
@@ -227,7 +227,7 @@ impl Connection {
         let secret = String::from_utf8_lossy(secret);
         let credential = password(&client.agreement.login_name, &secret);
         let renewed = client.peer.log_in(&client.server, credential).await?;
-        if Caller::user_name(renewed.as_deref()) != Caller::user_name(client.caller().as_deref()) {
+        if renewed.user_name() != client.caller().user_name() {
             return Err(Code::NotAllowed.because("the new secret belongs to another user"));
         }
         client.login.send_replace(renewed);
@@ -320,7 +320,7 @@ impl Connection {
         while self.tasks.join_next().await.is_some() {}
         let owned = std::mem::take(&mut *self.client.exclusive_queues());
         let memberships = owned.into_values().map(|queue| queue.membership).collect();
-        if let Err(error) = declared::leave(self.client.context(), memberships, call()).await {
+        if let Err(error) = self.client.caller().leave(memberships, call()).await {
             // The node removes the dropped memberships a few seconds later, and so the queues.
             tracing::debug!(%error, "the exclusive queues of a connection expire later");
         }

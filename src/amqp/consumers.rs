@@ -9,13 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quipu_api::group::admin::check_cluster;
-use quipu_api::queue::declared::{self, Membership};
-use quipu_api::queue::receive::Found;
-use quipu_api::{Error, Freshness};
+use quipu_api::Error;
+use quipu_api::gate::{Authorized, Caller, QueueSource, to};
+use quipu_api::queue::declared::Membership;
 use quipu_engine::cluster::Rejection;
-use quipu_engine::group::{Group, QueueRole, REPLY_PREFIX, Sessions};
-use quipu_protocol::proto::access::{Need, Object, Permission};
+use quipu_engine::group::{Group, QueueRole, REPLY_PREFIX};
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::types::Id;
 use tokio::task::{AbortHandle, JoinSet};
@@ -112,7 +110,7 @@ impl Consumers {
     /// Serves `basic.consume`, and sends the response before the first delivery.
     pub(super) async fn start(
         &mut self,
-        method: &'static str,
+        caller: &Caller,
         consume: &BasicConsume,
     ) -> Result<(), Exception> {
         let client = self.client.clone();
@@ -126,19 +124,19 @@ impl Consumers {
         let priority = priority_of(consume)?;
         let is_direct = consume.queue == DIRECT_REPLY_TO;
         let name = if is_direct {
-            self.create_reply_queue(method, consume).await?
+            self.create_reply_queue(caller, consume).await?
         } else {
             consume.queue.clone()
         };
-        let queue = readable_queue(&client, method, &name).await?;
+        let (worker, queue) = readable_queue(&client, caller, &name).await?;
         if queue.max_length.is_some() {
             // This trims the queue, so that the consumer gets no message above the maximum length.
-            queues::measure(client.context(), &queue).await?;
+            worker.measure(&queue, call()).await?;
         }
         let role =
             if consume.exclusive { QueueRole::ExclusiveConsumer } else { QueueRole::Consumer };
         let member = client.member(Uuid::new_v4().into(), role, &tag);
-        let membership = match declared::join(client.context(), queue.id, member, call()).await {
+        let membership = match worker.join(&queue, member, call()).await {
             Err(Error::Metadata(Rejection::GroupNotEmpty { .. })) => {
                 let queue = client.describe("queue", &name);
                 return Err(Code::AccessRefused.because(format!("{queue} in exclusive use")));
@@ -166,25 +164,28 @@ impl Consumers {
             is_active: AtomicBool::new(!queue.has_single_active_consumer()),
             last_turn: AtomicU64::new(0),
         };
-        self.register(&queue, consumer, membership);
+        self.register(worker, &queue, consumer, membership);
         Ok(())
     }
 
-    fn register(&mut self, queue: &Group, consumer: Consumer, membership: Membership) {
+    fn register(
+        &mut self,
+        worker: Authorized<to::Work>,
+        queue: &Group,
+        consumer: Consumer,
+        membership: Membership,
+    ) {
         let tag = consumer.tag.clone();
-        let registration = self.client.server.dispatchers.register(queue.id, Arc::new(consumer));
-        let watch = Watch {
-            client: self.client.clone(),
-            queue: queue.id,
-            member: membership.member.member,
-        };
+        let source = worker.source(queue);
+        let registration = self.client.server.dispatchers.register(&source, Arc::new(consumer));
+        let watch = Watch { client: self.client.clone(), source, member: membership.member.member };
         let activate = registration.activator();
-        let needs = needs_to_read(queue);
+
         let ended = Ended { tag: tag.clone(), member: watch.member, exception: None };
         let watcher = self.watchers.spawn(async move {
             let exception = tokio::select! {
                 exception = watch.until_removed(activate) => exception,
-                exception = watch.client.loses(&needs) => Some(exception),
+                exception = watch.client.loses(&worker) => Some(exception),
             };
             Ended { exception, ..ended }
         });
@@ -196,7 +197,7 @@ impl Consumers {
     /// Creates the queue for direct replies, which ends with its consumer. Returns its name.
     async fn create_reply_queue(
         &self,
-        method: &'static str,
+        caller: &Caller,
         consume: &BasicConsume,
     ) -> Result<String, Exception> {
         if self.replies.is_some() {
@@ -210,7 +211,7 @@ impl Consumers {
         let name = self.client.generate_name(REPLY_PREFIX);
         let declare =
             QueueDeclare { exclusive: true, auto_delete: true, ..QueueDeclare::default() };
-        queues::create(&self.client, method, &name, &declare).await?;
+        queues::create(&self.client, caller, &name, &declare).await?;
         Ok(name)
     }
 
@@ -235,7 +236,7 @@ impl Consumers {
     }
 
     pub(super) async fn leave(&self, memberships: Vec<Membership>) {
-        if let Err(error) = declared::leave(self.client.context(), memberships, call()).await {
+        if let Err(error) = self.client.caller().leave(memberships, call()).await {
             // The node removes the dropped memberships a few seconds later.
             tracing::debug!(%error, "the memberships of AMQP consumers expire later");
         }
@@ -279,29 +280,28 @@ impl Consumers {
     /// Serves `basic.get`. Returns the response, unless it has sent a message.
     pub(super) async fn get(
         &self,
-        method: &'static str,
+        caller: &Caller,
         get: &BasicGet,
     ) -> Result<Option<Method>, Exception> {
         let client = &*self.client;
-        let context = client.context();
+
         client.throttle.wait_to_read(Duration::MAX).await?;
-        let queue = readable_queue(client, method, &get.queue).await?;
+        let (worker, queue) = readable_queue(client, caller, &get.queue).await?;
+        let source = worker.source(&queue);
         for wait in GET_WAITS {
             // Only this count proves that the queue is empty: a search also finds nothing while the
             // partition has no leader.
-            let waiting = queues::measure(context, &queue).await?.waiting;
+            let waiting = worker.measure(&queue, call()).await?.waiting;
             if waiting == 0 {
                 break;
             }
-            let state = context.node().state();
-            let Some(queue) = state.groups().get(queue.id) else { break };
-            let Some(found) = Found::find(context, queue, wait).await? else {
+            let Some(found) = source.find(wait).await? else {
                 continue;
             };
-            let Some(delivery) = found.lease(context, 1, LEASE, None).await?.pop() else {
+            let Some(delivery) = source.lease(&found, 1, LEASE, None).await?.pop() else {
                 continue;
             };
-            self.deliveries.deliver(queue, delivery, get.no_ack, None, |envelope| {
+            self.deliveries.deliver(found.queue(), delivery, get.no_ack, None, |envelope| {
                 let Envelope { delivery_tag, redelivered, exchange, routing_key } = envelope;
                 BasicGetOk {
                     delivery_tag,
@@ -329,7 +329,7 @@ impl Started {
 /// Follows the membership of a consumer.
 struct Watch {
     client: Arc<Client>,
-    queue: Id,
+    source: QueueSource,
     member: Id,
 }
 
@@ -337,16 +337,15 @@ impl Watch {
     /// Waits until the queue no longer has the consumer. Returns `None` if a client has deleted the
     /// queue. Meanwhile, calls `activate` when a single active consumer gets its turn.
     async fn until_removed(&self, activate: impl Fn()) -> Option<Exception> {
-        let context = self.client.context();
-        let mut changes = context.feature::<Sessions>().watch(self.queue, &context.node().state());
+        let mut changes = self.source.watch();
         let mut is_active = false;
         loop {
             changes.mark_unchanged();
-            let Some(queue) = context.node().state().groups().get(self.queue).cloned() else {
+            let Some(queue) = self.source.queue() else {
                 let is_lost = self
                     .client
                     .exclusive_queues()
-                    .get(&self.queue)
+                    .get(&self.source.id())
                     .is_some_and(|it| !it.is_deleted);
                 return if is_lost { Some(lost()) } else { None };
             };
@@ -357,7 +356,7 @@ impl Watch {
                 queue.consumers().min_by_key(|member| member.session).map(|member| member.id);
             if !is_active && queue.has_single_active_consumer() && oldest == Some(self.member) {
                 // The messages of the former consumer must come again before all later ones.
-                is_active = Box::pin(declared::has_no_leases(context, &queue, call())).await;
+                is_active = self.source.has_no_leases(&queue, call()).await;
                 if !is_active {
                     sleep(HAND_OVER_POLL).await;
                     continue;
@@ -385,22 +384,11 @@ fn priority_of(consume: &BasicConsume) -> Result<i64, Exception> {
 /// Returns a queue whose messages the client may get, and postpones the expiry of the queue.
 pub(super) async fn readable_queue(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     name: &str,
-) -> Result<Arc<Group>, Exception> {
+) -> Result<(Authorized<to::Work>, Arc<Group>), Exception> {
     // This check comes first, so that a stranger does not learn which queues exist.
-    client.may(method, Permission::Group, &client.stored(name)).await?;
-    let queue = client.queue(&*client.context().state(Freshness::Linearizable).await?, name)?;
-    client.check(method, &&needs_to_read(&queue)[..]).await?;
-    check_cluster(client.context(), &queue)?;
-    declared::renew(client.context(), &queue).await?;
-    Ok(queue)
-}
-
-fn needs_to_read(queue: &Group) -> Vec<Need<'static>> {
-    let needs = [
-        Need::new(Permission::Group, Object::Name, &queue.name),
-        Need::new(Permission::Read, Object::TopicsOfGroup, &queue.name),
-    ];
-    needs.into_iter().map(Need::into_owned).collect()
+    let group = caller.authorize::<to::UseGroup>(&client.stored(name)).await?;
+    let queue = client.queue(&*group.newest_state().await?, name)?;
+    Ok((group.authorize_work(&queue).await?, queue))
 }

@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 use quipu_api::Error;
 use quipu_api::exchange::message::{Message, REJECTED};
 use quipu_api::exchange::names::name_of;
-use quipu_api::queue::settle::{self, RECEIPTS_MAX};
-use quipu_engine::cluster::State;
+use quipu_api::gate::{HeldReceipt, Leased};
+use quipu_api::queue::settle::RECEIPTS_MAX;
 use quipu_engine::group::{Group, UNLIMITED_FAILURES};
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::proto::v1::{AckRequest, Delivery, ExtendRequest, NackRequest};
@@ -86,7 +86,7 @@ struct Ledger {
 #[derive(Debug)]
 struct Lease {
     queue: Arc<Group>,
-    receipt: String,
+    receipt: HeldReceipt,
     leased_at: Instant,
     /// The credits of the consumer and of the channel. `None` if the delivery does not count.
     credits: Option<[Credit; 2]>,
@@ -138,12 +138,12 @@ impl Deliveries {
     pub(super) fn deliver(
         &self,
         queue: &Arc<Group>,
-        delivery: Delivery,
+        Leased { delivery, receipt }: Leased,
         no_ack: bool,
         credits: Option<[Credit; 2]>,
         method_of: impl FnOnce(Envelope) -> Method,
     ) {
-        let Delivery { receipt, record, attempt, redelivered, .. } = delivery;
+        let Delivery { record, attempt, redelivered, .. } = delivery;
         let mut message = checked_message(&self.client, record.unwrap_or_default(), name_of(queue));
         if attempt > 1 && queue.failures_max != UNLIMITED_FAILURES {
             message.headers_mut().set("x-delivery-count", i64::from(attempt - 1));
@@ -234,13 +234,11 @@ impl Deliveries {
         }
     }
 
-    /// Returns the receipts that the open transaction acknowledges, in queues that still exist.
-    pub(super) fn acknowledged_in_transaction(&self, state: &State) -> Vec<String> {
+    /// Returns the receipts that the open transaction acknowledges.
+    pub(super) fn acknowledged_in_transaction(&self) -> Vec<HeldReceipt> {
         let mut receipts = Vec::new();
         for lease in self.lock().unacknowledged.values() {
-            if lease.in_transaction == Some(Outcome::Ack)
-                && state.groups().get(lease.queue.id).is_some()
-            {
+            if lease.in_transaction == Some(Outcome::Ack) {
                 receipts.push(lease.receipt.clone());
             }
         }
@@ -296,8 +294,8 @@ impl Deliveries {
         if settled.is_empty() {
             return;
         }
-        let is_draining = self.client.context().is_draining();
-        let mut receipts: BTreeMap<Action, Vec<String>> = BTreeMap::new();
+        let is_draining = self.client.gate().is_draining();
+        let mut receipts: BTreeMap<Action, Vec<HeldReceipt>> = BTreeMap::new();
         let mut credits = Vec::new();
         for (lease, outcome) in settled {
             receipts
@@ -308,22 +306,18 @@ impl Deliveries {
         }
         let mut calls = Vec::new();
         for (action, receipts) in &receipts {
-            calls.extend(
-                receipts.chunks(RECEIPTS_MAX).map(|chunk| self.act(*action, chunk.to_vec())),
-            );
+            calls.extend(receipts.chunks(RECEIPTS_MAX).map(|chunk| self.act(*action, chunk)));
         }
         self.report(join_all(calls).await);
         drop(credits);
     }
 
-    async fn act(&self, action: Action, receipts: Vec<String>) -> Result<(), Error> {
-        let context = self.client.context();
-        let nack = NackRequest { receipts, retry_after_ms: Some(0), ..NackRequest::default() };
+    async fn act(&self, action: Action, receipts: &[HeldReceipt]) -> Result<(), Error> {
+        let caller = self.client.caller();
+        let nack = NackRequest { retry_after_ms: Some(0), ..NackRequest::default() };
         let nack = match action {
             Action::Finish => {
-                return settle::ack(context, AckRequest { receipts: nack.receipts }, call())
-                    .await
-                    .map(drop);
+                return caller.settle(receipts, |receipts| AckRequest { receipts }, call()).await;
             }
             Action::Postpone => NackRequest { postpone: true, ..nack },
             Action::Fail => {
@@ -333,7 +327,7 @@ impl Deliveries {
                 NackRequest { dead_letter: true, error: REJECTED.to_owned(), ..nack }
             }
         };
-        settle::nack(context, nack, call()).await.map(drop)
+        caller.settle(receipts, |receipts| NackRequest { receipts, ..nack }, call()).await
     }
 
     async fn extend(&self) {
@@ -345,8 +339,8 @@ impl Deliveries {
         }
         let calls = receipts.chunks(RECEIPTS_MAX).map(async |chunk| {
             let lease_ms = LEASE.as_millis() as u64;
-            let request = ExtendRequest { receipts: chunk.to_vec(), lease_ms, may_shorten: false };
-            settle::extend(self.client.context(), request, call()).await.map(drop)
+            let request = |receipts| ExtendRequest { receipts, lease_ms, may_shorten: false };
+            self.client.caller().settle(chunk, request, call()).await
         });
         self.report(join_all(calls).await);
     }

@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use quipu_api::Error;
+use quipu_api::gate::{Leased, QueueSource};
 use quipu_api::limits::quota::RECHECK_INTERVAL;
 use quipu_api::peer::Backoff;
 use quipu_api::queue::receive::{Found, RECORDS_MAX};
 use quipu_engine::group::Group;
 use quipu_engine::wait;
-use quipu_protocol::proto::v1::{Delivery, ErrorReason};
+use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, now_ms};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -77,7 +78,7 @@ struct Running {
 
 #[derive(Debug)]
 struct Dispatcher {
-    queue: Id,
+    source: QueueSource,
     consumers: Mutex<Vec<Arc<Consumer>>>,
     /// Wakes the task when a consumer may have room.
     wake: Arc<Notify>,
@@ -116,8 +117,8 @@ struct Lead {
 impl Lead {
     /// Counts a lease of consecutive records. `share` is the fraction of all consumers that this
     /// node has.
-    fn add(&mut self, leased: &[Delivery], share: f32) {
-        let Some(first) = leased.first() else { return };
+    fn add(&mut self, leased: &[Leased], share: f32) {
+        let Some(Leased { delivery: first, .. }) = leased.first() else { return };
         let of_others = self.next_offset.map_or(0, |next| first.offset.saturating_sub(next));
         let gain = leased.len() as f32 * (1.0 - share) - of_others as f32 * share;
         self.records = if share < 1.0 { (self.records + gain).clamp(0.0, LEAD_MAX) } else { 0.0 };
@@ -127,14 +128,14 @@ impl Lead {
 
 impl Dispatchers {
     /// Lets a consumer get the records of a queue.
-    pub(super) fn register(&self, queue: Id, consumer: Arc<Consumer>) -> Registration {
+    pub(super) fn register(&self, source: &QueueSource, consumer: Arc<Consumer>) -> Registration {
         let mut all = self.0.lock().expect("no thread panics with the lock");
-        let running = all.get(&queue).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let running = all.get(&source.id()).and_then(Weak::upgrade).unwrap_or_else(|| {
             if all.len() == all.capacity() {
                 all.retain(|_, running| running.strong_count() > 0);
             }
-            let running = Running::start(&consumer.client.server, queue);
-            all.insert(queue, Arc::downgrade(&running));
+            let running = Running::start(&consumer.client.server, source);
+            all.insert(source.id(), Arc::downgrade(&running));
             running
         });
         running.dispatcher.consumers().push(consumer.clone());
@@ -144,9 +145,9 @@ impl Dispatchers {
 }
 
 impl Running {
-    fn start(server: &Arc<Server>, queue: Id) -> Arc<Self> {
+    fn start(server: &Arc<Server>, source: &QueueSource) -> Arc<Self> {
         let dispatcher = Arc::new(Dispatcher {
-            queue,
+            source: source.clone(),
             consumers: Mutex::default(),
             wake: Arc::default(),
             dealing: tokio::sync::Mutex::default(),
@@ -162,7 +163,7 @@ impl Running {
             lead: Lead::default(),
             ready_since_ms: now_ms(),
         };
-        tokio::spawn(server.context.runner().guard("amqp_dispatcher", task.run()));
+        tokio::spawn(server.gate.runner().guard("amqp_dispatcher", task.run()));
         Arc::new(Self { dispatcher, _stop: stop.drop_guard() })
     }
 }
@@ -273,9 +274,7 @@ impl Task {
         let mut empty_rounds = 0;
         while !self.stop.is_cancelled() {
             // The consumers notice themselves that their queue is deleted.
-            let Some(queue) =
-                self.server.context.node().state().groups().get(self.dispatcher.queue).cloned()
-            else {
+            let Some(queue) = self.dispatcher.source.queue() else {
                 return;
             };
             match self.round().await {
@@ -299,7 +298,7 @@ impl Task {
 
     /// Waits for a consumer and for a record, and delivers records. Returns their number.
     async fn round(&mut self) -> Result<usize, Error> {
-        let Server { context, .. } = &*self.server;
+        let source = &self.dispatcher.source;
         let last = self.found.take();
         let waiting = async {
             if self.dispatcher.wait_for_room().await {
@@ -308,12 +307,7 @@ impl Task {
             if last.is_some() {
                 return Ok(last);
             }
-            let state = context.node().state();
-            let Some(queue) = state.groups().get(self.dispatcher.queue).cloned() else {
-                return Ok(None);
-            };
-            drop(state);
-            let found = Found::find(context, &queue, SEARCH_TIME).await;
+            let found = source.find(SEARCH_TIME).await;
             if self.lead.records > 0.0 {
                 sleep(LEAD_PAUSE.mul_f32(self.lead.records)).await;
             }
@@ -333,7 +327,7 @@ impl Task {
             return Ok(0);
         }
         let leased =
-            found.lease(context, slots.len() as u32, LEASE, Some(self.ready_since_ms)).await?;
+            source.lease(&found, slots.len() as u32, LEASE, Some(self.ready_since_ms)).await?;
         if found.is_only_partition {
             let here = self.dispatcher.consumers().len();
             self.lead.add(&leased, here as f32 / competitors(found.queue()).max(1) as f32);
@@ -365,7 +359,7 @@ impl Task {
             for consumer in self.dispatcher.consumers().iter() {
                 consumer.client.fail(Code::ConnectionForced.because(error));
             }
-        } else if self.server.context.node().state().groups().get(queue.id).is_some()
+        } else if self.dispatcher.source.queue().is_some()
             && let Some(count) = self.server.log.count()
         {
             let queue = &queue.name;

@@ -6,9 +6,9 @@
 use quipu_api::exchange::message::comparable;
 use quipu_api::exchange::names::RESERVED_PREFIX;
 use quipu_api::exchange::suspension;
-use quipu_api::{Error, Freshness, exchange};
+use quipu_api::gate::{Caller, to};
+use quipu_api::{Error, exchange};
 use quipu_engine::cluster::Rejection;
-use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use super::call;
@@ -33,15 +33,14 @@ struct BindingChange<'a> {
 /// Serves `exchange.declare`.
 pub(super) async fn declare(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     declare: &ExchangeDeclare,
 ) -> Result<ExchangeDeclareOk, Exception> {
     // RabbitMQ removes line breaks, too.
     let name = declare.exchange.replace(['\n', '\r'], "");
     refuse_default(&name)?;
     let stored = client.stored(&name);
-    client.check(method, &&[Need::new(Permission::Read, Object::Described, &stored)][..]).await?;
-    let state = client.context().state(Freshness::Linearizable).await?;
+    let state = caller.authorize::<to::Describe>(&stored).await?.newest_state().await?;
     let present = state.exchanges().get(&stored);
     if declare.passive {
         return if present.is_some() {
@@ -54,15 +53,12 @@ pub(super) async fn declare(
         api::CreateExchangeRequest { exchange: Some(exchange_of(client, &stored, declare)?) };
     if let Some(present) = present {
         let mut declared = exchange::exchange_of(request.exchange.clone())?;
-        declared.users = suspension::users_of(client.route_user());
+        declared.users = suspension::users_of(caller.route_user());
         if let Err(error) = present.check_same(&declared) {
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
         // A client that could create the exchange becomes a user of the route to its alternate.
-        let is_new_user = !exchange::is_created(&state, &declared)
-            && client.has(Permission::Manage, &stored)
-            && client.has(Permission::Read, &stored)
-            && client.has(Permission::Write, &present.alternate);
+        let is_new_user = !exchange::is_created(&state, &declared) && caller.may(&request);
         if !is_new_user {
             return Ok(ExchangeDeclareOk {});
         }
@@ -70,9 +66,7 @@ pub(super) async fn declare(
         return Err(Code::AccessRefused
             .because(format!("exchange name '{name}' contains reserved prefix 'amq.*'")));
     }
-    client.check(method, &request).await?;
-    let creating = exchange::create(client.context(), request.clone(), client.route_user(), call());
-    client.change(method, &request, true, creating).await?;
+    caller.call(request, call()).await?;
     Ok(ExchangeDeclareOk {})
 }
 
@@ -128,7 +122,7 @@ fn exchange_of(
 /// Serves `exchange.delete`. As in RabbitMQ, it succeeds if the exchange does not exist.
 pub(super) async fn delete(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     delete: &ExchangeDelete,
 ) -> Result<ExchangeDeleteOk, Exception> {
     let name = &delete.exchange;
@@ -143,19 +137,11 @@ pub(super) async fn delete(
         name: client.stored(name).into_owned(),
         force: !delete.if_unused,
     };
-    client.check(method, &request).await?;
-    if client
-        .context()
-        .state(Freshness::Linearizable)
-        .await?
-        .exchanges()
-        .get(&request.name)
-        .is_none()
-    {
+    let state = caller.authorize_call(&request).await?.newest_state().await?;
+    if state.exchanges().get(&request.name).is_none() {
         return Ok(ExchangeDeleteOk {});
     }
-    let deleting = exchange::delete(client.context(), request.clone(), call());
-    match client.change(method, &request, true, deleting).await {
+    match caller.call(request, call()).await {
         Ok(_) | Err(Error::Metadata(Rejection::UnknownExchange(_))) => Ok(ExchangeDeleteOk {}),
         Err(Error::Metadata(Rejection::Invalid(_))) => {
             Err(Code::PreconditionFailed.because(format!("{described} in use")))
@@ -165,7 +151,11 @@ pub(super) async fn delete(
 }
 
 /// Serves `queue.bind`, `queue.unbind`, `exchange.bind` and `exchange.unbind`.
-pub(super) async fn set_binding(client: &Client, method: &Method) -> Result<Method, Exception> {
+pub(super) async fn set_binding(
+    client: &Client,
+    caller: &Caller,
+    method: &Method,
+) -> Result<Method, Exception> {
     let (source, destination, routing_key, arguments, response): (_, _, _, _, Method) = match method
     {
         Method::QueueBind(it) => {
@@ -194,12 +184,12 @@ pub(super) async fn set_binding(client: &Client, method: &Method) -> Result<Meth
         arguments,
         is_removed: matches!(method, Method::QueueUnbind(_) | Method::ExchangeUnbind(_)),
     };
-    change.apply(client, method.name()).await?;
+    change.apply(client, caller).await?;
     Ok(response)
 }
 
 impl BindingChange<'_> {
-    async fn apply(&self, client: &Client, method: &'static str) -> Result<(), Exception> {
+    async fn apply(&self, client: &Client, caller: &Caller) -> Result<(), Exception> {
         refuse_default(self.source)?;
         refuse_default(self.destination)?;
         let binding = Some(api::Binding {
@@ -215,25 +205,24 @@ impl BindingChange<'_> {
                 .collect(),
         });
         let request = api::BindRequest { binding: binding.clone() };
-        if self.is_removed {
-            client.check(method, &api::UnbindRequest { binding: binding.clone() }).await?;
+        let allowed = if self.is_removed {
+            caller.authorize_call(&api::UnbindRequest { binding: binding.clone() }).await?
         } else {
-            client.check(method, &request).await?;
-        }
-        let context = client.context();
-        let state = context.state(Freshness::Linearizable).await?;
+            caller.authorize_call(&request).await?
+        };
+        let state = allowed.newest_state().await?;
         let queue =
             if self.is_to_exchange { None } else { client.find_queue(&state, self.destination)? };
         let mut stored = exchange::binding_of(binding.clone())?;
-        stored.users = suspension::users_of(client.route_user());
+        stored.users = suspension::users_of(caller.route_user());
         if exchange::is_set(&state, &stored, self.is_removed) {
             return Ok(());
         }
-        let is_audited = !queue.as_ref().is_some_and(|queue| queue.is_temporary());
+
         if self.is_removed {
             let request = api::UnbindRequest { binding };
-            let unbinding = exchange::unbind(context, request.clone(), call());
-            return Ok(client.change(method, &request, is_audited, unbinding).await.map(drop)?);
+            caller.call_for_queue(queue.as_deref(), request, call()).await?;
+            return Ok(());
         }
         if state.exchanges().get(&stored.source).is_none() {
             return Err(client.missing("exchange", self.source));
@@ -244,8 +233,8 @@ impl BindingChange<'_> {
         if !self.is_to_exchange && queue.is_none() {
             return Err(client.missing("queue", self.destination));
         }
-        let binding = exchange::bind(context, request.clone(), client.route_user(), call());
-        Ok(client.change(method, &request, is_audited, binding).await.map(drop)?)
+        caller.call_for_queue(queue.as_deref(), request, call()).await?;
+        Ok(())
     }
 }
 

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quipu_api::Error;
-use quipu_api::access::{AccessError, Caller, Credential, invalid, password};
+use quipu_api::access::{AccessError, Credential, invalid, password};
 use quipu_api::cluster::clients::ClientEntry;
 use quipu_api::exchange::names::RESERVED_PREFIX;
+use quipu_api::gate::{Caller, Origin};
 use quipu_api::limits::quota::ConnectionSlots;
 use quipu_protocol::tls::{self, ClientCertificate, Stream};
 use tokio_util::either::Either;
@@ -85,31 +86,23 @@ impl Peer {
             address: address.ip().to_canonical(),
             is_encrypted: matches!(stream, Either::Right(_)),
             certificate: ClientCertificate::of(stream).map(Arc::new),
-            entry: server.context.clients().connections.add(address),
+            entry: server.gate.add_connection(address),
             slots: ConnectionSlots::default(),
         }
     }
 
-    /// Checks a credential, and counts the connection for its user. Returns `None` on a node
-    /// without TLS, which has no users.
+    /// Checks a credential, and counts the connection for its user.
     pub(super) async fn log_in(
         &self,
         server: &Server,
         credential: Result<Credential<'_>, AccessError>,
-    ) -> Result<Option<Arc<Caller>>, Exception> {
-        let Some(access) = server.access.clone() else { return Ok(None) };
+    ) -> Result<Caller, Exception> {
         let credential = match credential {
             _ if !self.is_encrypted => Err(Error::TlsRequired),
             credential => credential.map(Some).map_err(Error::from),
         };
-        let caller = match Caller::admit_sasl(
-            access,
-            "AMQP/connection.start-ok",
-            self.address,
-            credential,
-        )
-        .await
-        {
+        let method = "AMQP/connection.start-ok";
+        let caller = match server.gate.admit(Origin::Amqp, method, self.address, credential).await {
             Ok(caller) => caller,
             Err(Error::TlsRequired) => {
                 let text =
@@ -121,12 +114,12 @@ impl Peer {
             }
             Err(error) => return Err(error.into()),
         };
-        let counted = Caller::throttle(Some(&caller)).connect(&self.slots);
+        let counted = caller.throttle().connect(&self.slots);
         counted.map_err(|error| Code::NotAllowed.because(error))?;
         if let Some(user) = caller.user() {
             self.entry.note_user(user.name());
         }
-        Ok(Some(caller))
+        Ok(caller)
     }
 }
 
@@ -136,7 +129,7 @@ pub(super) async fn open(
     peer: &Peer,
     input: &mut Input,
     output: &Output,
-) -> Result<(Agreement, Option<Arc<Caller>>), End> {
+) -> Result<(Agreement, Caller), End> {
     output.send(0, start(server, peer));
     let Method::ConnectionStartOk(start_ok) = next_method(input).await? else {
         return Err(unexpected("connection.start-ok"));
@@ -176,7 +169,7 @@ pub(super) async fn open(
 
     let capabilities = properties.get("capabilities").and_then(Value::as_table).unwrap_or_default();
     let has = |name| capabilities.get(name).and_then(Value::as_bool) == Some(true);
-    let user = caller.as_deref().and_then(Caller::user);
+    let user = caller.user();
     let agreement = Agreement {
         login_name: user.map_or(name, |user| user.name().to_owned()),
         virtual_host,
@@ -197,9 +190,9 @@ fn start(server: &Server, peer: &Peer) -> ConnectionStart {
         .with("product", "Quipu")
         .with("version", RABBITMQ_VERSION)
         .with("platform", concat!("Quipu ", env!("CARGO_PKG_VERSION")))
-        .with("cluster_name", &*server.context.node().cluster().0.to_string())
+        .with("cluster_name", &*server.gate.topology().cluster().0.to_string())
         .with("capabilities", Table(capabilities.collect()));
-    let mechanisms = match (&server.access, &peer.certificate) {
+    let mechanisms = match (server.gate.access(), &peer.certificate) {
         (None, _) => "PLAIN AMQPLAIN ANONYMOUS",
         (Some(_), None) => "PLAIN AMQPLAIN",
         (Some(_), Some(_)) => "PLAIN AMQPLAIN EXTERNAL",

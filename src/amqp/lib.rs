@@ -1,7 +1,7 @@
 //! Serves the clients of RabbitMQ: the same queues, in AMQP 0-9-1.
 //!
-//! This module keeps no replicated state. It is a client of [`quipu_api`]: for a publisher, the
-//! node acts as an idempotent producer, and for a consumer, the node acts as a worker.
+//! This crate keeps no replicated state, and reaches the cluster through [`quipu_api::gate`]. For a
+//! publisher, the node acts as an idempotent producer, and for a consumer, it acts as a worker.
 //!
 //! | AMQP | Quipu |
 //! |---|---|
@@ -20,7 +20,7 @@
 //! | `connection`, `handshake` | opens and closes a connection, and passes its frames to channels |
 //! | `input`, `output` | reads and writes frames |
 //! | `assembler` | joins the frames of a message |
-//! | `client` | the state that the channels of a connection share, and the permissions |
+//! | `client` | the state that the channels of a connection share |
 //! | `channel` | executes the methods of a channel in their order |
 //! | `exchanges`, `queues`, `arguments` | declares, binds and deletes |
 //! | `publish`, `transaction` | routes and stores messages, and confirms them |
@@ -65,11 +65,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quipu_api::Context;
-use quipu_api::access::Access;
-use quipu_api::exchange::publisher::Publisher;
+use quipu_api::gate::Gate;
 use quipu_api::peer::{CallSource, RequestContext};
-use quipu_api::transaction::Writers;
 use quipu_engine::telemetry::LogLimit;
 use quipu_protocol::proto::stream;
 use quipu_protocol::tls::Stream;
@@ -84,25 +81,22 @@ const METHOD_TIME_MAX: Duration = Duration::from_secs(30);
 /// Serves the connections of AMQP clients.
 #[derive(Debug)]
 pub struct Server {
-    context: Context,
-    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
-    access: Option<Access>,
-    publisher: Publisher,
+    gate: Gate,
+
     dispatchers: Dispatchers,
-    writers: Writers,
+
     log: LogLimit,
     user_id_log: LogLimit,
 }
 
 impl Server {
     /// Creates the server of a running node.
-    pub fn new(context: Context, access: Option<Access>) -> Arc<Self> {
+    pub fn new(gate: Gate) -> Arc<Self> {
         Arc::new(Self {
-            context,
-            access,
-            publisher: Publisher::default(),
+            gate,
+
             dispatchers: Dispatchers::default(),
-            writers: Writers::default(),
+
             log: LogLimit::default(),
             user_id_log: LogLimit::default(),
         })

@@ -5,15 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
-use prost::Message as _;
-use quipu_api::counters::add;
-use quipu_api::exchange::message::{BCC, CC, Message, bcc_header, comparable};
-use quipu_api::exchange::publish::{self, Address, delivery_time};
-use quipu_api::exchange::publisher::Target;
+use quipu_api::exchange::message::{BCC, CC, Message, bcc_header};
+use quipu_api::exchange::publish::{Address, delivery_time};
+use quipu_api::gate::{Destinations, WriteTurn};
 use quipu_api::peer::Backoff;
 use quipu_api::{Error, Freshness};
-use quipu_engine::cluster::State;
-use quipu_protocol::proto::access::Permission;
+use quipu_engine::cluster::command::Exchange;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use tokio::time::Instant;
@@ -36,7 +33,7 @@ const NO_ROUTE: u16 = 312;
 /// A valid message, and the place where it goes.
 pub(super) enum Routed {
     /// Each of these partitions gets a copy of the record.
-    Copies(Timed, Vec<Target>),
+    Copies(Timed, Destinations, WriteTurn),
     /// No queue gets the message, and the publisher wants it back.
     Returned(Box<Message>),
     /// No queue gets the message.
@@ -47,8 +44,7 @@ pub(super) enum Routed {
 /// long after its arrival.
 pub(super) struct Timed {
     pub(super) record: LogRecord,
-    /// The AMQP names of the exchange or the queues that the publisher must be allowed to write.
-    pub(super) destinations: Vec<String>,
+
     delay_ms: u64,
     ttl_ms: Option<u64>,
 }
@@ -78,41 +74,36 @@ pub(super) async fn route(
     let routing_keys = message.routing_keys();
     let keys: Vec<&str> = routing_keys.iter().map(String::as_str).collect();
     let bcc = message.remove_header(BCC);
-    let state = metadata(client, freshness).await?;
-    check_destination(client, &state, &message.exchange, &keys).await?;
+    catch_up(client, freshness).await?;
 
     let virtual_host = &client.agreement.virtual_host;
     let address = Address { virtual_host, exchange: &message.exchange, keys: &keys };
-    let route = publish::route(&state, &address, &|name| message.header(name).map(comparable));
-    if route.queues.is_empty() {
-        add(&client.context().counters().unroutable, 1);
-        client.throttle.write(message.body.len(), Duration::MAX).await?;
+    let caller = client.caller_of(METHOD);
+    let entrance = caller.authorize_publish(&address).await?;
+    if !message.exchange.is_empty() {
+        check_exchange(client, &message.exchange, entrance.exchange().as_deref())?;
+    }
+    let Some(destinations) = entrance.route(&message)? else {
+        caller.wait_to_write(message.body.len(), Duration::MAX).await?;
         return Ok(if is_mandatory {
             Routed::Returned(Box::new(message))
         } else {
             Routed::Dropped
         });
-    }
-    let mut targets = Vec::with_capacity(route.queues.len());
-    let priority = message.properties.priority.unwrap_or(0);
-    for queue in route.queues {
-        targets.push(publish::target(&state, queue, &message.routing_key, priority)?);
-    }
-    let delay_ms = if route.is_delayed { message.delay_ms() } else { 0 };
-    let destinations =
-        if message.exchange.is_empty() { routing_keys } else { vec![message.exchange.clone()] };
+    };
+    let delay_ms = if destinations.is_delayed { message.delay_ms() } else { 0 };
     let signature = sign(client, &message);
     let mut record = message.into_record();
     record.headers.extend(signature);
     record.headers.extend(bcc.map(bcc_header));
-    client.throttle.write(record.encoded_len() * targets.len(), Duration::MAX).await?;
-    Ok(Routed::Copies(Timed { record, destinations, delay_ms, ttl_ms }, targets))
+    let turn = caller.wait_to_write(destinations.bytes_of(&record), Duration::MAX).await?;
+    Ok(Routed::Copies(Timed { record, delay_ms, ttl_ms }, destinations, turn))
 }
 
 impl Timed {
     /// Returns the record to store now, with the headers for its times.
     pub(super) fn start(self) -> LogRecord {
-        let Self { mut record, delay_ms, ttl_ms, .. } = self;
+        let Self { mut record, delay_ms, ttl_ms } = self;
         if delay_ms > 0 {
             record.headers.push(delivery_time(delay_ms));
         }
@@ -185,38 +176,25 @@ fn ttl_of(message: &Message) -> Result<Option<u64>, Exception> {
     }
 }
 
-/// Returns the metadata. Waits while the cluster elects a leader for it.
-async fn metadata(client: &Client, freshness: Freshness) -> Result<Arc<State>, Error> {
+/// Brings the metadata of this node up to date. Waits while the cluster elects a leader for it.
+async fn catch_up(client: &Client, freshness: Freshness) -> Result<(), Error> {
+    let deadline = Instant::now() + METHOD_TIME_MAX;
     let mut pauses = Backoff::default();
-    let mut deadline = None;
-    loop {
-        match client.context().state(freshness).await {
-            Err(_)
-                if pauses
-                    .wait(*deadline.get_or_insert_with(|| Instant::now() + METHOD_TIME_MAX))
-                    .await => {}
-            result => return result,
+    while let Err(error) = client.gate().catch_up(freshness).await {
+        if !pauses.wait(deadline).await {
+            return Err(error);
         }
     }
+    Ok(())
 }
 
-/// Fails unless the exchange exists, and the client may publish to it.
-async fn check_destination(
+/// Fails unless the exchange exists, and accepts messages from clients.
+fn check_exchange(
     client: &Client,
-    state: &State,
     exchange: &str,
-    keys: &[&str],
+    found: Option<&Exchange>,
 ) -> Result<(), Exception> {
-    if exchange.is_empty() {
-        // The default exchange leads to every queue, so the permissions for the queues count.
-        for key in keys.iter().filter(|key| !key.is_empty()) {
-            client.may(METHOD, Permission::Write, &client.stored(key)).await?;
-        }
-        return Ok(());
-    }
-    let stored = client.stored(exchange);
-    client.may(METHOD, Permission::Write, &stored).await?;
-    match state.exchanges().get(&stored) {
+    match found {
         None => Err(client.missing("exchange", exchange)),
         Some(found) if found.is_internal => {
             let exchange = client.describe("exchange", exchange);
@@ -257,8 +235,8 @@ impl Publishes {
     pub(super) fn store(&mut self, routed: Routed, held: Held) {
         let client = &self.client;
         let storing = match routed {
-            Routed::Copies(timed, targets) => {
-                Some(client.server.publisher.send(client.context(), timed.start(), &targets))
+            Routed::Copies(timed, destinations, turn) => {
+                Some(client.gate().publish(turn, timed.start(), &destinations))
             }
             Routed::Returned(message) => {
                 send_back(client, self.channel, *message);

@@ -4,17 +4,10 @@
 //! declaration of an existing queue only reads the metadata.
 
 use quipu_api::exchange::names::RESERVED_PREFIX;
-use quipu_api::exchange::suspension;
-use quipu_api::group::admin::{check_cluster, shown_route};
-use quipu_api::group::{offsets, partitions};
-use quipu_api::peer::CallError;
-use quipu_api::queue::{declared, length};
-use quipu_api::{Context, Error, Freshness};
-use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::{GENERATED_PREFIX, Group, LINK_GROUP_PREFIX, QueueRole, REPLY_PREFIX};
-use quipu_engine::wait;
-use quipu_protocol::proto::access::{Need, Object, Permission};
-use quipu_protocol::proto::v1 as api;
+use quipu_api::gate::{Authorized, Caller, to};
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::Rejection;
+use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX};
 
 use super::arguments::{difference, queue_of};
 use super::client::{Client, ExclusiveQueue};
@@ -28,28 +21,26 @@ use super::{call, count};
 /// Serves `queue.declare`.
 pub(super) async fn declare(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     declare: &QueueDeclare,
 ) -> Result<QueueDeclareOk, Exception> {
-    let context = client.context();
     // RabbitMQ removes line breaks, too.
     let name = declare.queue.replace(['\n', '\r'], "");
     if name.is_empty() {
         let name = client.generate_name(GENERATED_PREFIX);
-        create(client, method, &name, declare).await?;
+        create(client, caller, &name, declare).await?;
         return Ok(QueueDeclareOk { queue: name, messages: 0, consumers: 0 });
     }
-    let state = context.state(Freshness::Linearizable).await?;
+    caller.gate().catch_up(Freshness::Linearizable).await?;
     if name == DIRECT_REPLY_TO || name.starts_with(REPLY_PREFIX) {
         // A client asks whether the server has direct replies, or whether a requester still waits.
-        if name != DIRECT_REPLY_TO && state.groups().named(&name).is_none() {
+        if name != DIRECT_REPLY_TO && !caller.has_reply_queue(&name) {
             return Err(client.missing("queue", &name));
         }
         return Ok(QueueDeclareOk { queue: name, messages: 0, consumers: 1 });
     }
-    let stored = client.stored(&name);
-    client.check(method, &&[Need::new(Permission::Group, Object::Described, &stored)][..]).await?;
-    let Some(queue) = client.find_queue(&state, &name)? else {
+    let allowed = caller.authorize::<to::DescribeGroup>(&client.stored(&name)).await?;
+    let Some(queue) = client.find_queue(&allowed.state(), &name)? else {
         if declare.passive {
             return Err(client.missing("queue", &name));
         }
@@ -57,15 +48,17 @@ pub(super) async fn declare(
             return Err(Code::AccessRefused
                 .because(format!("queue name '{name}' contains reserved prefix 'amq.*'")));
         }
-        create(client, method, &name, declare).await?;
+        create(client, caller, &name, declare).await?;
         return Ok(QueueDeclareOk { queue: name, messages: 0, consumers: 0 });
     };
     if !declare.passive {
-        check_same(client, &queue, &name, declare)?;
-        take_over_route(client, method, &state, &queue, &name, declare).await?;
+        let wanted = check_same(client, &queue, &name, declare)?;
+        if let Some(route) = &wanted.dead_letter_route {
+            allowed.take_over_route(&queue, route).await?;
+        }
     }
-    unless_deleted(context, &queue, declared::renew(context, &queue)).await?;
-    let messages = if declare.no_wait { 0 } else { measure(context, &queue).await?.waiting };
+    allowed.renew(&queue).await?;
+    let messages = if declare.no_wait { 0 } else { allowed.measure(&queue, call()).await?.waiting };
     Ok(QueueDeclareOk {
         queue: name,
         messages: count(messages),
@@ -73,53 +66,14 @@ pub(super) async fn declare(
     })
 }
 
-/// Counts the messages of a queue, [unless it is deleted](unless_deleted) meanwhile.
-pub(super) async fn measure(context: &Context, queue: &Group) -> Result<length::Length, Error> {
-    unless_deleted(context, queue, Box::pin(length::measure(context, queue, call()))).await
-}
-
-/// Waits until [`measure`] counts all records that are confirmed now, including those behind an
-/// open transaction. Fails if such a transaction stays open.
-async fn wait_for_transactions(context: &Context, queue: &Group) -> Result<(), Error> {
-    let partitions = partitions::all(&*context.local_state()?, queue);
-    let waiting = async {
-        for end in partitions::acknowledged_ends(context, &partitions, call()).await {
-            end?;
-        }
-        Ok(())
-    };
-    unless_deleted(context, queue, Box::pin(waiting)).await
-}
-
-/// Runs a step of a method. If another client deletes the queue meanwhile, returns a transient
-/// error, so that the channel repeats the method with the new metadata.
-async fn unless_deleted<T>(
-    context: &Context,
-    queue: &Group,
-    step: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let id = queue.id;
-    let states = context.node().watch_state();
-    let deleted = wait::for_value(states, move |state| state.groups().get(id).is_none());
-    let result = tokio::select! {
-        result = step => result,
-        // The step would wait for a leader of the deleted topic until the method is out of time.
-        () = deleted => return Err(Error::NoLeader),
-    };
-    // Another node can have seen the deletion first.
-    if result.is_err() && context.state(Freshness::Linearizable).await?.groups().get(id).is_none() {
-        return Err(Error::NoLeader);
-    }
-    result
-}
-
-/// Fails unless a declaration describes a queue as it was declared first.
+/// Fails unless a declaration describes a queue as it was declared first. Returns the queue that
+/// the declaration describes.
 fn check_same(
     client: &Client,
     queue: &Group,
     name: &str,
     declare: &QueueDeclare,
-) -> Result<(), Exception> {
+) -> Result<Group, Exception> {
     let described = client.describe("queue", name);
     if declare.exclusive != queue.is_temporary() {
         return Err(Code::ResourceLocked.because(format!(
@@ -128,117 +82,47 @@ fn check_same(
         )));
     }
     let new = queue_of(&client.agreement.virtual_host, name, declare)?;
-    let Some((setting, new, present)) = difference(queue, &new.declaration.unwrap_or_default())
+    let Some((setting, new, present)) =
+        difference(queue, &new.declaration.clone().unwrap_or_default())
     else {
-        return Ok(());
+        return Ok(new);
     };
     Err(Code::PreconditionFailed.because(format!(
         "inequivalent arg '{setting}' for {described}: received {new} but current is {present}"
     )))
 }
 
-/// Makes the client the user of a suspended dead-letter route, if the client declares the same
-/// route and could create the queue with it.
-async fn take_over_route(
-    client: &Client,
-    method: &'static str,
-    state: &State,
-    queue: &Group,
-    name: &str,
-    declare: &QueueDeclare,
-) -> Result<(), Exception> {
-    let Some(present) = &queue.dead_letter_route else { return Ok(()) };
-    if suspension::of_dead_letters(state, queue, present).is_none() {
-        return Ok(());
-    }
-    let wanted = queue_of(&client.agreement.virtual_host, name, declare)?.dead_letter_route;
-    if wanted.as_ref().map(shown_route) != Some(shown_route(present)) {
-        // The route was changed after the first declaration, so this client does not know it.
-        return Ok(());
-    }
-    let mut route = present.clone();
-    route.user = client.route_user();
-    let may_create =
-        client.has(Permission::Manage, &queue.name) || client.has(Permission::Create, &queue.name);
-    if !may_create || suspension::of_dead_letters(state, queue, &route).is_some() {
-        return Ok(());
-    }
-    let request = api::AlterGroupRequest {
-        group: queue.name.clone(),
-        dead_letter_route: Some(shown_route(&route)),
-        ..api::AlterGroupRequest::default()
-    };
-    let altering = declared::set_route(client.context(), queue.id, route);
-    Ok(client.change(method, &request, !queue.is_temporary(), altering).await?)
-}
-
 /// Creates the queue `name` with the flags and the arguments of `declare`.
 pub(super) async fn create(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     name: &str,
     declare: &QueueDeclare,
 ) -> Result<(), Exception> {
-    let context = client.context();
     let mut queue = queue_of(&client.agreement.virtual_host, name, declare)?;
-    if let Some(route) = &mut queue.dead_letter_route {
-        route.user = client.route_user();
-    }
-    check_may_create(client, method, &queue).await?;
+
     let owner = declare.exclusive.then(|| client.member(client.id, QueueRole::Owner, ""));
-    let request = api::CreateGroupRequest {
-        name: queue.name.clone(),
-        mode: api::GroupMode::Queue.into(),
-        topics: queue.topics.clone(),
-        ttl_ms: queue.ttl_ms,
-        idle_expiry_ms: queue.expire_after_idle_ms,
-        max_length: queue
-            .max_length
-            .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
-        dead_letter_route: queue.dead_letter_route.as_ref().map(shown_route),
-        ..api::CreateGroupRequest::default()
-    };
-    let creating = declared::create(context, &queue, owner, call());
-    let membership = match client.change(method, &request, !declare.exclusive, creating).await {
+    let membership = match caller.create_queue(&mut queue, owner, call()).await {
         Ok(membership) => membership,
         Err(Error::Metadata(Rejection::GroupExists(_) | Rejection::TopicExists(_))) => {
-            return Err(name_is_taken(client, &queue));
+            return Err(name_is_taken(&caller.authorize(&queue.name).await?, &queue));
         }
         Err(error) => return Err(error.into()),
     };
     if let Some(membership) = membership {
-        let state = context.node().state();
         let mut owned = client.exclusive_queues();
         if owned.len() == owned.capacity() {
-            owned.retain(|id, _| state.groups().get(*id).is_some());
+            owned.retain(|id, _| caller.group_name(id.uuid()).is_some());
         }
         owned.insert(queue.id, ExclusiveQueue { membership, queue, is_deleted: false });
     }
     Ok(())
 }
 
-async fn check_may_create(
-    client: &Client,
-    method: &'static str,
-    queue: &Group,
-) -> Result<(), Exception> {
-    client
-        .check(method, &&[Need::new(Permission::Manage, Object::NewTopic, &queue.name)][..])
-        .await?;
-    if queue.name.starts_with(LINK_GROUP_PREFIX) {
-        // Another cluster can need this name for its group, and could then copy no topic.
-        client.may(method, Permission::Group, &queue.name).await?;
-    }
-    // The cluster reads and publishes the dead letters on behalf of this client.
-    let Some(route) = &queue.dead_letter_route else { return Ok(()) };
-    client.may(method, Permission::Read, &queue.name).await?;
-    client.may(method, Permission::Write, &suspension::destination_of(route)).await
-}
-
 /// Returns the exception for a queue whose name another group or a topic has.
-fn name_is_taken(client: &Client, queue: &Group) -> Exception {
+fn name_is_taken(allowed: &Authorized<to::Describe>, queue: &Group) -> Exception {
     let name = &queue.name;
-    let state = client.context().node().state();
+    let state = allowed.state();
     if let Some(group) = state.groups().named(name)
         && !group.mode().is_queue()
     {
@@ -247,9 +131,7 @@ fn name_is_taken(client: &Client, queue: &Group) -> Exception {
     }
     let topic = queue.topics.iter().find_map(|topic| state.topic_named(topic));
     let text = match topic {
-        Some(topic) if !topic.accepts_records() => {
-            client.context().read_only_error(&topic.name).to_string()
-        }
+        Some(topic) if !topic.accepts_records() => allowed.read_only_error(&topic.name).to_string(),
         // DURABILITY: the topic would be deleted together with the new queue.
         Some(topic) if state.groups().named(name).is_none() => format!(
             "the topic '{topic}' exists without a queue; run `quipu topic delete {topic}`, or \
@@ -265,30 +147,14 @@ fn name_is_taken(client: &Client, queue: &Group) -> Exception {
 /// Serves `queue.purge`. Unacknowledged messages stay, and so do dead letters.
 pub(super) async fn purge(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     purge: &QueuePurge,
 ) -> Result<QueuePurgeOk, Exception> {
-    let context = client.context();
-    let queue = readable_queue(client, method, &purge.queue).await?;
-    wait_for_transactions(context, &queue).await?;
-    let length = measure(context, &queue).await?;
+    let (allowed, queue) = readable_queue(client, caller, &purge.queue).await?;
+    allowed.wait_for_transactions(&queue, call()).await?;
+    let length = allowed.measure(&queue, call()).await?;
     if length.waiting + length.delayed > 0 {
-        let latest = api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into());
-        let request = api::ResetOffsetsRequest {
-            group: queue.name.clone(),
-            target: Some(api::OffsetSpec { spec: Some(latest), allow_future_time: false }),
-            keep_dead_letters: true,
-            keep_leased: true,
-            ..api::ResetOffsetsRequest::default()
-        };
-        let purging = async {
-            let response = offsets::reset(context, request.clone(), call()).await?;
-            match response.resets.into_iter().find_map(|reset| reset.error) {
-                Some(error) => Err(CallError::from(error).into()),
-                None => Ok(()),
-            }
-        };
-        client.change(method, &request, !queue.is_temporary(), purging).await?;
+        allowed.purge(&queue, call()).await?;
     }
     Ok(QueuePurgeOk { messages: count(length.waiting + length.delayed) })
 }
@@ -296,19 +162,16 @@ pub(super) async fn purge(
 /// Serves `queue.delete`. As in RabbitMQ, it succeeds if the queue does not exist.
 pub(super) async fn delete(
     client: &Client,
-    method: &'static str,
+    caller: &Caller,
     delete: &QueueDelete,
 ) -> Result<QueueDeleteOk, Exception> {
-    let context = client.context();
-    client.may(method, Permission::Manage, &client.stored(&delete.queue)).await?;
-    let state = context.state(Freshness::Linearizable).await?;
+    let topic = caller.authorize::<to::Manage>(&client.stored(&delete.queue)).await?;
+    let state = topic.newest_state().await?;
     let Some(queue) = client.find_queue(&state, &delete.queue)? else {
         return Ok(QueueDeleteOk { messages: 0 });
     };
-    if queue.declaration.is_none() {
-        client.may(method, Permission::Group, &queue.name).await?;
-    }
-    check_cluster(context, &queue)?;
+    let allowed = topic.authorize_deletion(&queue).await?;
+    allowed.check_cluster(&queue)?;
     let described = client.describe("queue", &delete.queue);
     if queue.declaration.is_some()
         && let Some(reader) =
@@ -321,10 +184,10 @@ pub(super) async fn delete(
         )));
     }
     if delete.if_empty {
-        wait_for_transactions(context, &queue).await?;
+        allowed.wait_for_transactions(&queue, call()).await?;
     }
-    declared::wait_for_dead_letters(context, vec![queue.id], call()).await;
-    let length = measure(context, &queue).await?;
+    allowed.wait_for_dead_letters(&queue, call()).await;
+    let length = allowed.measure(&queue, call()).await?;
     if delete.if_empty && length.waiting + length.delayed + length.dead > 0 {
         return Err(Code::PreconditionFailed.because(format!("{described} not empty")));
     }
@@ -334,9 +197,7 @@ pub(super) async fn delete(
         }
     };
     set_deleted(true);
-    let request = api::DeleteGroupRequest { group: queue.name.clone(), force: !delete.if_unused };
-    let deleting = declared::delete(context, &queue, request.force, call());
-    match client.change(method, &request, !queue.is_temporary(), deleting).await {
+    match allowed.delete(&queue, !delete.if_unused, call()).await {
         Ok(()) => Ok(QueueDeleteOk { messages: count(length.waiting) }),
         Err(Error::Metadata(Rejection::GroupNotEmpty { .. })) => {
             set_deleted(false);

@@ -73,6 +73,7 @@ mod error;
 mod error_detail;
 pub mod exchange;
 mod freshness;
+pub mod gate;
 pub mod group;
 mod history;
 mod leaders;

@@ -440,6 +440,7 @@ fn loses_copies(group: &ReplicaStats, operations: &[Operation]) -> bool {
 #[cfg(test)]
 mod tests {
     use quipu_engine::raft::{Follower, Membership};
+    use quipu_protocol::types::NodeId;
 
     use super::*;
 

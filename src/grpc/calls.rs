@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Buf as _;
-use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
-use quipu_api::access::audit::{Actor, Change};
-use quipu_api::access::{Access, Caller, Credential, Principal, View, user};
+use quipu_api::access::audit::Change;
+use quipu_api::access::{Credential, Principal, user};
 use quipu_api::connection::{Connection, Listener};
 use quipu_api::exchange::publisher::Publisher;
+use quipu_api::gate::{Caller, Gate, Origin};
 use quipu_api::lifetime::{Messages, StreamContext};
 use quipu_api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use quipu_api::limits::calls::{CallPermit, Holder};
@@ -71,8 +72,7 @@ impl fmt::Debug for ServeKafka {
 #[derive(Debug, Clone)]
 pub struct ApiService {
     state: Context,
-    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
-    access: Option<Access>,
+    gate: Gate,
     features: Arc<Features>,
 }
 
@@ -83,7 +83,6 @@ struct Features {
     kafka: Option<ServeKafka>,
     problems: Shared<problems::Found>,
     publisher: Publisher,
-    writers: transaction::Writers,
 }
 
 /// A call that has arrived.
@@ -91,6 +90,7 @@ struct Call {
     method: Method,
     state: Context,
     gate: Gate,
+    port: Listener,
     features: Arc<Features>,
     context: RequestContext,
     request: Request<Body>,
@@ -100,8 +100,7 @@ struct Call {
 struct Received {
     method: Method,
     arrived: Instant,
-    address: IpAddr,
-    is_audited: bool,
+
     request_bytes: usize,
     call: Admitted,
     _permit: CallPermit,
@@ -117,39 +116,23 @@ struct Admitted {
     state: Context,
     features: Arc<Features>,
     context: RequestContext,
-    /// `None` on a node without TLS, and for the calls of other nodes.
-    caller: Option<Arc<Caller>>,
+    caller: Caller,
     /// The account for the memory of the client.
     client: Client,
 }
 
-impl Admitted {
-    fn view(&self) -> View {
-        Caller::view(self.caller.as_deref())
-    }
-}
-
-/// The origin of a call, which decides whether this node checks the client.
-enum Gate {
-    /// The call comes from a client. `None` on a node without TLS.
-    Client(Option<Access>),
-    /// The call comes from another node, which has checked its client.
-    Node,
-}
-
 impl ApiService {
-    pub fn new(state: Context, access: Option<Access>, kafka: Option<ServeKafka>) -> Self {
-        Self { state, access, features: Arc::new(Features { kafka, ..Features::default() }) }
+    pub fn new(state: Context, gate: Gate, kafka: Option<ServeKafka>) -> Self {
+        Self { state, gate, features: Arc::new(Features { kafka, ..Features::default() }) }
     }
 
-    pub fn state(&self) -> &Context {
-        &self.state
+    pub fn gate(&self) -> &Gate {
+        &self.gate
     }
 
     /// Admits a request that needs several calls, before its body is received.
-    pub async fn admit(&self, request: &mut Request<Body>) -> Result<CallPermit, Error> {
-        let gate = Gate::Client(self.access.clone());
-        Ok(admit(&self.state, gate, Method::Receive, request).await?.1)
+    pub async fn admit(&self, request: &mut Request<Body>) -> Result<(Caller, CallPermit), Error> {
+        admit(&self.gate, Listener::Clients, Method::Receive, request).await
     }
 
     /// Serves a call.
@@ -163,13 +146,10 @@ impl ApiService {
             "the internal call {method:?} has arrived on the port for {port:?}"
         );
         let context = RequestContext::of(request.headers());
-        let gate = match port {
-            Listener::Clients => Gate::Client(self.access.clone()),
-            Listener::Peers => Gate::Node,
-        };
+        let gate = self.gate.clone();
         let state = self.state.clone();
         let features = self.features.clone();
-        let call = Call { method, state, gate, features, context, request };
+        let call = Call { method, state, gate, port, features, context, request };
         let Some(trace) = context.trace else { return dispatch(call) };
         let span = request_span(method.path().trim_start_matches('/'), &trace);
         let answering = span.in_scope(|| dispatch(call));
@@ -192,16 +172,16 @@ macro_rules! unary {
 /// Calls a function of [`quipu_api`] that lists the objects which the client sees.
 macro_rules! list {
     ($call:ident, $function:path) => {
-        $call.unary(async |call, request| $function(&call.state, &call.view(), request).await)
+        $call
+            .unary(async |call, request| $function(&call.state, &call.caller.view(), request).await)
     };
 }
 
-/// Calls a function of [`quipu_api`] that can make a route: see [`Caller::route_user`].
-macro_rules! with_route_user {
+/// Calls a function of [`quipu_api`] whose result depends on the user.
+macro_rules! with_caller {
     ($call:ident, $function:path) => {
         $call.unary(async |call, request| {
-            let user = Caller::route_user(call.caller.as_deref());
-            $function(&call.state, request, user, call.context).await
+            $function(&call.state, &call.caller, request, call.context).await
         })
     };
 }
@@ -212,15 +192,16 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeCluster => unary!(call, cluster::describe),
         Method::DescribeNode => call.unary(async |call, request| {
             let mut node = cluster::node::describe(&call.state, request, call.context).await?;
-            call.view().limit_node(&mut node);
+            call.caller.view().limit_node(&mut node);
             Ok(node)
         }),
         Method::FindProblems => call.unary(async |call, _: FindProblemsRequest| {
-            problems::find(&call.state, &call.features.problems, &call.view(), call.context).await
+            problems::find(&call.state, &call.features.problems, &call.caller.view(), call.context)
+                .await
         }),
         Method::GetMetrics => call.unary(async |call, request| {
             let mut metrics = cluster::metrics::get(&call.state, request, call.context).await?;
-            call.view().limit_metrics(&mut metrics.text);
+            call.caller.view().limit_metrics(&mut metrics.text);
             Ok(metrics)
         }),
         Method::ListClients => unary!(call, cluster::clients::list),
@@ -234,7 +215,8 @@ fn dispatch(call: Call) -> Answering {
         Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
         Method::SetBucket => unary!(call, quipu_bucket::calls::set),
         Method::DescribeBucket => call.unary(async |call, request| {
-            quipu_bucket::calls::describe(&call.state, &call.view(), request, call.context).await
+            quipu_bucket::calls::describe(&call.state, &call.caller.view(), request, call.context)
+                .await
         }),
         Method::VerifyBucket => unary!(call, quipu_bucket::verify::verify),
         Method::Restore => unary!(call, quipu_bucket::restore::calls::start),
@@ -253,34 +235,30 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
         Method::RecoverPartition => unary!(call, topic::recover::recover),
         Method::Produce => unary!(call, produce::produce),
-        Method::ProduceStream => call.stream(async |state, request, stream| {
+        Method::ProduceStream => call.stream(async |state, caller, request, stream| {
             // A client may send to several topics, and lack the permission for one of them. So a
             // refused request gets an error as its response, and the stream continues.
             let reject = produce_stream::StreamRequest::reject;
-            let caller = caller(&request);
             let requests =
                 checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller.clone(), reject);
             produce_stream::produce_stream(state, requests, stream, caller).await
         }),
         Method::Fetch => call.unary(async |call, mut request: FetchRequest| {
-            let throttle = Caller::throttle(call.caller.as_deref());
+            let throttle = call.caller.throttle();
             request.max_bytes = fetch::bytes_max(request.max_bytes).min(throttle.read_bytes_max());
             let context = call.context.waiting(fetch::wait_of(&request));
             fetch::serve(&call.state, request, context, call.client.disconnect()).await
         }),
-        Method::Consume => call.stream(async |state, request, stream| {
-            consume::consume(state, messages(Method::Consume, request)?, stream).await
+        Method::Consume => call.stream(async |state, caller, request, stream| {
+            consume::consume(state, messages(Method::Consume, caller, request)?, stream).await
         }),
         Method::ListOffsets => unary!(call, offsets::list_offsets),
         Method::InitProducer => unary!(call, init_producer::init_producer),
-        Method::CreateGroup => with_route_user!(call, group::admin::create),
+        Method::CreateGroup => with_caller!(call, group::admin::create),
         Method::DescribeGroup => unary!(call, group::admin::describe),
         Method::ListGroups => list!(call, group::admin::list),
-        Method::AlterGroup => with_route_user!(call, group::admin::alter),
-        Method::Subscribe => call.unary(async |call, request| {
-            group::subscribe::subscribe(&call.state, call.caller.as_deref(), request, call.context)
-                .await
-        }),
+        Method::AlterGroup => with_caller!(call, group::admin::alter),
+        Method::Subscribe => with_caller!(call, group::subscribe::subscribe),
         Method::Unsubscribe => unary!(call, group::subscribe::unsubscribe),
         Method::TraceRecord => unary!(call, group::trace::trace),
         Method::DeleteGroup => unary!(call, group::admin::delete),
@@ -294,33 +272,32 @@ fn dispatch(call: Call) -> Answering {
         Method::Ack => unary!(call, queue::settle::ack),
         Method::Nack => unary!(call, queue::settle::nack),
         Method::Extend => unary!(call, queue::settle::extend),
-        Method::Work => call.stream(async |context, request, stream| {
-            let caller = caller(&request);
-            let work = WorkStream { context, stream, caller, client: account(&request) };
-            Ok(work.serve(messages(Method::Work, request)?))
+        Method::Work => call.stream(async |context, caller, request, stream| {
+            let work =
+                WorkStream { context, stream, caller: caller.clone(), client: account(&request) };
+            Ok(work.serve(messages(Method::Work, caller, request)?))
         }),
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),
-        Method::CreateExchange => with_route_user!(call, exchange::create),
+        Method::CreateExchange => with_caller!(call, exchange::create),
         Method::ListExchanges => list!(call, exchange::list),
         Method::DeleteExchange => unary!(call, exchange::delete),
-        Method::Bind => with_route_user!(call, exchange::bind),
+        Method::Bind => with_caller!(call, exchange::bind),
         Method::Unbind => unary!(call, exchange::unbind),
         Method::ListBindings => list!(call, exchange::list_bindings),
         Method::Publish => call.unary(async |call, request| {
             let publisher = &call.features.publisher;
-            let throttle = Caller::throttle(call.caller.as_deref());
-            exchange::publish::publish(&call.state, publisher, &throttle, request, call.context)
+            let throttle = call.caller.throttle();
+            exchange::publish::publish(&call.state, publisher, throttle, request, call.context)
                 .await
         }),
         Method::Write => call.unary(async |call, request| {
-            let user = Caller::user_name(call.caller.as_deref());
-            let writers = call.features.writers.clone();
-            transaction::write::write(&call.state, writers, request, user, call.context).await
+            let user = call.caller.user_name().to_owned();
+            transaction::write::write(&call.state, request, user, call.context).await
         }),
         Method::ListTransactions => call.unary(async |call, request| {
-            transaction::list::list(&call.state, &call.view(), request, call.context).await
+            transaction::list::list(&call.state, &call.caller.view(), request, call.context).await
         }),
         Method::AbortTransaction => unary!(call, transaction::list::abort),
         Method::GetTransactionalIds => unary!(call, transaction::list::serve),
@@ -344,20 +321,17 @@ fn dispatch(call: Call) -> Answering {
         Method::PromoteLink => unary!(call, quipu_link::promote::promote),
         Method::DeleteLink => unary!(call, quipu_link::delete),
         Method::DescribeOrigin => call.unary(async |call, request| {
-            quipu_link::origin::describe(&call.state, request, call.caller.as_deref()).await
+            quipu_link::origin::describe(&call.state, request, &call.caller).await
         }),
         Method::HandOver => unary!(call, quipu_link::hand_over::respond),
         Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),
         Method::ReportCopies => unary!(call, quipu_link::progress::report),
-        Method::Pull => call.stream(async |state, request, stream| {
+        Method::Pull => call.stream(async |state, caller, request, stream| {
             connection(&request).inspect(|connection| connection.set_long_distance());
-            let caller = caller(&request);
             let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
             item_bytes(Method::Pull, &message)?;
             let request: PullRequest = decode(message)?;
-            if let Some(caller) = caller {
-                caller.check(&request).await?;
-            }
+            caller.check(&request).await?;
             let throttle = stream.throttle.clone();
             Ok(throttled(quipu_link::origin::pull(state, request, stream).await?, throttle))
         }),
@@ -382,9 +356,7 @@ impl Call {
                 let (mut received, message) = self.receive().await?;
                 let request: Q = decode(message)?;
                 received.authorize(&request).await?;
-                let change = received.audited_actor().and_then(|actor| {
-                    Change::begin(&received.call.state, actor, Q::METHOD.name(), &request)
-                });
+                let change = received.call.caller.begin_change(&request);
                 let call = received.call.clone();
                 let serving = pin!(async {
                     let response = serve(call, request).await?;
@@ -400,25 +372,23 @@ impl Call {
 
     /// Logs in the client of a unary call, and receives its request.
     async fn receive(self) -> Result<(Received, BytesList), Error> {
-        let Self { method, state, gate, features, context, mut request } = self;
+        let Self { method, state, gate, port, features, context, mut request } = self;
         let arrived = Instant::now();
         let bytes_max = match method {
             Method::Produce | Method::Write | Method::Publish => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
             _ => PEER_MESSAGE_BYTES_MAX,
         };
-        let is_audited = matches!(gate, Gate::Client(_)) && method.is_administrative();
-        let address = address(&request);
+
         let client = account(&request);
-        let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+        let (caller, permit) = admit(&gate, port, method, &mut request).await?;
         let (message, body) = receive(request, bytes_max, &state).await?;
         let mut items = client.share();
         items.set_roughly(item_bytes(method, &message)?);
         let received = Received {
             method,
             arrived,
-            address,
-            is_audited,
+
             request_bytes: message.remaining(),
             call: Admitted { state, features, context, caller, client },
             _permit: permit,
@@ -431,29 +401,28 @@ impl Call {
     /// Serves a call with a response stream.
     fn stream<A, F>(
         self,
-        open: impl FnOnce(Context, Request<Body>, StreamContext) -> F + Send + 'static,
+        open: impl FnOnce(Context, Caller, Request<Body>, StreamContext) -> F + Send + 'static,
     ) -> Answering
     where
         A: EncodeMessage + Send + 'static,
         F: Future<Output = Result<Messages<A>, Error>> + Send + 'static,
     {
-        let Self { method, state, gate, context, mut request, .. } = self;
+        let Self { method, state, gate, port, context, mut request, .. } = self;
         let client = account(&request);
         Box::pin(async move {
             let counters = state.counters().clone();
             let opening = async {
-                let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+                let (caller, permit) = admit(&gate, port, method, &mut request).await?;
                 // A stream ends in order when its token expires, so that clients open it again with
                 // their next token.
-                let lifetime =
-                    caller.as_deref().and_then(Caller::user).and_then(Principal::lifetime);
+                let lifetime = caller.user().and_then(Principal::lifetime);
                 let token_end = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime));
                 let connection_end =
                     connection(&request).and_then(|connection| connection.expires_at);
                 let stream = StreamContext {
                     source: context.source(),
                     expires_at: token_end.into_iter().chain(connection_end).min(),
-                    throttle: Caller::throttle(caller.as_deref()),
+                    throttle: caller.throttle().clone(),
                     address: connection(&request).map(|connection| connection.address),
                     client: client.disconnect().clone(),
                     silence: connection(&request)
@@ -463,7 +432,7 @@ impl Call {
                     holder: permit.holder().clone(),
                     _counted: Counters::open_stream(&counters, method, permit),
                 };
-                Ok((caller, open(state, request, stream).await?))
+                Ok((caller.clone(), open(state, caller, request, stream).await?))
             };
             match opening.await {
                 Ok((caller, messages)) => {
@@ -472,7 +441,7 @@ impl Call {
                         // ended earlier, the client would not know which batches are stored.
                         None
                     } else {
-                        caller.map(|caller| caller.refused().boxed())
+                        Some(caller.refused().boxed())
                     };
                     let span = Span::current();
                     let responses = Responses { messages, refused, span, method, counters };
@@ -490,9 +459,12 @@ impl Call {
 impl Received {
     /// Checks the permissions for the request, and waits until the quota of its user allows it.
     async fn authorize(&mut self, request: &dyn Guarded) -> Result<(), Error> {
-        let Some(caller) = &self.call.caller else { return Ok(()) };
+        let caller = &self.call.caller;
+        if !caller.is_checked() {
+            return Ok(());
+        }
         caller.check(request).await?;
-        let throttle = Caller::throttle(Some(caller));
+        let throttle = caller.throttle();
         let wait_max = quota_wait_max(self.call.context).saturating_sub(self.arrived.elapsed());
         match self.method {
             Method::Produce | Method::Write => throttle.write(self.request_bytes, wait_max).await?,
@@ -508,14 +480,6 @@ impl Received {
         Ok(())
     }
 
-    /// Returns the client if the audit log shows this call.
-    fn audited_actor(&self) -> Option<Actor> {
-        if !self.is_audited {
-            return None;
-        }
-        Some(Caller::actor(self.call.caller.as_deref(), self.address))
-    }
-
     /// Waits for the response, and notes it in the audit log and in the usage of the user.
     async fn serve(
         self,
@@ -524,18 +488,14 @@ impl Received {
     ) -> Result<BytesList, Error> {
         let caller = &self.call.caller;
         // A call that waits for records ends as soon as its user loses the permission.
-        let watched = if waits(self.method) { caller.clone() } else { None };
         let response = tokio::select! {
             biased;
             response = serving => response,
-            Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
+            error = caller.clone().refused(), if waits(self.method) => Err(error),
         };
-        if let Some(change) = change {
-            change.end(response.as_ref().err());
-        }
-        let response = response?;
+        let response = Change::end(change, response)?;
         if reads_records(self.method) {
-            Caller::throttle(caller.as_deref()).count_read(response.remaining());
+            caller.throttle().count_read(response.remaining());
         }
         Ok(response)
     }
@@ -615,28 +575,22 @@ fn throttled(responses: Messages<PullResponse>, throttle: Throttle) -> Messages<
 /// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`]
 /// check the permissions for its requests.
 async fn admit(
-    state: &Context,
-    gate: Gate,
+    gate: &Gate,
+    port: Listener,
     method: Method,
     request: &mut Request<Body>,
-) -> Result<(Option<Arc<Caller>>, CallPermit), Error> {
-    let address = address(request);
-    let (caller, holder) = match gate {
-        Gate::Client(Some(access)) => {
-            let caller = authenticate(access, method, address, request).await?;
-            let holder = caller.holder();
-            (Some(caller), holder)
-        }
-        Gate::Client(None) => (None, Holder::Address(address)),
-        Gate::Node if method.is_public() => (None, Holder::Forwarded),
-        Gate::Node => (None, Holder::Nodes),
+) -> Result<(Caller, CallPermit), Error> {
+    let caller = authenticate(gate, port, method, request).await?;
+    let holder = match port {
+        Listener::Clients => caller.holder(),
+        Listener::Peers if method.is_public() => Holder::Forwarded,
+        Listener::Peers => Holder::Nodes,
     };
-    let mut permit = state.admit(&holder)?;
-    if caller.is_some() {
+    let mut permit = gate.try_permit(&holder)?;
+    if caller.is_checked() {
         let wait_max = quota_wait_max(RequestContext::of(request.headers()));
-        permit.slot = Caller::throttle(caller.as_deref()).begin_call(wait_max).await?;
-    }
-    if caller.is_none() && method.is_about_users() {
+        permit.slot = caller.throttle().begin_call(wait_max).await?;
+    } else if method.is_about_users() {
         // Without TLS, any client could create a user for itself, and would be an administrator
         // once the cluster begins to use TLS.
         let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
@@ -645,14 +599,13 @@ async fn admit(
     Ok((caller, permit))
 }
 
-/// Logs in the client of a call, with its token or else with its client certificate. Stores the
-/// caller in the extensions of the request, where [`caller`] finds it.
+/// Logs in the client of a call, with its token or else with its client certificate.
 async fn authenticate(
-    access: Access,
+    gate: &Gate,
+    port: Listener,
     method: Method,
-    address: IpAddr,
     request: &mut Request<Body>,
-) -> Result<Arc<Caller>, Error> {
+) -> Result<Caller, Error> {
     let connection = connection(request);
     let token = token(request.headers());
     let credential = if connection.is_some_and(|from| !from.is_encrypted) {
@@ -663,15 +616,22 @@ async fn authenticate(
         let certificate = connection.and_then(|from| from.certificate.clone());
         Ok(certificate.map(Credential::Certificate))
     };
-    let caller = Caller::admit(access, method, address, credential).await?;
-    if let Some(connection) = connection {
-        Caller::throttle(Some(&caller)).connect(&connection.slots)?;
+    let origin = match port {
+        Listener::Clients => Origin::Grpc(method),
+        Listener::Peers => Origin::Node,
+    };
+    let address = address(request);
+    let caller = gate.admit(origin, method.name(), address, credential).await?;
+    if let Some(connection) = connection
+        && caller.is_checked()
+    {
+        caller.throttle().connect(&connection.slots)?;
         connection.client.set_known();
         if let Some(user) = caller.user() {
             connection.entry.note_user(user.name());
         }
     }
-    request.extensions_mut().insert(caller.clone());
+
     Ok(caller)
 }
 
@@ -708,12 +668,6 @@ fn address(request: &Request<Body>) -> IpAddr {
     connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address)
 }
 
-/// Returns the caller that [`authenticate`] has stored. `None` on a node without TLS, and for the
-/// calls of other nodes.
-fn caller(request: &Request<Body>) -> Option<Arc<Caller>> {
-    request.extensions().get().cloned()
-}
-
 /// Returns the connection that a request came from. Requests in tests have none.
 fn connection(request: &Request<Body>) -> Option<&Connection> {
     request.extensions().get()
@@ -726,13 +680,12 @@ fn account(request: &Request<Body>) -> Client {
 
 /// Returns the messages of a request stream. It ends with the first one that the client may not
 /// send.
-fn messages<Q>(method: Method, request: Request<Body>) -> Result<Messages<Q>, Error>
+fn messages<Q>(method: Method, caller: Caller, request: Request<Body>) -> Result<Messages<Q>, Error>
 where
     Q: DecodeMessage + Guarded + Send + 'static,
 {
-    let caller = caller(&request);
     let mut items = account(&request).share();
-    let throttle = Caller::throttle(caller.as_deref());
+    let throttle = caller.throttle().clone();
     // These streams carry commits and acknowledgements, which count for the quota of changes.
     let wait = move |message: BytesList| {
         let throttle = throttle.clone();
@@ -762,10 +715,12 @@ fn requests<Q: DecodeMessage>(
 /// send.
 fn checked<Q: Guarded + Send + 'static>(
     requests: Messages<Q>,
-    caller: Option<Arc<Caller>>,
+    caller: Caller,
     refuse: fn(Q, Error) -> Result<Q, Error>,
 ) -> Messages<Q> {
-    let Some(caller) = caller else { return requests };
+    if caller.user().is_none() {
+        return requests;
+    }
     let check = move |request: Q| {
         let caller = caller.clone();
         async move {

@@ -4,8 +4,9 @@
 //! permission remembers its ACL. A tool such as Terraform then finds exactly the ACLs that it has
 //! created. [`resource_of`] shows all other permissions.
 
+use quipu_api::Error;
 use quipu_api::access::user;
-use quipu_api::{Error, Freshness};
+use quipu_api::gate::{Authorized, to};
 use quipu_engine::cluster::command::{Grant, KafkaAcl, User};
 use quipu_engine::group::subscription;
 use quipu_protocol::proto::access::Permission;
@@ -77,35 +78,32 @@ fn permissions_of(resource_type: i8, operation: i8) -> &'static [Permission] {
 
 /// Fails on a node without users.
 fn check_users(client: &Client) -> Result<(), Refusal> {
-    if client.server.access.is_none() {
+    if client.server.gate.access().is_none() {
         return Err(Refusal::new(SECURITY_DISABLED, "without tls.dir, the cluster has no users"));
     }
     Ok(())
 }
 
 /// Fails unless the client may change users.
-pub(super) async fn check_admin(client: &Client) -> Result<(), Refusal> {
+pub(super) async fn check_admin(client: &Client) -> Result<Authorized<to::ChangeUsers>, Refusal> {
     check_users(client)?;
-    let Some(caller) = client.caller.as_deref().filter(|caller| caller.user().is_some()) else {
+    if client.caller.user().is_none() {
         return Err(Refusal::new(
             CLUSTER_AUTHORIZATION_FAILED,
             "only an administrator who has logged in may change users",
         ));
-    };
-    caller.check_may_change_users().await.map_err(|error| client.refusal(&error))
+    }
+    client.caller.authorize_user_changes().await.map_err(|error| client.refusal(&error))
 }
 
 /// Changes a user. The audit log shows `logged` as the request.
 pub(super) async fn edit_user(
     client: &Client,
+    admin: &Authorized<to::ChangeUsers>,
     logged: AlterUserRequest,
     edit: impl Fn(&mut User) -> Result<(), Error>,
 ) -> Result<(), Refusal> {
-    check_admin(client).await?;
-    let name = logged.name.clone();
-    let edited = client
-        .change(logged, |_| user::edit(&client.server.context, &name, call(TIMEOUT_MS), edit));
-    edited.await.map_err(|error| client.refusal(&error))
+    admin.edit(&logged, call(TIMEOUT_MS), edit).await.map_err(|error| client.refusal(&error))
 }
 
 /// Serves a DescribeAcls request. As with gRPC, most users see only themselves.
@@ -114,18 +112,14 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
     let (error_code, error_message) = Refusal::fields(&checked);
     let mut response =
         DescribeAclsResponse { error_code, error_message, ..DescribeAclsResponse::default() };
-    let context = &client.server.context;
-    context.try_catch_up().await;
-    let state = context.node().state();
-    let view = client.view();
+    let gate = &client.server.gate;
+    gate.try_catch_up().await;
+
+    let view = client.caller.view();
     if checked.is_err() {
         return response;
     }
-    for user in state.users() {
-        if !view.has_user(&user.name) {
-            // The client may not see the permissions of this user.
-            continue;
-        }
+    for user in view.users() {
         let first_of_user = response.resources.len();
         for grant in &user.grants {
             let mut resource = resource_of(user, grant);
@@ -239,7 +233,7 @@ pub(super) async fn create(client: Client, request: CreateAclsRequest) -> Create
 /// Adds the permissions that an ACL stands for to its user. Changes nothing if the user has them
 /// from the same ACL already.
 async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refusal> {
-    check_admin(client).await?;
+    let admin = check_admin(client).await?;
     let (name, grant) = translate(creation).map_err(|text| Refusal::new(INVALID_REQUEST, text))?;
     // Each permission remembers its ACL, so that DescribeAcls can show the ACL as it was created.
     let acl = Some(KafkaAcl {
@@ -266,7 +260,7 @@ async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refus
         Ok(())
     };
     // `add` makes the change. The request is what the audit log shows.
-    edit_user(client, AlterUserRequest { name, grant, ..Default::default() }, add).await
+    edit_user(client, &admin, AlterUserRequest { name, grant, ..Default::default() }, add).await
 }
 
 /// Returns the user and the permissions of an ACL, or the reason why Quipu has no such ACL.
@@ -334,13 +328,8 @@ async fn delete_selected(
     filter: &AclFilter,
     deleted: &mut Vec<DeletedAcl>,
 ) -> Result<(), Refusal> {
-    check_admin(client).await?;
-    let state = client
-        .server
-        .context
-        .state(Freshness::Linearizable)
-        .await
-        .map_err(|error| client.refusal(&error))?;
+    let admin = check_admin(client).await?;
+    let state = admin.newest_state().await.map_err(|error| client.refusal(&error))?;
     for user in state.users() {
         let mut selected = Vec::new();
         let mut resources = Vec::new();
@@ -371,6 +360,7 @@ async fn delete_selected(
         };
         edit_user(
             client,
+            &admin,
             AlterUserRequest { name: user.name.clone(), revoke, ..Default::default() },
             remove,
         )
@@ -396,26 +386,29 @@ async fn delete_selected(
 
 /// Returns the field `authorized_operations` for a topic that the client may describe.
 pub(super) fn topic_operations(client: &Client, name: &str) -> i32 {
-    let may_manage = client.has(Permission::Manage, name);
+    let may_manage = client.caller.has(Permission::Manage, name);
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
-        | bits(client.has(Permission::Read, name), &[READ])
-        | bits(client.has(Permission::Write, name), &[WRITE])
-        | bits(may_manage || client.has(Permission::Create, name), &[CREATE])
+        | bits(client.caller.has(Permission::Read, name), &[READ])
+        | bits(client.caller.has(Permission::Write, name), &[WRITE])
+        | bits(may_manage || client.caller.has(Permission::Create, name), &[CREATE])
         | bits(may_manage, &[DELETE, ALTER, ALTER_CONFIGS])
 }
 
 /// Returns the field `authorized_operations` for a group that the client may describe.
 pub(super) fn group_operations(client: &Client, name: &str) -> i32 {
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
-        | bits(client.has(Permission::Group, name), &[READ, DELETE, ALTER_CONFIGS])
+        | bits(client.caller.has(Permission::Group, name), &[READ, DELETE, ALTER_CONFIGS])
 }
 
 /// Returns the field `authorized_operations` for the cluster.
 pub(super) fn cluster_operations(client: &Client) -> i32 {
     // `Monitor` and `Admin` apply to the whole cluster, so the name is empty.
     bits(true, &[IDEMPOTENT_WRITE])
-        | bits(client.has(Permission::Monitor, ""), &[DESCRIBE, DESCRIBE_CONFIGS])
-        | bits(client.has(Permission::Admin, ""), &[CREATE, ALTER, CLUSTER_ACTION, ALTER_CONFIGS])
+        | bits(client.caller.has(Permission::Monitor, ""), &[DESCRIBE, DESCRIBE_CONFIGS])
+        | bits(
+            client.caller.has(Permission::Admin, ""),
+            &[CREATE, ALTER, CLUSTER_ACTION, ALTER_CONFIGS],
+        )
 }
 
 /// Returns a mask with bit `n` set for each operation `n`, or 0 if the operations are not allowed.

@@ -3,15 +3,16 @@
 
 use std::collections::HashMap;
 
+use quipu_api::Error;
+use quipu_api::gate::{Gate, to};
 use quipu_api::limits::{BATCH_BYTES, BATCH_BYTES_MAX};
 use quipu_api::topic::settings::{
     COMPRESSION_TYPE, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, TIMESTAMP_TYPE,
     UNLIMITED, canonical_name,
 };
-use quipu_api::{Context, Error, topic};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, TopicConfig};
 use quipu_protocol::batch::kafka::{Format, GZIP, LZ4, SNAPPY, Times, ZSTD};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::AlterTopicRequest;
 
 use super::client::Client;
@@ -63,8 +64,7 @@ pub(super) struct RecordSettings {
 
 impl RecordSettings {
     /// Returns the settings of a topic, or the defaults if the topic was just deleted.
-    pub(super) fn of(context: &Context, topic_id: Uuid) -> Self {
-        let state = context.node().state();
+    pub(super) fn of(state: &State, topic_id: Uuid) -> Self {
         let Some(topic) = state.topic(topic_id.into()) else { return Self::default() };
         let value = |name| topic.settings.get(name).map(String::as_str);
         Self {
@@ -162,7 +162,7 @@ pub(super) async fn describe(
     client: Client,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let mut resources = request.resources;
     remove_repeated(&mut resources, |wanted| (wanted.resource_type, wanted.resource_name.clone()));
     let mut results = Vec::with_capacity(resources.len());
@@ -170,14 +170,13 @@ pub(super) async fn describe(
         let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
         let configs = match resource_type {
             TOPIC => {
-                let defaults = &context.limits().topic_defaults;
+                let defaults = &gate.limits().topic_defaults;
                 let found = async {
-                    client.may_describe(Permission::Read, &resource_name).await?;
-                    context.lookup(&resource_name, "").await
+                    client.caller.authorize::<to::Describe>(&resource_name).await?.lookup().await
                 };
                 found.await.map(|found| of_topic(found.topic(), defaults))
             }
-            BROKER if is_broker(context, &resource_name) => Ok(of_broker(&client)),
+            BROKER if is_broker(gate, &resource_name) => Ok(of_broker(&client)),
             BROKER => Err(Error::field("resource_name", "the id of a node, or empty")),
             GROUP => share::queue::settings(&client, &resource_name).await.map(of_group),
             _ => Err(Error::field("resource_type", "a topic, a broker or a group")),
@@ -204,7 +203,7 @@ pub(super) async fn describe(
                 }
                 result.configs = configs;
             }
-            Err(error) => (result.error_code, result.error_message) = refusal(context, &error),
+            Err(error) => (result.error_code, result.error_message) = refusal(gate, &error),
         }
         results.push(result);
     }
@@ -212,12 +211,12 @@ pub(super) async fn describe(
 }
 
 /// Returns true if a name stands for a node, or for all of them.
-fn is_broker(context: &Context, name: &str) -> bool {
-    name.is_empty() || context.node().state().nodes().any(|node| node.id.to_string() == name)
+fn is_broker(gate: &Gate, name: &str) -> bool {
+    name.is_empty() || gate.topology().nodes().iter().any(|node| node.id.to_string() == name)
 }
 
-fn refusal(context: &Context, error: &Error) -> (i16, Option<String>) {
-    (error::code(context, error), Some(error.to_string()))
+fn refusal(gate: &Gate, error: &Error) -> (i16, Option<String>) {
+    (error::code(gate, error), Some(error.to_string()))
 }
 
 fn entry(name: &str, value: String, config_source: i8) -> DescribeConfigsResourceResult {
@@ -264,18 +263,15 @@ fn of_group(settings: Vec<(&str, String, bool)>) -> Vec<DescribeConfigsResourceR
 /// configuration files.
 fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let creates_topics = client.server.config.creates_topics.to_string();
-    let partitions = client.server.context.limits().topic_partitions.to_string();
-    let node = client.server.context.node();
-    let defaults = &client.server.context.limits().topic_defaults;
+    let partitions = client.server.gate.limits().topic_partitions.to_string();
+    let node = client.server.gate.topology();
+    let defaults = &client.server.gate.limits().topic_defaults;
     let values = [
         ("auto.create.topics.enable", creates_topics),
         ("delete.topic.enable", "true".to_owned()),
         ("message.max.bytes", BATCH_BYTES.to_string()),
         ("num.partitions", partitions),
-        (
-            "default.replication.factor",
-            topic::replicas_of(0, &node.state()).unwrap_or(1).to_string(),
-        ),
+        ("default.replication.factor", node.replicas_of(0).unwrap_or(1).to_string()),
         ("log.retention.ms", defaults.retention_ms.map_or(-1, |ms| ms as i64).to_string()),
         (
             "log.retention.bytes",
@@ -380,30 +376,26 @@ async fn alter_resource(
     changes: impl FnOnce(&Topic) -> Result<AlterTopicRequest, Error>,
     validate_only: bool,
 ) -> AlterConfigsResourceResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let alter = async {
         if resource_type != TOPIC {
             let expected =
                 "a topic: a node has its file, and a group needs IncrementalAlterConfigs";
             return Err(Error::field("resource_type", expected));
         }
-        client.may(Permission::Manage, &resource_name).await?;
+        let topic = client.caller.authorize::<to::Manage>(&resource_name).await?;
         // The changes depend on the configuration that another node may have changed just now.
-        let found = context.find_newest(|| context.find(&resource_name, "")).await?;
+        let found = topic.lookup_newest().await?;
         let request = changes(found.topic())?;
         if validate_only {
-            client.check(&request).await?;
-            topic::check_alter(context, &request).await
+            client.caller.validate_alter_topic(&request).await
         } else {
-            client
-                .change(request, |request| topic::alter(context, request, call(TIMEOUT_MS)))
-                .await
-                .map(drop)
+            client.caller.call(request, call(TIMEOUT_MS)).await.map(drop)
         }
     };
     let (error_code, error_message) = match alter.await {
         Ok(()) => (error::NONE, None),
-        Err(error) => refusal(context, &error),
+        Err(error) => refusal(gate, &error),
     };
     AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
 }

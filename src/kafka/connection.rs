@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use quipu_api::Context;
 use quipu_api::counters::KafkaClient;
+use quipu_api::gate::Gate;
 use quipu_api::limits::calls::Holder;
 use quipu_api::limits::quota::Throttle;
 use quipu_engine::wait;
@@ -33,10 +33,6 @@ use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::error::{NONE, UNSUPPORTED_VERSION};
 use super::login::Admission;
 use super::messages::apis::{self, Api, ApiVersionsRequest, SaslAuthenticateRequest};
-use super::messages::groups::{
-    ConsumerGroupHeartbeatRequest, JoinGroupRequest, OffsetCommitRequest,
-};
-use super::messages::transactions::TxnOffsetCommitRequest;
 use super::receive::receive;
 use super::{
     Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, reassign,
@@ -118,7 +114,7 @@ pub(super) async fn serve(
     stops: watch::Receiver<bool>,
 ) {
     let disconnect = account.disconnect().clone();
-    let admission = Admission::new(server, &stream);
+    let admission = Admission::new(server, &stream, disconnect.clone());
     let logged_out = admission.logged_out();
     let connection = Connection {
         server: server.clone(),
@@ -135,7 +131,7 @@ pub(super) async fn serve(
         wait::for_value(stops, |stops| *stops).await;
     };
     let served = async {
-        let write = write(&server.context, queue, output);
+        let write = write(&server.gate, queue, output);
         tokio::try_join!(connection.read(input, unanswered, stopping), write)
     };
     tokio::select! {
@@ -269,8 +265,9 @@ impl Connection {
             Ok(admitted) => admitted,
             Err(error) => return self.refuse(head, content, &error),
         };
-        if is_change(api) {
+        if api.is_change() {
             admitted
+                .caller
                 .throttle()
                 .change(request.len(), Duration::MAX)
                 .await
@@ -308,7 +305,7 @@ impl Connection {
             Value::read(&mut content)?;
         self.admission.greeting_version = Some(head.version);
         if self.software.is_none() && !client_software_name.is_empty() {
-            let counters = self.server.context.counters();
+            let counters = self.server.gate.counters();
             self.software =
                 Some(KafkaClient::count(counters, client_software_name, client_software_version));
         }
@@ -351,7 +348,7 @@ impl Connection {
         let is_final = matches!(error, quipu_api::Error::Access(_) | quipu_api::Error::TlsRequired);
         if head.api == Api::Metadata && is_final && self.admission.needs_login() {
             let request = Value::read(&mut content).map_err(malformed)?;
-            if let Some(response) = metadata::refuse(&self.server.context, request, head.version) {
+            if let Some(response) = metadata::refuse(&self.server.gate, request, head.version) {
                 return Ok(head.respond(async { response }));
             }
         }
@@ -374,34 +371,6 @@ impl Connection {
     }
 }
 
-/// Returns true for the requests that can add to a log, apart from Produce and from the heartbeats
-/// of members.
-fn is_change(api: Api) -> bool {
-    matches!(
-        api,
-        Api::OffsetCommit
-            | Api::OffsetDelete
-            | Api::JoinGroup
-            | Api::SyncGroup
-            | Api::LeaveGroup
-            | Api::DeleteGroups
-            | Api::CreateTopics
-            | Api::DeleteTopics
-            | Api::CreatePartitions
-            | Api::AlterConfigs
-            | Api::IncrementalAlterConfigs
-            | Api::DeleteRecords
-            | Api::InitProducerId
-            | Api::AddPartitionsToTxn
-            | Api::AddOffsetsToTxn
-            | Api::TxnOffsetCommit
-            | Api::EndTxn
-            | Api::ShareAcknowledge
-            | Api::AlterShareGroupOffsets
-            | Api::DeleteShareGroupOffsets
-    )
-}
-
 /// Reads the numbers at the beginning of a request: its kind, its version, and the one that its
 /// response repeats.
 pub(super) fn numbers(request: &mut Bytes) -> io::Result<(i16, i16, i32)> {
@@ -417,7 +386,6 @@ pub(super) async fn dispatch(
     client_id: String,
     content: Reader,
 ) -> Result<Answering, Malformed> {
-    let address = client.address;
     Ok(match head.api {
         Api::Produce => produce(head, client, content).await?,
         Api::Fetch => answer(head, client, content, async move |client, request| {
@@ -431,24 +399,12 @@ pub(super) async fn dispatch(
             metadata::describe(client, request, head.version).await
         }),
         Api::DescribeCluster => answer(head, client, content, metadata::describe_cluster),
-        Api::OffsetCommit => {
-            answer(head, client, content, async move |client, request: OffsetCommitRequest| {
-                client
-                    .clone()
-                    .auditing_creation(request.group_id.clone(), group::commit(client, request))
-                    .await
-            })
-        }
+        Api::OffsetCommit => answer(head, client, content, group::commit),
         Api::OffsetFetch => answer(head, client, content, group::fetch),
         Api::FindCoordinator => answer(head, client, content, group::find),
-        Api::JoinGroup => {
-            answer(head, client, content, async move |client, request: JoinGroupRequest| {
-                let group = request.group_id.clone();
-                let joining =
-                    group::join(client.clone(), request, head.version, client_id, address);
-                client.auditing_creation(group, joining).await
-            })
-        }
+        Api::JoinGroup => answer(head, client, content, async move |client, request| {
+            group::join(client, request, client_id).await
+        }),
         Api::Heartbeat => answer(head, client, content, group::heartbeat),
         Api::LeaveGroup => answer(head, client, content, group::leave),
         Api::SyncGroup => answer(head, client, content, group::sync),
@@ -469,31 +425,15 @@ pub(super) async fn dispatch(
         Api::DescribeLogDirs => answer(head, client, content, async move |client, request| {
             logs::describe_dirs(client, request, head).await
         }),
-        Api::ConsumerGroupHeartbeat => answer(
-            head,
-            client,
-            content,
-            async move |client, request: ConsumerGroupHeartbeatRequest| {
-                let group = request.group_id.clone();
-                let serving =
-                    group::heartbeat_of_consumer(client.clone(), request, client_id, address);
-                client.auditing_creation(group, serving).await
-            },
-        ),
+        Api::ConsumerGroupHeartbeat => {
+            answer(head, client, content, async move |client, request| {
+                group::heartbeat_of_consumer(client, request, client_id).await
+            })
+        }
         Api::OffsetDelete => answer(head, client, content, group::delete_offsets),
         Api::AddPartitionsToTxn => answer(head, client, content, transactions::add_partitions),
         Api::AddOffsetsToTxn => answer(head, client, content, transactions::add_offsets),
-        Api::TxnOffsetCommit => {
-            answer(head, client, content, async move |client, request: TxnOffsetCommitRequest| {
-                client
-                    .clone()
-                    .auditing_creation(
-                        request.group_id.clone(),
-                        transactions::commit_offsets(client, request),
-                    )
-                    .await
-            })
-        }
+        Api::TxnOffsetCommit => answer(head, client, content, transactions::commit_offsets),
         Api::EndTxn => answer(head, client, content, transactions::end),
         Api::ListTransactions => answer(head, client, content, transactions::list),
         Api::DescribeTransactions => answer(head, client, content, transactions::describe),
@@ -543,7 +483,7 @@ fn answer<
     mut content: Reader,
     serve: impl FnOnce(Client, Q) -> F + Send + 'static,
 ) -> Answering {
-    let counters = client.server.context.counters().clone();
+    let counters = client.server.gate.counters().clone();
     Box::pin(async move {
         let request = Q::read(&mut content).map_err(malformed)?;
         let mut elements = client.account.share();
@@ -566,7 +506,7 @@ async fn produce(head: Head, client: Client, mut content: Reader) -> Result<Answ
     let started = Instant::now();
     Ok(Box::pin(async move {
         let response = submitted.outcome(&client).await?;
-        client.server.context.counters().count_kafka(head.api.name(), started.elapsed());
+        client.server.gate.counters().count_kafka(head.api.name(), started.elapsed());
         Ok(response.map(|response| head.encode(&response)))
     }))
 }
@@ -623,7 +563,7 @@ fn check_start(len: usize, start: &[u8]) -> io::Result<()> {
 /// A connection counts as one call while it waits for a result. So clients that do not read their
 /// responses cannot use up the calls of a node.
 async fn write(
-    context: &Context,
+    gate: &Gate,
     mut queue: mpsc::Receiver<Unanswered>,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
@@ -631,7 +571,7 @@ async fn write(
         queue.recv().await
     {
         let slot = throttle.begin_call(IDLE_MAX).await.map_err(io::Error::other)?;
-        let call = context.wait_for_permit(&holder).await;
+        let call = gate.wait_for_permit(&holder).await;
         let response = response.await?;
         drop((call, slot));
         // The other parts are records, which the read buffer counts.

@@ -3,7 +3,8 @@
 //! `code_of` has no wildcard arm, so a new reason needs a code of its own.
 
 use quipu_api::access::AccessError;
-use quipu_api::{Context, Error, topic};
+use quipu_api::gate::Gate;
+use quipu_api::{Error, topic};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::ErrorReason as Reason;
 
@@ -107,8 +108,8 @@ impl Refusal {
 }
 
 /// Returns the code of an error, and counts its reason.
-pub(super) fn code(context: &Context, error: &Error) -> i16 {
-    context.counters().count_reason(error);
+pub(super) fn code(gate: &Gate, error: &Error) -> i16 {
+    gate.counters().count_reason(error);
     // Clients send the missing batch and this one again: see `kafka/failed.rs`. Other producers
     // expire soon.
     if error.lacks_earlier_batch() || error.has_too_many_producers() {
@@ -136,8 +137,8 @@ pub(super) fn code(context: &Context, error: &Error) -> i16 {
 
 /// Returns the code of an error for a request to the coordinator of a group, or for an id. Clients
 /// send it again if a partition or the metadata has no leader.
-pub(super) fn group_code(context: &Context, error: &Error) -> i16 {
-    match code(context, error) {
+pub(super) fn group_code(gate: &Gate, error: &Error) -> i16 {
+    match code(gate, error) {
         NOT_LEADER_OR_FOLLOWER | REQUEST_TIMED_OUT | NOT_ENOUGH_REPLICAS => {
             COORDINATOR_LOAD_IN_PROGRESS
         }

@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::TryFutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quipu_api::Error;
 use quipu_api::counters::add;
+use quipu_api::gate::{Authorized, Gate, PartitionReader, ReadTurn, Replica, to};
 use quipu_api::limits::read_buffer::Disconnect;
-use quipu_api::log::fetch::{count_read, read, waits_for_bucket};
-use quipu_api::{Context, Error, PartitionRef, Route};
-use quipu_engine::partition::{Fetched, Handle};
+use quipu_api::log::fetch::waits_for_bucket;
+use quipu_engine::partition::Fetched;
 use quipu_engine::storage::Entry;
 use quipu_protocol::batch::kafka::{
     HEADER_BYTES, Place, producer_codec, put_empty, put_gap, to_kafka,
@@ -23,6 +24,7 @@ use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::ErrorReason;
 use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
 
 use super::client::Client;
 use super::codec::Bytes;
@@ -35,8 +37,9 @@ use super::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, NodeEndpoint,
     PartitionData,
 };
-use super::metadata::{current_leader, name_of};
+use super::metadata::current_leader;
 use super::{followers, partition_of, remove_repeated_partitions};
+use crate::metadata::find_name;
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -69,9 +72,9 @@ struct WantedPartition {
     offset: i64,
     bytes_max: usize,
     /// The partition, or an error code.
-    target: Result<PartitionRef, i16>,
+    reader: Result<PartitionReader, i16>,
     /// The follower on this node, if it may serve the client.
-    follower: Option<Handle>,
+    follower: Option<Replica>,
     /// The follower to which this node, as the leader, sends the client.
     preferred: Option<i32>,
 }
@@ -88,10 +91,11 @@ pub(super) fn remove_repeated(request: &mut FetchRequest) {
 /// if there is none.
 pub(super) async fn fetch(
     client: Client,
+    turn: ReadTurn,
     request: FetchRequest,
     waits_for_memory: bool,
 ) -> FetchResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let wait_until = Instant::now() + wait.min(WAIT_MAX);
     // At least one record, whatever the client accepts.
@@ -99,11 +103,12 @@ pub(super) async fn fetch(
     let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
     let limits = Limits { wait_until, bytes_min, bytes_max };
     let (wanted, found) = loop {
-        let Wanted { partitions, needs } = Wanted::find(&client, &request).await;
+        let Wanted { partitions, needs } = Wanted::find(&client, turn, &request).await;
+        let needs = needs.as_slice();
         tokio::select! {
-            found = read_enough(context, &partitions, limits) => break (partitions, found),
+            found = read_enough(gate, &partitions, limits) => break (partitions, found),
             // The client has lost a permission, and gets an error for the topic.
-            () = client.loses(&needs) => {}
+            _ = client.caller.loses(&needs) => {}
         }
     };
     let response = |topic: &FetchTopic| FetchableTopicResponse {
@@ -115,7 +120,7 @@ pub(super) async fn fetch(
     let mut node_endpoints = Vec::new();
     let disconnect = client.account.disconnect();
     let mut conversion = Conversion {
-        context,
+        gate,
         disconnect,
         has_zstd: client.version >= FIRST_WITH_ZSTD,
         waits_for_memory,
@@ -127,7 +132,7 @@ pub(super) async fn fetch(
             Ok(fetched) => conversion.respond(wanted, fetched).await,
             Err(code) => Err(code),
         };
-        let data = data.unwrap_or_else(|code| failed(context, wanted, code, &mut node_endpoints));
+        let data = data.unwrap_or_else(|code| failed(gate, wanted, code, &mut node_endpoints));
         responses[wanted.topic].partitions.push(data);
     }
     FetchResponse { responses, node_endpoints, ..FetchResponse::default() }
@@ -135,38 +140,32 @@ pub(super) async fn fetch(
 
 impl Wanted {
     /// Finds the partitions of a request, and checks that the client may read them.
-    async fn find(client: &Client, request: &FetchRequest) -> Self {
-        let context = &client.server.context;
+    async fn find(client: &Client, turn: ReadTurn, request: &FetchRequest) -> Self {
+        let gate = &client.server.gate;
         let mut found = Self { partitions: Vec::new(), needs: Vec::new() };
         for (position, topic) in request.topics.iter().enumerate() {
-            let name = match name_of(context, topic.topic.clone(), topic.topic_id).await {
-                Ok(name) => {
-                    let allowed = client.may(Permission::Read, &name).await;
-                    allowed.map(|()| name).map_err(|error| error::code(context, &error))
-                }
-                Err(code) => Err(code),
-            };
+            let allowed = authorize_read(client, &topic.topic, topic.topic_id).await;
+            let allowed = allowed.map_err(|error| error::code(gate, &error));
             for partition in &topic.partitions {
-                let target = match &name {
-                    Ok(name) => {
-                        let number = partition_of(partition.partition);
-                        let target = context.target(name, "", number).await;
-                        target.map_err(|error| error::code(context, &error))
-                    }
+                let reader = match &allowed {
+                    Ok(topic) => match topic.target(partition_of(partition.partition)).await {
+                        Ok(target) => Ok(topic.reader(turn, target)),
+                        Err(error) => Err(error::code(gate, &error)),
+                    },
                     Err(code) => Err(*code),
                 };
                 let rack = &request.rack_id;
                 let mut follower = None;
                 let mut preferred = None;
                 if !rack.is_empty()
-                    && let Ok(PartitionRef { log, .. }) = target
+                    && let Ok(reader) = &reader
                 {
-                    follower = followers::local(client, log, rack);
+                    follower = followers::local(client, reader, rack);
                     // A follower cannot serve an offset that even the leader lacks.
-                    if let Route::Local(leader) = context.route(log, None)
+                    if let Some(leader) = reader.leader()
                         && followers::has_offset(&leader, partition.fetch_offset)
                     {
-                        preferred = followers::preferred(client, log, rack);
+                        preferred = followers::preferred(client, reader, rack);
                     }
                 }
                 found.partitions.push(WantedPartition {
@@ -176,37 +175,43 @@ impl Wanted {
                     partition: partition.partition,
                     offset: partition.fetch_offset,
                     bytes_max: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
-                    target,
+                    reader,
                 });
             }
-            if let Ok(name) = name {
-                found.needs.push(Need {
-                    permission: Permission::Read,
-                    object: Object::Name,
-                    name: name.into(),
-                });
+            if let Ok(topic) = allowed {
+                found
+                    .needs
+                    .push(Need::new(Permission::Read, Object::Name, topic.name()).into_owned());
             }
         }
         found
     }
 }
 
+/// Checks that the client may read the topic with a name or an id.
+pub(super) async fn authorize_read(
+    client: &Client,
+    name: &str,
+    id: Uuid,
+) -> Result<Authorized<to::Read>, Error> {
+    client.caller.authorize(&find_name(client, name.to_owned(), id).await?).await
+}
+
 /// Reads all partitions, and waits until they have enough records.
 async fn read_enough(
-    context: &Context,
+    gate: &Gate,
     wanted: &[WantedPartition],
     limits: Limits,
 ) -> Vec<Result<Fetched, i16>> {
     loop {
-        let mut found = read_all(context, wanted, limits.bytes_max).await;
+        let mut found = read_all(gate, wanted, limits.bytes_max).await;
         let bytes: usize = found.iter().flatten().map(stored_bytes).sum();
-        let is_over = Instant::now() >= limits.wait_until || context.is_draining();
+        let is_over = Instant::now() >= limits.wait_until || gate.is_draining();
         if is_over || bytes >= limits.bytes_min || !is_worth_waiting(wanted, &found) {
             return found;
         }
-        if let Err((n, error)) = wait_for_records(context, wanted, &found, limits.wait_until).await
-        {
-            found[n] = Err(fetch_code(context, &error));
+        if let Err((n, error)) = wait_for_records(gate, wanted, &found, limits.wait_until).await {
+            found[n] = Err(fetch_code(gate, &error));
             return found;
         }
     }
@@ -238,19 +243,19 @@ fn stored_bytes(fetched: &Fetched) -> usize {
 
 /// Reads all partitions. Once `bytes_max` bytes are read, only the positions of the others.
 async fn read_all(
-    context: &Context,
+    gate: &Gate,
     wanted: &[WantedPartition],
     bytes_max: usize,
 ) -> Vec<Result<Fetched, i16>> {
     let mut bytes_left = bytes_max;
     let mut all = Vec::with_capacity(wanted.len());
     for wanted in wanted {
-        let found = match wanted.target {
-            Ok(target) => {
-                let found = read_one(context, target, wanted, bytes_left).await;
-                found.map_err(|error| fetch_code(context, &error))
+        let found = match &wanted.reader {
+            Ok(reader) => {
+                let found = read_one(gate, reader, wanted, bytes_left).await;
+                found.map_err(|error| fetch_code(gate, &error))
             }
-            Err(code) => Err(code),
+            Err(code) => Err(*code),
         };
         bytes_left = bytes_left.saturating_sub(found.as_ref().map_or(0, stored_bytes));
         all.push(found);
@@ -259,8 +264,8 @@ async fn read_all(
 }
 
 /// Returns the code of a failed read. Java stops at the codes of an overloaded or hanging node.
-pub(super) fn fetch_code(context: &Context, error: &Error) -> i16 {
-    match error::code(context, error) {
+pub(super) fn fetch_code(gate: &Gate, error: &Error) -> i16 {
+    match error::code(gate, error) {
         NOT_ENOUGH_REPLICAS | REQUEST_TIMED_OUT => OFFSET_NOT_AVAILABLE,
         code => code,
     }
@@ -270,15 +275,15 @@ pub(super) fn fetch_code(context: &Context, error: &Error) -> i16 {
 /// for new records. Returns only the offsets of the log if no bytes are left, if the client is sent
 /// to a follower, or if the records have not arrived from the bucket yet.
 async fn read_one(
-    context: &Context,
-    target: PartitionRef,
+    gate: &Gate,
+    reader: &PartitionReader,
     wanted: &WantedPartition,
     bytes_left: usize,
 ) -> Result<Fetched, Error> {
-    let (handle, is_leader) = replica(context, target, wanted)?;
+    let (replica, is_leader) = local_replica(gate, reader, wanted)?;
     // A negative offset becomes one that no log has, so the read fails as out of range.
     let offset = u64::try_from(wanted.offset).unwrap_or(u64::MAX);
-    let status = handle.status();
+    let status = replica.status();
     let nothing = Fetched {
         batches: Vec::new(),
         next_offset: offset,
@@ -293,11 +298,10 @@ async fn read_one(
     if wanted.offset >= 0 && offset > status.high_watermark {
         // At "out of range", the client resets its offset. But a newer leader may have more
         // records, so a quorum must first confirm that this replica still leads.
-        handle.read_index().await?;
+        replica.confirm_leadership().await?;
     }
     let found =
-        read(context, &handle, offset..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO)
-            .await;
+        replica.read(offset..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO).await;
     if found.as_ref().is_err_and(waits_for_bucket) {
         // The other partitions of the request must not wait, and the client must keep its offset.
         return Ok(nothing);
@@ -306,29 +310,29 @@ async fn read_one(
         && found.as_ref().is_err_and(|error| error.reason() == Some(ErrorReason::OffsetOutOfRange))
     {
         // Retention has overtaken the read. The leader may still have the records.
-        return Err(context.not_leader(target.log));
+        return Err(gate.topology().not_leader(reader.target().log));
     }
     if let Some(log_start) = found.as_ref().err().and_then(Error::log_start) {
         // The offset is below the log start: the records in between were deleted before the client
         // read them.
-        add(&context.counters().records_missed, log_start - offset);
+        add(&gate.counters().records_missed, log_start - offset);
     }
     found
 }
 
 /// Returns the replica on this node that serves a partition, and true if that replica is the
 /// leader.
-fn replica(
-    context: &Context,
-    target: PartitionRef,
+fn local_replica(
+    gate: &Gate,
+    reader: &PartitionReader,
     wanted: &WantedPartition,
-) -> Result<(Handle, bool), Error> {
-    match (context.route(target.log, None), &wanted.follower) {
-        (Route::Local(leader), _) => Ok((leader, true)),
+) -> Result<(Replica, bool), Error> {
+    match (reader.leader(), &wanted.follower) {
+        (Some(leader), _) => Ok((leader, true)),
         (_, Some(follower)) if followers::has_offset(follower, wanted.offset) => {
             Ok((follower.clone(), false))
         }
-        _ => Err(context.not_leader(target.log)),
+        _ => Err(gate.topology().not_leader(reader.target().log)),
     }
 }
 
@@ -337,21 +341,21 @@ fn replica(
 /// # Errors
 /// The position of a partition whose next record is missing or damaged, and the error.
 async fn wait_for_records(
-    context: &Context,
+    gate: &Gate,
     wanted: &[WantedPartition],
     found: &[Result<Fetched, i16>],
     wait_until: Instant,
 ) -> Result<(), (usize, Error)> {
     let mut waits = FuturesUnordered::new();
     for (n, (wanted, found)) in wanted.iter().zip(found).enumerate() {
-        let (Ok(target), Ok(found)) = (wanted.target, found) else { continue };
-        let Ok((handle, _)) = replica(context, target, wanted) else { return Ok(()) };
-        waits.push(wait_for_partition(context, handle, found).map_err(move |error| (n, error)));
+        let (Ok(reader), Ok(found)) = (&wanted.reader, found) else { continue };
+        let Ok((replica, _)) = local_replica(gate, reader, wanted) else { return Ok(()) };
+        waits.push(wait_for_partition(replica, found).map_err(move |error| (n, error)));
     }
     let more = async {
         tokio::select! {
             Some(result) = waits.next() => result,
-            () = context.draining() => Ok(()),
+            () = gate.draining() => Ok(()),
         }
     };
     // At the end of the time, the client gets the records that there are.
@@ -359,19 +363,15 @@ async fn wait_for_records(
 }
 
 /// Waits until a partition may have more records than `found`.
-async fn wait_for_partition(
-    context: &Context,
-    handle: Handle,
-    found: &Fetched,
-) -> Result<(), Error> {
+async fn wait_for_partition(replica: Replica, found: &Fetched) -> Result<(), Error> {
     let offset = found.next_offset;
     if offset >= found.high_watermark || !found.batches.is_empty() {
-        handle.wait_for_offset(found.high_watermark).await;
+        replica.wait_for_offset(found.high_watermark).await;
         return Ok(());
     }
     // The next record is committed, but not readable: the node is loading it from the bucket, or
     // the disk is full.
-    match read(context, &handle, offset..offset + 1, 1, WAIT_MAX).await {
+    match replica.read(offset..offset + 1, 1, WAIT_MAX).await {
         Ok(next) if next.next_offset > offset => {}
         // The node forgets a failed load. The next read would start a new load, and so the client
         // would never get this error.
@@ -385,15 +385,15 @@ async fn wait_for_partition(
 /// that leader and adds its address to `endpoints`, so that the client needs no Metadata request
 /// (KIP-951).
 fn failed(
-    context: &Context,
+    gate: &Gate,
     wanted: &WantedPartition,
     error_code: i16,
     endpoints: &mut Vec<NodeEndpoint>,
 ) -> PartitionData {
     let mut current = None;
     if error_code == NOT_LEADER_OR_FOLLOWER
-        && let Ok(target) = wanted.target
-        && let Some((leader, endpoint)) = current_leader(context, target.log)
+        && let Ok(reader) = &wanted.reader
+        && let Some((leader, endpoint)) = current_leader(gate, reader.target().log)
     {
         current = Some(leader);
         if !endpoints.contains(&endpoint) {
@@ -412,7 +412,7 @@ fn failed(
 
 /// Converts the records of a response.
 struct Conversion<'a> {
-    context: &'a Context,
+    gate: &'a Gate,
     disconnect: &'a Disconnect,
     has_zstd: bool,
     waits_for_memory: bool,
@@ -438,7 +438,7 @@ impl Conversion<'_> {
             Bytes::new()
         } else {
             let converted = self.convert(wanted, batches, next_offset).await;
-            converted.map_err(|error| fetch_code(self.context, &error))?
+            converted.map_err(|error| fetch_code(self.gate, &error))?
         };
         Ok(PartitionData {
             partition_index: wanted.partition,
@@ -470,7 +470,7 @@ impl Conversion<'_> {
         // The memory is reserved before it is used. What the records do not need is free again at
         // once. A response that has records does not wait for more memory: others may wait for the
         // memory that it has.
-        let buffer = self.context.read_buffer();
+        let buffer = self.gate.read_buffer();
         let space = if self.is_empty && self.waits_for_memory {
             Some(buffer.reserve(bytes_max).await)
         } else {
@@ -482,8 +482,10 @@ impl Conversion<'_> {
             return Ok(Bytes::new());
         };
         let bytes = batches.iter().map(|batch| plain_bytes(&batch.payload)).sum();
-        let settings =
-            wanted.target.map(|target| RecordSettings::of(self.context, target.topic_id));
+        let settings = wanted
+            .reader
+            .as_ref()
+            .map(|reader| RecordSettings::of(&reader.state(), reader.target().topic_id));
         let shape = Shape {
             bytes_max,
             needs_one,
@@ -491,13 +493,13 @@ impl Conversion<'_> {
             settings: settings.unwrap_or_default(),
         };
         let convert = move |scratch: &mut Scratch| convert(&batches, offsets, shape, scratch);
-        let converted = self.context.compute(bytes, convert).await?;
+        let converted = self.gate.compute(bytes, convert).await?;
         let Converted { mut records, batch_count, record_count } = converted;
         self.bytes_left = self.bytes_left.saturating_sub(records.len());
         self.is_empty &= records.is_empty();
-        if let Ok(target) = wanted.target {
+        if let Ok(reader) = &wanted.reader {
             let bytes = records.len() as u64;
-            count_read(self.context, target.topic_id, batch_count, bytes, record_count);
+            reader.count_read(batch_count, bytes, record_count);
         }
         space.split(records.len()).hold([&mut records], self.disconnect);
         Ok(records)

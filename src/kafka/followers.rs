@@ -15,9 +15,9 @@
 
 use std::time::Duration;
 
+use quipu_api::gate::{PartitionReader, Replica};
 use quipu_engine::cluster::command::{Partition, topic_of};
 use quipu_engine::cluster::{PartitionHealth, State};
-use quipu_engine::partition::Handle;
 use quipu_engine::wait;
 use quipu_protocol::types::{LogId, ReplicaId};
 use tokio::time::Instant;
@@ -31,18 +31,18 @@ pub(super) const CATCH_UP_TIME: Duration = Duration::from_millis(300);
 
 /// Returns the broker id of the follower from which a client in `rack` should read a partition that
 /// this node leads.
-pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> {
+pub(super) fn preferred(client: &Client, reader: &PartitionReader, rack: &str) -> Option<i32> {
     if rack.is_empty() || client.is_forwarded {
         return None;
     }
-    let node = client.server.context.node();
-    let state = node.state();
+    let node = client.server.gate.topology();
+    let state = reader.state();
     let own = state.node(node.id())?;
     if own.rack == rack {
         // The leader itself is in the rack of the client.
         return None;
     }
-    let (partition, health) = health(client, &state, log)?;
+    let (partition, health) = health(client, &state, reader.target().log)?;
     for replica in &partition.replicas {
         let Some(other) = state.node(ReplicaId(*replica).node()) else { continue };
         if other.rack != rack {
@@ -58,25 +58,25 @@ pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> 
             continue;
         }
         if health.unavailable(id).is_none() && node.may_lead(id) {
-            return Some(BrokerIds::of(&state).get(id));
+            return Some(BrokerIds::of(node).get(id));
         }
     }
     None
 }
 
 /// Returns the follower of a partition on this node, if that follower may serve a client in `rack`.
-pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
+pub(super) fn local(client: &Client, reader: &PartitionReader, rack: &str) -> Option<Replica> {
     if rack.is_empty() || client.is_forwarded {
         return None;
     }
-    let context = &client.server.context;
-    let node = context.node();
-    let state = node.state();
+    let gate = &client.server.gate;
+    let node = gate.topology();
+    let state = reader.state();
     // Behind one address, a client cannot choose its node, and any local replica saves a hop.
     if !client.is_anywhere() && state.node(node.id())?.rack != rack {
         return None;
     }
-    let (partition, health) = health(client, &state, log)?;
+    let (partition, health) = health(client, &state, reader.target().log)?;
     if partition.replica_on(node.id()).is_none() || health.unavailable(node.id()).is_some() {
         // This node has no replica that is in sync.
         return None;
@@ -85,21 +85,21 @@ pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
         // No other node is known to lead the partition.
         return None;
     }
-    if context.is_draining() {
+    if gate.is_draining() {
         return None;
     }
-    let handle = node.replica(log)?;
+    let follower = reader.replica()?;
     // A follower that does not hear a leader would let its clients wait for records forever.
-    let hears_leader = handle.status().leader.is_some();
-    if !hears_leader || !handle.committed().has_latest_records() {
+    let hears_leader = follower.status().leader.is_some();
+    if !hears_leader || !follower.has_latest_records() {
         return None;
     }
-    Some(handle)
+    Some(follower)
 }
 
 /// Returns true if a follower can serve a read from `offset`. Waits until `deadline` if the
 /// follower lags.
-pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -> bool {
+pub(super) async fn reaches(follower: &Replica, offset: i64, deadline: Instant) -> bool {
     if let Some(previous) = u64::try_from(offset).ok().and_then(|offset| offset.checked_sub(1)) {
         // After the deadline, the check below decides.
         wait::until(deadline, follower.wait_for_offset(previous)).await;
@@ -108,10 +108,8 @@ pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -
 }
 
 /// Returns true if a replica can serve a read from `offset` now.
-pub(super) fn has_offset(replica: &Handle, offset: i64) -> bool {
-    let Ok(offset) = u64::try_from(offset) else { return false };
-    replica.is_running()
-        && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
+pub(super) fn has_offset(replica: &Replica, offset: i64) -> bool {
+    u64::try_from(offset).is_ok_and(|offset| replica.has_offset(offset))
 }
 
 fn health<'a>(
@@ -121,5 +119,5 @@ fn health<'a>(
 ) -> Option<(&'a Partition, PartitionHealth)> {
     let (topic, index) = topic_of(log)?;
     let partition = state.topic(topic)?.partitions.get(index as usize)?;
-    Some((partition, client.server.context.node().health_of(log, partition)))
+    Some((partition, client.server.gate.topology().health_of(log, partition)))
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use futures_util::future::BoxFuture;
 use quipu_api::Error;
-use quipu_api::access::{AccessError, Caller, Credential, Principal};
+use quipu_api::access::{AccessError, Credential, Principal};
+use quipu_api::gate::Origin;
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
 use quipu_protocol::proto::stream;
@@ -32,7 +33,7 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// to look for the coordinator again.
 pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) -> Answering {
     Box::pin(async move {
-        let node = client.server.context.node();
+        let node = client.server.gate.topology();
         let Some(coordinator) = node.metadata_leader() else { return here.await };
         if coordinator == node.id() {
             return here.await;
@@ -60,22 +61,19 @@ impl Client {
         timeout: Duration,
     ) -> Result<Bytes, Error> {
         let address = self.address.to_string();
-        let mut request = ServeKafkaRequest {
+        let request = ServeKafkaRequest {
             request,
             address,
             connection: Some(self.connection),
             ..Default::default()
         };
-        if let Some(user) = self.caller.as_deref().and_then(Caller::user) {
-            user.pass_on(&mut request);
-        }
+
         let deadline = Instant::now() + timeout;
         let call = RequestContext {
             deadline,
             ..RequestContext::with_default_timeout(CallSource::INTERNAL)
         };
-        let response = self.server.context.forward(node, request, call).await?;
-        Ok(response.response)
+        self.caller.forward(node, request, call).await
     }
 
     /// Sends a part of a request to another node. `head` is the header of the whole request.
@@ -150,14 +148,11 @@ impl Server {
         }
         let head = Head { api, version, number };
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
-        let caller = match self.access.clone() {
-            Some(access) => {
-                Some(Caller::admit_sasl(access, head.api.name(), address, Ok(user)).await?)
-            }
-            None => None,
-        };
+
         let account = stream::Client::default();
         let disconnect = account.disconnect().clone();
+        let origin = Origin::Kafka { connection: disconnect.clone(), is_forwarded: true };
+        let caller = self.gate.admit(origin, api.name(), address, Ok(user)).await?;
         let client = Client {
             server: self,
             api: head.api,

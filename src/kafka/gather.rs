@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quipu_api::Route;
+use quipu_api::gate::{PartitionReader, ReadTurn, to};
 use quipu_api::limits::read_buffer::Space;
-use quipu_protocol::types::{LogId, NodeId};
+use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -23,8 +23,8 @@ use super::fetch::{self, RESPONSE_BYTES_MAX, WAIT_MAX};
 use super::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse,
 };
-use super::metadata::name_of;
 use super::{followers, partition_of, throttle_ms};
+use crate::metadata::find_name;
 
 /// Maximum size of a response that was waited for. Many clients wait, and only what arrives is
 /// counted.
@@ -39,6 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 struct Part {
     /// `None` for this node, and for partitions without a leader.
     leader: Option<NodeId>,
+    turn: ReadTurn,
     request: FetchRequest,
     /// The positions of its topics in the request of the client.
     topics: Vec<usize>,
@@ -56,12 +57,12 @@ struct Limits {
 /// Serves a Fetch request.
 pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head) -> FetchResponse {
     fetch::remove_repeated(&mut request);
-    let throttle = client.throttle();
+    let throttle = client.caller.connection_throttle();
     request.max_bytes =
         request.max_bytes.min(throttle.read_bytes_max().try_into().unwrap_or(i32::MAX));
     // Like Kafka, the node sends an empty response to a client that is far above its quota.
-    let response = match throttle.wait_to_read(THROTTLE_WAIT_MAX).await {
-        Ok(()) => gather(client, request, head).await,
+    let response = match client.caller.wait_to_read(THROTTLE_WAIT_MAX).await {
+        Ok(turn) => gather(client, turn, request, head).await,
         Err(_) => FetchResponse::default(),
     };
     let throttle_time_ms = throttle_ms(throttle.count_read(bytes_of(&response)));
@@ -71,14 +72,19 @@ pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head)
 /// Reads the partitions of a request on this node, and asks other leaders for the partitions that
 /// this node must forward. If there are fewer than `min_bytes`, waits for the first leader that has
 /// more.
-async fn gather(client: Client, request: FetchRequest, head: Head) -> FetchResponse {
+async fn gather(
+    client: Client,
+    turn: ReadTurn,
+    request: FetchRequest,
+    head: Head,
+) -> FetchResponse {
     // A client that cannot choose its node may send any partition here. A client with a rack may
     // ask a follower for an offset that the follower lacks.
     let may_need_others = client.is_anywhere() || !request.rack_id.is_empty();
-    let parts = if may_need_others { split(&client, &request).await } else { Vec::new() };
+    let parts = if may_need_others { split(&client, turn, &request).await } else { Vec::new() };
     if parts.iter().all(|part| part.leader.is_none()) {
         // This node answers alone. With `true`, the records may wait for memory.
-        return fetch::fetch(client, request, true).await;
+        return fetch::fetch(client, turn, request, true).await;
     }
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let wait_until = Instant::now() + wait.min(WAIT_MAX);
@@ -96,7 +102,7 @@ async fn gather(client: Client, request: FetchRequest, head: Head) -> FetchRespo
         if let Some((n, mut first)) = waits.next().await {
             // A read on this node has counted the memory of its records already.
             if parts[n].leader.is_some() {
-                let buffer = client.server.context.read_buffer();
+                let buffer = client.server.gate.read_buffer();
                 hold(&client, buffer.try_reserve(bytes_of(&first)), &mut first);
             }
             found[n] = first;
@@ -116,7 +122,7 @@ async fn read_all(
     let others = || parts.iter().filter(|part| part.leader.is_some());
     // A response that has records does not wait for memory: others may wait for the memory that it
     // has.
-    let buffer = client.server.context.read_buffer();
+    let buffer = client.server.gate.read_buffer();
     let mut reserved = buffer.reserve(others().count() * bytes_max).await;
     let mut found = join_all(others().map(|part| read(client, head, part, limits))).await;
     for found in &mut found {
@@ -148,7 +154,7 @@ async fn read(client: &Client, head: Head, part: &Part, limits: Limits) -> Fetch
         }
     }
     // If another node leads the partitions, the client learns that it does not answer.
-    fetch::fetch(client.clone(), request, waits_for_memory).await
+    fetch::fetch(client.clone(), part.turn, request, waits_for_memory).await
 }
 
 /// Counts the records from another node until the client has read them. Without memory for them,
@@ -191,33 +197,25 @@ fn merge(request: &FetchRequest, parts: &[Part], found: Vec<FetchResponse>) -> F
 }
 
 /// Splits a request by the leaders of its partitions, this node first.
-async fn split(client: &Client, request: &FetchRequest) -> Vec<Part> {
-    let context = &client.server.context;
+async fn split(client: &Client, turn: ReadTurn, request: &FetchRequest) -> Vec<Part> {
     let deadline = Instant::now() + followers::CATCH_UP_TIME;
     let mut parts: BTreeMap<Option<NodeId>, Part> = BTreeMap::new();
     for (position, topic) in request.topics.iter().enumerate() {
-        let name = name_of(context, topic.topic.clone(), topic.topic_id).await;
+        // A topic that the client may not read stays on this node, whose fetch reports the refusal.
+        let name = find_name(client, topic.topic.clone(), topic.topic_id).await;
+        let allowed = name.ok().and_then(|name| client.caller.try_authorize::<to::Read>(&name));
         for partition in &topic.partitions {
-            let target = name
-                .as_ref()
-                .ok()
-                .map(|name| context.find_target(name, "", partition_of(partition.partition)));
-            let leader = match target {
-                Some(Ok(target)) => {
-                    remote_leader(
-                        client,
-                        target.log,
-                        &request.rack_id,
-                        partition.fetch_offset,
-                        deadline,
-                    )
-                    .await
-                }
-                _ => None,
-            };
+            let mut leader = None;
+            if let Some(allowed) = &allowed
+                && let Ok(target) = allowed.find_target(partition_of(partition.partition))
+            {
+                let reader = allowed.reader(turn, target);
+                let offset = partition.fetch_offset;
+                leader = remote_leader(client, &reader, &request.rack_id, offset, deadline).await;
+            }
             let part = parts.entry(leader).or_insert_with(|| {
                 let request = FetchRequest { topics: Vec::new(), ..request.clone() };
-                Part { leader, request, topics: Vec::new() }
+                Part { leader, turn, request, topics: Vec::new() }
             });
             part.add(position, topic, partition.clone());
         }
@@ -229,13 +227,13 @@ async fn split(client: &Client, request: &FetchRequest) -> Vec<Part> {
 /// records or an error.
 async fn remote_leader(
     client: &Client,
-    log: LogId,
+    reader: &PartitionReader,
     rack: &str,
     offset: i64,
     deadline: Instant,
 ) -> Option<NodeId> {
-    let Route::Remote(leader) = client.server.context.route(log, None) else { return None };
-    if let Some(follower) = followers::local(client, log, rack) {
+    let leader = client.server.gate.topology().remote_leader(reader.target().log)?;
+    if let Some(follower) = followers::local(client, reader, rack) {
         if followers::reaches(&follower, offset, deadline).await {
             return None;
         }

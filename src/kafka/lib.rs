@@ -5,7 +5,7 @@
 //! | `connection` | reads the requests of a connection and sends the responses, in order |
 //! | `receive` | receives requests, whose memory grows as they arrive |
 //! | `login`, `sasl` | the login of a client, and the messages of its mechanisms |
-//! | `client` | the permissions of a client |
+//! | `client` | the client of a request |
 //! | `codec` | encoding of messages |
 //! | `messages` | the requests and responses that the server knows |
 //! | `metadata` | nodes, topics and leaders |
@@ -18,7 +18,6 @@
 //! | `late` | keeps delayed requests from acting on the next transaction |
 //! | `group` | consumer groups and their offsets |
 //! | `share` | share groups, whose members are the workers of a queue |
-//! | `time_search` | finds records by their timestamps |
 //! | `reassign` | moves replicas and leaders |
 //! | `topics`, `configs` | creates, changes and deletes topics |
 //! | `acls`, `users` | shows and changes the permissions, quotas and SCRAM credentials of users |
@@ -34,7 +33,8 @@
 //!   one before it were submitted.
 //! * **Memory follows received bytes.** No length in a request reserves memory, and repeated names
 //!   count once.
-//! * **Each function checks the permissions of its client**, see `client::Client`.
+//! * **Handlers only translate.** They reach the cluster through [`quipu_api::gate`], which checks
+//!   the permissions of the gRPC call that does the same.
 //! * **Clients can have one address for several nodes.** Then each of these serves all requests.
 //!   Otherwise clients send them to the right node, and no request takes a second way.
 //! * **A request that the server does not know closes the connection**, because the client expects
@@ -68,7 +68,6 @@ mod receive;
 mod replicas;
 mod sasl;
 mod share;
-mod time_search;
 mod topics;
 mod transactions;
 mod users;
@@ -79,8 +78,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quipu_api::Context;
-use quipu_api::access::Access;
+use quipu_api::gate::{Gate, GroupStore};
 use quipu_api::limits::quota::WAIT_MAX;
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_engine::telemetry::LogLimit;
@@ -92,7 +90,6 @@ use tokio::time::Instant;
 use self::group::{Consumers, Coordinator};
 use self::late::Bindings;
 use self::share::Shares;
-use self::time_search::TimeIndex;
 
 /// Longest time that a client can wait for the result of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -117,33 +114,29 @@ impl Default for Config {
 /// Serves the connections of Kafka clients. A cheap clone.
 #[derive(Debug, Clone)]
 pub struct Server {
-    context: Context,
+    gate: Gate,
     config: Config,
-    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
-    access: Option<Access>,
+
     groups: Arc<Coordinator>,
     consumers: Arc<Consumers>,
     bindings: Arc<Bindings>,
     shares: Arc<Shares>,
-    time_index: Arc<TimeIndex>,
     log: Arc<LogLimit>,
 }
 
 impl Server {
     /// Creates the server of a running node.
-    pub fn new(context: Context, config: Config, access: Option<Access>) -> Self {
-        let groups = Arc::new(Coordinator::new(context.clone()));
-        let consumers = Arc::new(Consumers::new(context.clone()));
+    pub fn new(gate: Gate, store: GroupStore, config: Config) -> Self {
+        let groups = Arc::new(Coordinator::new(gate.clone(), store.clone()));
+        let consumers = Arc::new(Consumers::new(gate.clone(), store));
         let bindings = Arc::default();
         Self {
-            context,
+            gate,
             config,
-            access,
             groups,
             consumers,
             bindings,
             shares: Arc::default(),
-            time_index: Arc::default(),
             log: Arc::default(),
         }
     }

@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use quipu_api::Error;
-use quipu_api::access::{Access, Caller, Credential, Principal};
+use quipu_api::access::{Access, Credential, Principal};
 use quipu_api::cluster::clients::ClientEntry;
+use quipu_api::gate::{Caller, Gate, Origin};
 use quipu_api::limits::calls::Holder;
 use quipu_api::limits::quota::{ConnectionSlots, Throttle};
+use quipu_api::limits::read_buffer::Disconnect;
 use quipu_api::log::submit::Leaders;
 use quipu_protocol::proto::internal::ClientConnection;
 use quipu_protocol::proto::stream;
@@ -43,14 +45,15 @@ const SESSION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Lets the client of a connection log in, and admits its requests.
 #[derive(Debug)]
 pub(super) struct Admission {
-    /// Checks credentials. `None` on a node without TLS, which has no users.
-    access: Option<Access>,
+    gate: Gate,
+    /// Closes the connection.
+    disconnect: Disconnect,
     pub(super) address: IpAddr,
     connection: ClientConnection,
     is_encrypted: bool,
     certificate: Option<Arc<ClientCertificate>>,
     /// The last successful login.
-    login: watch::Sender<Option<Arc<Caller>>>,
+    login: watch::Sender<Option<Caller>>,
     /// The SASL exchange that SaslHandshake has begun, until the login succeeds or fails.
     exchange: Option<Exchange>,
     /// True if the messages of the exchange have no header, as after version 0 of SaslHandshake.
@@ -68,11 +71,12 @@ pub(super) struct Admission {
 impl Admission {
     /// Creates the state of a new connection, which is not logged in yet, and adds the connection
     /// to the list of clients.
-    pub(super) fn new(server: &Server, stream: &Stream) -> Self {
+    pub(super) fn new(server: &Server, stream: &Stream, disconnect: Disconnect) -> Self {
         // Only a connection that has ended has no address.
         let address = tls::tcp(stream).peer_addr().unwrap_or(SocketAddr::from(([0; 4], 0)));
         Self {
-            access: server.access.clone(),
+            gate: server.gate.clone(),
+            disconnect,
             address: address.ip().to_canonical(),
             connection: server.bindings.next_connection(),
             // The right variant of a `Stream` is TLS.
@@ -81,7 +85,7 @@ impl Admission {
             login: watch::Sender::new(None),
             exchange: None,
             is_bare: false,
-            entry: server.context.clients().connections.add(address),
+            entry: server.gate.add_connection(address),
             slots: ConnectionSlots::default(),
             greeting_version: None,
             failed_batches: Arc::default(),
@@ -106,20 +110,19 @@ impl Admission {
 
     /// Returns true if the client must log in before the node serves its other requests.
     pub(super) fn needs_login(&self) -> bool {
-        self.access.as_ref().is_some_and(Access::is_required) && self.login.borrow().is_none()
+        self.gate.access().is_some_and(Access::is_required) && self.login.borrow().is_none()
     }
 
     fn user(&self) -> Option<Principal> {
-        self.login.borrow().as_deref().and_then(Caller::user).cloned()
+        self.login.borrow().as_ref().and_then(Caller::user).cloned()
     }
 
     /// Returns the user or IP address whose call limit applies, and the throttle of that user.
     pub(super) fn limits(&self) -> (Holder, Throttle) {
-        let login = self.login.borrow();
-        (
-            login.as_deref().map_or(Holder::Address(self.address), Caller::holder),
-            Caller::throttle(login.as_deref()),
-        )
+        match &*self.login.borrow() {
+            Some(caller) => (caller.holder(), caller.throttle().clone()),
+            None => (Holder::Address(self.address), Throttle::default()),
+        }
     }
 
     /// Returns true if the next message is only the content of a SaslAuthenticate request.
@@ -134,7 +137,7 @@ impl Admission {
     /// The node cannot check the certificate now, or the user has too many connections. The client
     /// connects again.
     pub(super) async fn try_certificate(&mut self) -> Result<(), Error> {
-        let Some(access) = &self.access else { return Ok(()) };
+        let Some(access) = self.gate.access() else { return Ok(()) };
         let Some(certificate) = self.certificate.clone() else { return Ok(()) };
         match access.identify(Credential::Certificate(certificate)).await {
             Ok(user) => self.accept(Ok(Credential::Principal(user))).await,
@@ -146,7 +149,7 @@ impl Admission {
     /// Admits a request, and returns the client for the function that serves it.
     ///
     /// # Errors
-    /// Those of [`Caller::admit_sasl`].
+    /// Those of [`Gate::admit`].
     pub(super) async fn admit(
         &self,
         Head { api, version, .. }: Head,
@@ -179,15 +182,15 @@ impl Admission {
         })
     }
 
-    /// Checks the credential of a client. Returns `None` on a node without TLS.
+    /// Checks the credential of a client.
     async fn caller(
         &self,
         api: Api,
         credential: Result<Option<Credential<'_>>, Error>,
-    ) -> Result<Option<Arc<Caller>>, Error> {
-        let Some(access) = self.access.clone() else { return Ok(None) };
+    ) -> Result<Caller, Error> {
         let credential = if self.is_encrypted { credential } else { Err(Error::TlsRequired) };
-        Caller::admit_sasl(access, api.name(), self.address, credential).await.map(Some)
+        let origin = Origin::Kafka { connection: self.disconnect.clone(), is_forwarded: false };
+        self.gate.admit(origin, api.name(), self.address, credential).await
     }
 
     /// Checks the result of a login, and makes it the login of the connection. The connection then
@@ -197,17 +200,17 @@ impl Admission {
     /// failed login is accepted, as a caller without a user.
     async fn accept(&mut self, credential: Result<Credential<'_>, Error>) -> Result<(), Error> {
         let caller = self.caller(Api::SaslAuthenticate, credential.map(Some)).await?;
-        Caller::throttle(caller.as_deref()).connect(&self.slots)?;
-        if let Some(user) = caller.as_deref().and_then(Caller::user) {
+        caller.throttle().connect(&self.slots)?;
+        if let Some(user) = caller.user() {
             self.entry.note_user(user.name());
         }
-        self.login.send_replace(caller);
+        self.login.send_replace(Some(caller));
         Ok(())
     }
 
     /// Returns true if the node offers SASL mechanisms on this connection.
     fn offers_sasl(&self) -> bool {
-        let Some(access) = &self.access else {
+        let Some(access) = self.gate.access() else {
             // A node without TLS has no users.
             return false;
         };
@@ -251,7 +254,7 @@ impl Admission {
         &mut self,
         message: &[u8],
     ) -> Result<SaslAuthenticateResponse, Error> {
-        let (Some(exchange), Some(access)) = (self.exchange.take(), &self.access) else {
+        let (Some(exchange), Some(access)) = (self.exchange.take(), self.gate.access()) else {
             return Ok(refused(ILLEGAL_SASL_STATE, "SaslHandshake must come first".to_owned()));
         };
         let (credential, reply) = match exchange.step(access, message).await {

@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use quipu_api::Error;
 use quipu_api::convert::OffsetSpec;
-use quipu_api::log::offsets::look_up;
+use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
-use quipu_api::topic::{self, describe};
-use quipu_engine::cluster::command::{Node, topic_of};
-use quipu_engine::partition::Handle;
+use quipu_api::{Error, topic};
+use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::v1::DeleteRecordsRequest as ApiRequest;
 
 use super::client::Client;
@@ -34,20 +32,20 @@ pub(super) async fn delete_records(
     client: Client,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let timeout_ms = request.timeout_ms;
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let name = topic.name;
-        let access = ApiRequest { name: name.clone(), ..ApiRequest::default() };
-        let allowed = client.check(&access).await.map_err(|error| error::code(context, &error));
+        let allowed = client.caller.authorize::<to::Manage>(&name).await;
+        let allowed = allowed.map_err(|error| error::code(gate, &error));
         let one = async |partition: DeleteRecordsPartition| {
             let partition_index = partition.partition_index;
-            let deleted = match allowed {
-                Err(code) => Err(code),
-                Ok(()) => {
-                    let deleted = delete_before(&client, &name, partition, timeout_ms).await;
-                    deleted.map_err(|error| error::code(context, &error))
+            let deleted = match &allowed {
+                Err(code) => Err(*code),
+                Ok(topic) => {
+                    let deleted = delete_before(&client, topic, partition, timeout_ms).await;
+                    deleted.map_err(|error| error::code(gate, &error))
                 }
             };
             DeleteRecordsPartitionResult {
@@ -65,26 +63,22 @@ pub(super) async fn delete_records(
 /// Deletes the records of a partition before an offset. Returns the new log start.
 async fn delete_before(
     client: &Client,
-    topic: &str,
+    topic: &Authorized<to::Manage>,
     partition: DeleteRecordsPartition,
     timeout_ms: i32,
 ) -> Result<u64, Error> {
-    let context = &client.server.context;
     let DeleteRecordsPartition { partition_index, offset } = partition;
     let mut request = ApiRequest {
-        name: topic.to_owned(),
+        name: topic.name().to_owned(),
         partition: partition_of(partition_index),
         ..ApiRequest::default()
     };
     if offset < ALL {
         return Err(Error::field(topic::BEFORE_OFFSET, "at least 0, or -1"));
     }
-    // The empty topic id means that only the name selects the topic.
-    let target = context.target(topic, "", request.partition).await?;
+    let target = topic.target(request.partition).await?;
     request.topic_id = target.topic_id.to_string();
-    let ends = vec![(OffsetSpec::Latest, target)];
-    let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
-    let end = ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+    let end = topic.find_offset(target, OffsetSpec::Latest, client.call(timeout_ms)).await?;
     request.before_offset = match u64::try_from(offset) {
         // The offset is after the end of the log. The leader refuses it, unless the log has grown.
         Ok(offset) if offset > end.acknowledged_end => offset,
@@ -98,8 +92,7 @@ async fn delete_before(
         "records before {} would be deleted, but the client has named the offset {offset}",
         request.before_offset
     );
-    let delete = |request| describe::delete_records(context, request, client.call(timeout_ms));
-    let deleted = client.change(request, delete).await?;
+    let deleted = client.caller.call(request, client.call(timeout_ms)).await?;
     Ok(deleted.log_start_offset)
 }
 
@@ -112,10 +105,10 @@ pub(super) async fn describe_dirs(
 ) -> DescribeLogDirsResponse {
     let mut results = vec![describe_dir(&client, &request)];
     if client.is_anywhere() {
-        let node = client.server.context.node();
+        let node = client.server.gate.topology();
         let own = node.client_address(node.id());
-        let state = node.state();
-        let others = state.nodes().filter(|other| Some(&other.address) == own.as_ref());
+        let nodes = node.nodes();
+        let others = nodes.iter().filter(|other| Some(&other.address) == own.as_ref());
         for other in others.map(Node::node_id).filter(|other| *other != node.id()) {
             let found: DescribeLogDirsResponse =
                 client.ask(other, head, &request, DIRS_TIMEOUT).await.unwrap_or_default();
@@ -128,41 +121,29 @@ pub(super) async fn describe_dirs(
 /// Describes the data directory of this node: its free space, and the size of each requested
 /// replica that the client may see. A request without a list of topics selects all replicas.
 fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLogDirsResult {
-    let node = client.server.context.node();
-    let state = node.state();
+    let node = client.server.gate.topology();
+
     let wanted: Option<HashSet<(&str, i32)>> = request.topics.as_ref().map(|topics| {
         let pairs = topics.iter().flat_map(|wanted| {
             wanted.partitions.iter().map(|partition| (wanted.topic.as_str(), *partition))
         });
         pairs.collect()
     });
-    let view = client.view();
+    let is_wanted = |topic: &str, partition: u32| {
+        wanted.as_ref().is_none_or(|wanted| wanted.contains(&(topic, partition as i32)))
+    };
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for handle in node.registry().handles() {
-        let Some((topic, partition)) = topic_of(handle.log()) else { continue };
-        let Some(topic) = state.topic(topic) else { continue };
-        if !view.has_topic(&topic.name) {
-            // The client may not see this topic.
-            continue;
-        }
-        let partition_index = partition as i32;
-        if let Some(wanted) = &wanted
-            && !wanted.contains(&(&*topic.name, partition_index))
-        {
-            continue;
-        }
-        let partition_size = size_of(&handle) as i64;
+    for (topic, partition, bytes) in client.caller.replica_sizes(is_wanted) {
         let found = DescribeLogDirsPartition {
-            partition_index,
-            partition_size,
+            partition_index: partition as i32,
+            partition_size: bytes as i64,
             ..DescribeLogDirsPartition::default()
         };
-        topics.entry(topic.name.clone()).or_default().push(found);
+        topics.entry(topic).or_default().push(found);
     }
     let topics = topics.into_iter();
-    let dir = node.dir();
-    let free_bytes = dir.free_bytes();
-    let root = dir.root().display();
+    let (root, free_bytes) = node.data_dir();
+    let root = root.display();
     // Nodes with the same address are one broker for the client, and their directories can have the
     // same path. The id of the node tells them apart.
     let log_dir = if node.shares_address() {
@@ -171,7 +152,7 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
         root.to_string()
     };
     DescribeLogDirsResult {
-        error_code: if free_bytes.is_ok() { NONE } else { STORAGE_ERROR },
+        error_code: if free_bytes.is_some() { NONE } else { STORAGE_ERROR },
         log_dir,
         topics: topics
             .map(|(name, partitions)| DescribeLogDirsTopic { name, partitions })
@@ -179,11 +160,4 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
         usable_bytes: free_bytes.map_or(-1, |bytes| bytes as i64),
         ..DescribeLogDirsResult::default()
     }
-}
-
-/// Returns the disk space of a partition in bytes.
-fn size_of(handle: &Handle) -> u64 {
-    let reader = handle.reader();
-    let compacted: u64 = reader.compacted_files().iter().map(|file| file.bytes()).sum();
-    compacted + reader.segments().iter().map(|segment| segment.allocated_bytes()).sum::<u64>()
 }

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quipu_api::convert::{self, check_name};
-use quipu_api::{Context, Error, Freshness, topic};
+use quipu_api::gate::{Authorized, Gate, Topology, to};
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::Unavailable;
 use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
-use quipu_engine::cluster::{State, Unavailable};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::CreateTopicRequest;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
@@ -16,7 +16,7 @@ use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use super::client::Client;
 use super::codec::Uuid;
 use super::error::{
-    self, INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
+    INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
     UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_ENDPOINT_TYPE,
 };
 use super::messages::describe::{
@@ -47,10 +47,10 @@ pub(super) async fn describe(
     request: MetadataRequest,
     version: i16,
 ) -> MetadataResponse {
-    let context = &client.server.context;
-    let Ok(mut state) = context.state(Freshness::SinceStart).await else {
+    let gate = &client.server.gate;
+    if gate.catch_up(Freshness::SinceStart).await.is_err() {
         return MetadataResponse::default();
-    };
+    }
     // In the first version, an empty list stands for all topics.
     let mut named = request.topics.filter(|topics| version > 0 || !topics.is_empty());
     if let Some(named) = &mut named {
@@ -60,54 +60,35 @@ pub(super) async fn describe(
         }
         remove_repeated(named, |topic| topic.name.clone().ok_or(topic.topic_id));
     }
-    let foreign = find_foreign(&client, &state, named.as_deref().unwrap_or_default()).await;
-    let mut refused = HashMap::new();
-    let mut unknown = UNKNOWN_TOPIC_OR_PARTITION;
-    if let Some(named) = &named
-        && named.iter().any(|name| find(&state, name).is_none())
-    {
-        // Clients give up the records of topics that do not exist. So the node has to be sure.
-        if context.state(Freshness::Linearizable).await.is_err() {
-            unknown = LEADER_NOT_AVAILABLE;
+    let named = match named {
+        Some(named) => {
+            let may_create =
+                request.allow_auto_topic_creation && client.server.config.creates_topics;
+            Some(find_all(&client, named, may_create).await)
         }
-        if request.allow_auto_topic_creation && client.server.config.creates_topics {
-            refused = create_missing(&client, named).await;
-        }
-    }
-    if let Some(named) = &named {
-        let topics: Vec<_> =
-            named.iter().filter_map(|name| find(&state, name)).map(|topic| topic.id).collect();
-        context.wait_for_next_leaders(&topics).await;
-        state = context.node().state();
-    }
-    refused.extend(foreign.iter().map(|name| (name.clone(), TOPIC_AUTHORIZATION_FAILED)));
-    let ids = BrokerIds::of(&state);
-    let (brokers, live) = brokers(context, &state, &ids);
+        None => None,
+    };
+    let ids = BrokerIds::of(gate.topology());
+    let (brokers, live) = brokers(gate, &ids);
     let shown = |topic: &Topic| {
-        let mut shown = shown(context, topic, &ids, &live);
+        let mut shown = shown(gate, topic, &ids, &live);
         if request.include_topic_authorized_operations {
             shown.topic_authorized_operations = acls::topic_operations(&client, &topic.name);
         }
         shown
     };
     let topics = match named {
-        None => listed(&client, state.topics()).map(shown).collect(),
-        Some(named) => {
-            let topic = |name: MetadataRequestTopic| match find(&state, &name) {
-                Some(topic) if !foreign.contains(&topic.name) => shown(topic),
-                _ => missing(name, &refused, unknown),
-            };
-            named.into_iter().map(topic).collect()
-        }
+        None => listed(client.caller.view().topics()).map(shown).collect(),
+        Some(named) => named.into_iter().map(|topic| topic.respond(shown)).collect(),
     };
     // kafkajs fails without a controller among the brokers. Every node accepts the requests for
     // one.
-    let leader = context.node().metadata_leader().map(|leader| ids.get(leader));
+    let leader = gate.topology().metadata_leader().map(|leader| ids.get(leader));
     let leader = leader.filter(|id| brokers.iter().any(|broker| broker.node_id == *id));
     MetadataResponse {
         brokers,
-        cluster_id: Some(context.node().cluster().0.to_string()),
-        controller_id: leader.unwrap_or_else(|| ids.get(context.node().id())),
+        cluster_id: Some(gate.topology().cluster().0.to_string()),
+        controller_id: leader.unwrap_or_else(|| ids.get(gate.topology().id())),
         topics,
         cluster_authorized_operations: cluster_operations(
             &client,
@@ -117,36 +98,101 @@ pub(super) async fn describe(
     }
 }
 
-/// Returns the topics that the client may not describe. The answer for them must not depend on
-/// whether they exist.
-async fn find_foreign(
-    client: &Client,
-    state: &State,
-    named: &[MetadataRequestTopic],
-) -> HashSet<String> {
-    let mut foreign = HashSet::new();
-    for wanted in named {
-        let name = wanted.name.as_ref().or_else(|| find(state, wanted).map(|topic| &topic.name));
-        if let Some(name) = name
-            && let Err(Error::Access(_)) = client.may_describe(Permission::Read, name).await
-        {
-            foreign.insert(name.clone());
+/// A topic that a Metadata request names.
+struct Named {
+    wanted: MetadataRequestTopic,
+    /// `None` for an unknown id, and if the client may not describe the topic. The response must
+    /// then not depend on whether the topic exists.
+    allowed: Option<Authorized<to::Describe>>,
+    /// The error code in case the topic is not shown.
+    error_code: i16,
+}
+
+impl Named {
+    async fn authorize(client: &Client, wanted: MetadataRequestTopic) -> Self {
+        let name = wanted.name.clone().or_else(|| client.caller.topic_name(wanted.topic_id));
+        let allowed = match name {
+            Some(name) => client.caller.authorize(&name).await.ok(),
+            None => None,
+        };
+        let error_code = match &wanted.name {
+            None => UNKNOWN_TOPIC_ID,
+            Some(_) if allowed.is_none() => TOPIC_AUTHORIZATION_FAILED,
+            Some(name) if check_name(name).is_err() => INVALID_TOPIC,
+            Some(_) => UNKNOWN_TOPIC_OR_PARTITION,
+        };
+        Self { wanted, allowed, error_code }
+    }
+
+    /// Calls `read` with the topic, if it exists and the client may describe it.
+    fn with_topic<T>(&self, read: impl FnOnce(&Topic) -> T) -> Option<T> {
+        let state = self.allowed.as_ref()?.state();
+        match &self.wanted.name {
+            Some(name) => state.topic_named(name).map(read),
+            None => state.topic(self.wanted.topic_id.into()).map(read),
         }
     }
-    foreign
+
+    fn id(&self) -> Option<Id> {
+        self.with_topic(|topic| topic.id)
+    }
+
+    /// Returns true for a valid name that the client may describe, but that no topic has.
+    fn is_missing(&self) -> bool {
+        self.error_code == UNKNOWN_TOPIC_OR_PARTITION && self.id().is_none()
+    }
+
+    fn respond(self, show: impl FnOnce(&Topic) -> MetadataResponseTopic) -> MetadataResponseTopic {
+        self.with_topic(show).unwrap_or_else(|| {
+            let Self { wanted: MetadataRequestTopic { topic_id, name }, error_code, .. } = self;
+            MetadataResponseTopic { error_code, name, topic_id, ..MetadataResponseTopic::default() }
+        })
+    }
+}
+
+/// Looks up the topics of a request, creates the missing ones if it `may_create` them, and waits
+/// for running elections.
+async fn find_all(
+    client: &Client,
+    wanted: Vec<MetadataRequestTopic>,
+    may_create: bool,
+) -> Vec<Named> {
+    let gate = &client.server.gate;
+    let mut by_id = wanted.iter().filter(|topic| topic.name.is_none());
+    if by_id.any(|topic| client.caller.topic_name(topic.topic_id).is_none()) {
+        gate.try_catch_up().await;
+    }
+    let mut named = Vec::with_capacity(wanted.len());
+    for wanted in wanted {
+        named.push(Named::authorize(client, wanted).await);
+    }
+    if named.iter().any(Named::is_missing) {
+        // Clients give up the records of topics that do not exist. So the node has to be sure.
+        let is_sure = gate.catch_up(Freshness::Linearizable).await.is_ok();
+        for topic in &mut named {
+            if !topic.is_missing() {
+                continue;
+            }
+            if !is_sure {
+                topic.error_code = LEADER_NOT_AVAILABLE;
+            }
+            if may_create {
+                create_missing(client, topic).await;
+            }
+        }
+    }
+    let ids: Vec<_> = named.iter().filter_map(Named::id).collect();
+    gate.topology().wait_for_next_leaders(&ids).await;
+    named
 }
 
 fn cluster_operations(client: &Client, are_wanted: bool) -> i32 {
     if are_wanted { acls::cluster_operations(client) } else { i32::MIN }
 }
 
-/// Returns those topics that a client sees if it asks for all of them.
-fn listed<'a>(
-    client: &Client,
-    topics: impl Iterator<Item = &'a Topic>,
-) -> impl Iterator<Item = &'a Topic> {
-    let view = client.view();
-    topics.filter(move |topic| !convert::is_internal(&topic.name) && view.has_topic(&topic.name))
+/// Leaves out the internal topics, for a client that asks for all topics.
+fn listed<'a>(topics: impl Iterator<Item = &'a Topic>) -> impl Iterator<Item = &'a Topic> {
+    topics.filter(|topic| !convert::is_internal(&topic.name))
 }
 
 /// Serves a DescribeTopicPartitions request: the content of Metadata, in pages.
@@ -154,23 +200,22 @@ pub(super) async fn describe_page(
     client: Client,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     // Tools describe a topic right after they have added partitions through another node.
-    context.try_catch_up().await;
-    let state = context.node().state();
+    gate.try_catch_up().await;
+    let view = client.caller.view();
     let start = request.cursor.unwrap_or_default();
     let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
     if names.is_empty() {
-        names = listed(&client, state.topics_from(&start.topic_name))
-            .map(|topic| topic.name.clone())
-            .collect();
+        names =
+            listed(view.topics_from(&start.topic_name)).map(|topic| topic.name.clone()).collect();
     }
     let mut left = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX);
     let mut page = Vec::new();
     let mut next_cursor = None;
     for name in names.split_off(&start.topic_name) {
         let first = if name == start.topic_name { start.partition_index.max(0) } else { 0 };
-        let count = state.topic_named(&name).map_or(0, |topic| topic.partitions.len() as i32);
+        let count = view.topic(&name).map_or(0, |topic| topic.partitions.len() as i32);
         let end = first.saturating_add(left).min(count).max(first);
         left -= end - first;
         if end > first || end >= count {
@@ -227,7 +272,7 @@ fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
 /// Returns the response for a client without a valid token: it may use none of its topics. `None`
 /// if it names none, because an empty list would look like an empty cluster.
 pub(super) fn refuse(
-    context: &Context,
+    gate: &Gate,
     request: MetadataRequest,
     version: i16,
 ) -> Option<MetadataResponse> {
@@ -240,10 +285,9 @@ pub(super) fn refuse(
         ..MetadataResponseTopic::default()
     };
     // Some clients ignore a response without brokers. They are connected to this one.
-    let state = context.node().state();
-    let own = state.node(context.node().id())?;
-    let (host, port) = host_and_port(&own.address);
-    let node_id = BrokerIds::of(&state).get(own.node_id());
+    let own = gate.topology().id();
+    let (host, port) = host_and_port(&gate.topology().client_address(own)?);
+    let node_id = BrokerIds::of(gate.topology()).get(own);
     Some(MetadataResponse {
         brokers: vec![MetadataResponseBroker { node_id, host, port, rack: None }],
         topics: named.into_iter().map(refused).collect(),
@@ -257,14 +301,14 @@ pub(super) async fn describe_cluster(
     client: Client,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
-    let context = &client.server.context;
-    let state = context.node().state();
-    let ids = BrokerIds::of(&state);
+    let gate = &client.server.gate;
+
+    let ids = BrokerIds::of(gate.topology());
     let endpoint_type = request.endpoint_type;
     let described = DescribeClusterResponse {
         endpoint_type,
-        cluster_id: context.node().cluster().0.to_string(),
-        controller_id: context.node().metadata_leader().map_or(-1, |leader| ids.get(leader)),
+        cluster_id: gate.topology().cluster().0.to_string(),
+        controller_id: gate.topology().metadata_leader().map_or(-1, |leader| ids.get(leader)),
         cluster_authorized_operations: cluster_operations(
             &client,
             request.include_cluster_authorized_operations,
@@ -273,7 +317,7 @@ pub(super) async fn describe_cluster(
     };
     match endpoint_type {
         BROKERS => {
-            let (brokers, _) = brokers(context, &state, &ids);
+            let (brokers, _) = brokers(gate, &ids);
             let endpoint = |MetadataResponseBroker { node_id, host, port, rack }| NodeEndpoint {
                 node_id,
                 host,
@@ -293,72 +337,35 @@ pub(super) async fn describe_cluster(
     }
 }
 
-/// Creates the topics that do not exist. Returns the error codes of those that the client may not
-/// create, or that cannot be created now.
-async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> HashMap<String, i16> {
-    let context = &client.server.context;
-    let mut refused = HashMap::new();
-    for name in named.iter().filter_map(|topic| topic.name.clone()) {
-        if context.node().state().topic_named(&name).is_none() && check_name(&name).is_ok() {
-            let create = CreateTopicRequest { name: name.clone(), ..CreateTopicRequest::default() };
-            let created = client
-                .change(create, |create| topic::create(context, create, call(CREATE_TIMEOUT_MS)));
-            match created.await {
-                Ok(_) => {}
-                Err(error @ Error::Access(_)) => {
-                    refused.insert(name, error::code(context, &error));
-                }
-                Err(error) => {
-                    // The client gets an error code. Kafka has no field for the text.
-                    tracing::debug!(
-                        %error,
-                        "cannot create the topic that a Kafka client has named"
-                    );
-                    if error.effect() != Effect::Final {
-                        refused.insert(name, LEADER_NOT_AVAILABLE);
-                    }
-                }
+/// Creates a topic. Sets its error code if the client may not create it, or if it cannot be created
+/// now.
+async fn create_missing(client: &Client, topic: &mut Named) {
+    let name = topic.wanted.name.clone().unwrap_or_default();
+    let create = CreateTopicRequest { name, ..CreateTopicRequest::default() };
+    match client.caller.create_topic(create, Vec::new(), call(CREATE_TIMEOUT_MS)).await {
+        Ok(_) => {}
+        Err(error @ Error::Access(_)) => topic.error_code = client.refusal(&error).code,
+        Err(error) => {
+            // The client gets an error code. Kafka has no field for the text.
+            tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
+            if error.effect() != Effect::Final {
+                topic.error_code = LEADER_NOT_AVAILABLE;
             }
         }
     }
-    refused
-}
-
-fn find<'a>(state: &'a State, wanted: &MetadataRequestTopic) -> Option<&'a Topic> {
-    match &wanted.name {
-        Some(name) => state.topic_named(name),
-        None => state.topic(Id::from(wanted.topic_id)),
-    }
-}
-
-/// Returns the response for a topic that is not shown. `refused` has the error codes of certain
-/// topics, and `unknown` is the code for any other valid name.
-fn missing(
-    wanted: MetadataRequestTopic,
-    refused: &HashMap<String, i16>,
-    unknown: i16,
-) -> MetadataResponseTopic {
-    let error_code = match &wanted.name {
-        Some(name) if refused.contains_key(name) => refused[name],
-        Some(name) if check_name(name).is_err() => INVALID_TOPIC,
-        Some(_) => unknown,
-        None => UNKNOWN_TOPIC_ID,
-    };
-    let MetadataRequestTopic { topic_id, name } = wanted;
-    MetadataResponseTopic { error_code, name, topic_id, ..MetadataResponseTopic::default() }
 }
 
 /// Describes an existing topic with all its partitions. Only the nodes in `live` are named as
 /// leaders.
 fn shown(
-    context: &Context,
+    gate: &Gate,
     topic: &Topic,
     ids: &BrokerIds,
     live: &HashSet<NodeId>,
 ) -> MetadataResponseTopic {
     let partitions = topic.logs().zip(0..);
     let partitions = partitions.map(|((log, partition), partition_index)| {
-        shown_partition(context, (log, partition), partition_index, ids, live)
+        shown_partition(gate, (log, partition), partition_index, ids, live)
     });
     MetadataResponseTopic {
         name: Some(topic.name.clone()),
@@ -371,14 +378,14 @@ fn shown(
 /// Describes the leader and the replicas of a partition. The partition has no leader (-1) if the
 /// node of its leader is not in `live`.
 fn shown_partition(
-    context: &Context,
+    gate: &Gate,
     (log, partition): (LogId, &Partition),
     partition_index: i32,
     ids: &BrokerIds,
     live: &HashSet<NodeId>,
 ) -> MetadataResponsePartition {
-    let leader = context.node().leader_of(log).filter(|leader| live.contains(&leader.node));
-    let health = context.node().health_of(log, partition);
+    let leader = gate.topology().leader_of(log).filter(|leader| live.contains(&leader.node));
+    let health = gate.topology().health_of(log, partition);
     let replicas = || partition.replicas.iter().map(|id| ReplicaId(*id).node());
     // Raft has no in-sync replica set. A replica is shown as in sync if it runs and is not behind.
     // A replica that is only behind is neither in sync nor offline.
@@ -400,8 +407,8 @@ fn shown_partition(
 
 /// Returns true if a node seems to run. A client asks for the new leader as soon as the connection
 /// to the old one has ended. If it got the old one again, it would ask much later.
-pub(super) fn is_live(context: &Context, id: NodeId) -> bool {
-    let liveness = context.node().liveness();
+pub(super) fn is_live(gate: &Gate, id: NodeId) -> bool {
+    let liveness = gate.topology().liveness();
     liveness.has_streams(id) && liveness.is_alive(id, ALIVE_WITHIN)
 }
 
@@ -411,13 +418,13 @@ pub(super) fn is_live(context: &Context, id: NodeId) -> bool {
 pub(super) struct BrokerIds(HashMap<NodeId, i32>);
 
 impl BrokerIds {
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn of(topology: Topology<'_>) -> Self {
         let mut by_address = HashMap::new();
         let id = |node: &Node| {
             let id = node.node_id();
             (id, *by_address.entry(node.address.clone()).or_insert(broker_id(id)))
         };
-        Self(state.nodes().map(id).collect())
+        Self(topology.nodes().iter().map(id).collect())
     }
 
     pub(super) fn get(&self, node: NodeId) -> i32 {
@@ -433,19 +440,16 @@ impl BrokerIds {
 /// If most nodes seem to have ended, and the leader of the metadata too, this one is probably cut
 /// off from them. Clients forget all nodes that are missing in the response. They would not reach
 /// the others any more.
-fn brokers(
-    context: &Context,
-    state: &State,
-    ids: &BrokerIds,
-) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
-    let liveness = context.node().liveness();
-    let live_count = state.nodes().filter(|node| is_live(context, node.node_id())).count();
-    let is_cut_off = 2 * live_count <= state.nodes().count()
-        && !context.node().metadata_leader().is_some_and(|leader| liveness.is_heard(leader));
+fn brokers(gate: &Gate, ids: &BrokerIds) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
+    let liveness = gate.topology().liveness();
+    let nodes = gate.topology().nodes();
+    let live_count = nodes.iter().filter(|node| is_live(gate, node.node_id())).count();
+    let is_cut_off = 2 * live_count <= nodes.len()
+        && !gate.topology().metadata_leader().is_some_and(|leader| liveness.is_heard(leader));
     let live: HashSet<_> =
-        state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
+        nodes.iter().map(Node::node_id).filter(|id| is_cut_off || is_live(gate, *id)).collect();
     let mut known = BTreeMap::new();
-    for node in state.nodes() {
+    for node in &nodes {
         let id = node.node_id();
         if live.contains(&id) || liveness.unseen_for(id).is_some_and(|time| time < KNOWN_FOR) {
             known.insert(ids.get(id), node);
@@ -460,18 +464,15 @@ fn brokers(
 }
 
 /// Returns the leader of a partition for a client that has asked another node.
-pub(super) fn current_leader(
-    context: &Context,
-    log: LogId,
-) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
-    let leader = context.node().leader_of(log)?;
-    if leader.node == context.node().id() {
+pub(super) fn current_leader(gate: &Gate, log: LogId) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
+    let leader = gate.topology().leader_of(log)?;
+    if leader.node == gate.topology().id() {
         // The client has just been refused here, and must not be sent to this node again.
         return None;
     }
-    let address = context.node().client_address(leader.node)?;
+    let address = gate.topology().client_address(leader.node)?;
     let (host, port) = host_and_port(&address);
-    let leader_id = BrokerIds::of(&context.node().state()).get(leader.node);
+    let leader_id = BrokerIds::of(gate.topology()).get(leader.node);
     let leader_epoch = epoch(leader.term);
     let endpoint = NodeEndpoint { node_id: leader_id, host, port, rack: None };
     Some((LeaderIdAndEpoch { leader_id, leader_epoch }, endpoint))
@@ -494,25 +495,14 @@ pub(super) fn epoch(term: u64) -> i32 {
 }
 
 /// Returns the name of the topic in a request, which has either a name or an id.
-///
-/// # Errors
-/// The error code for an unknown id.
-pub(super) async fn name_of(context: &Context, name: String, id: Uuid) -> Result<String, i16> {
-    find_name(context, name, id).await.map_err(|error| error::code(context, &error))
-}
-
-/// Like [`name_of`], with the error of the API.
-pub(super) async fn find_name(context: &Context, name: String, id: Uuid) -> Result<String, Error> {
+pub(super) async fn find_name(client: &Client, name: String, id: Uuid) -> Result<String, Error> {
     if id.is_nil() {
         return Ok(name);
     }
-    let find = || {
-        let found = context.node().state().topic(id.into()).map(|topic| topic.name.clone());
-        found.ok_or(Error::UnknownTopicId(id.to_string()))
-    };
+    let find = || client.caller.topic_name(id).ok_or_else(|| Error::UnknownTopicId(id.to_string()));
     match find() {
         Ok(name) => Ok(name),
-        Err(_) => context.find_newest(find).await,
+        Err(_) => client.server.gate.find_newest(find).await,
     }
 }
 

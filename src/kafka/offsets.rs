@@ -1,10 +1,9 @@
 //! ListOffsets and OffsetForLeaderEpoch: the start and the end of partitions, and offsets by time.
 
+use quipu_api::Error;
 use quipu_api::convert::OffsetSpec;
-use quipu_api::log::offsets::look_up;
+use quipu_api::gate::to;
 use quipu_api::tasks::join_limited;
-use quipu_api::{Context, Error, Route};
-use quipu_protocol::proto::access::Permission;
 
 use super::client::Client;
 use super::error::{self, INVALID_REQUEST, NONE, REQUEST_TIMED_OUT};
@@ -16,7 +15,6 @@ use super::messages::records::{
     OffsetForLeaderTopicResult,
 };
 use super::metadata::epoch;
-use super::time_search::Search;
 use super::{partition_of, remove_repeated_partitions};
 
 /// Special times in requests.
@@ -61,7 +59,7 @@ pub(super) async fn offset_for_leader_epoch(
     let key = |topic: &OffsetForLeaderTopic| topic.topic.clone();
     let number = |partition: &OffsetForLeaderPartition| partition.partition;
     remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let of_topic = async |OffsetForLeaderTopic { topic, partitions }| {
         let one = async |OffsetForLeaderPartition { partition, leader_epoch, .. }| {
             let number = partition_of(partition);
@@ -69,12 +67,12 @@ pub(super) async fn offset_for_leader_epoch(
                 // The high watermark stops at an open transaction, but ListOffsets can have given
                 // the consumer an offset after it. That offset must not look truncated.
                 Ok(Found { acknowledged_end, .. }) => {
-                    let recovered = recovered_end(context, &topic, number, leader_epoch);
+                    let recovered = recovered_end(&client, &topic, number, leader_epoch);
                     let end_offset = recovered.unwrap_or(acknowledged_end);
                     EpochEndOffset { error_code: NONE, partition, leader_epoch, end_offset }
                 }
                 Err(error) => {
-                    let error_code = error::code(context, &error);
+                    let error_code = error::code(gate, &error);
                     EpochEndOffset { error_code, partition, ..EpochEndOffset::default() }
                 }
             }
@@ -88,8 +86,8 @@ pub(super) async fn offset_for_leader_epoch(
 
 /// Returns the offset from which a partition has continued, if the partition was recovered after
 /// `leader_epoch`.
-fn recovered_end(context: &Context, topic: &str, partition: u32, leader_epoch: i32) -> Option<i64> {
-    let state = context.node().state();
+fn recovered_end(client: &Client, topic: &str, partition: u32, leader_epoch: i32) -> Option<i64> {
+    let state = client.caller.try_authorize::<to::Describe>(topic)?.state();
     let leader_epoch = u64::try_from(leader_epoch).ok()?;
     let end = state.topic_named(topic)?.recovered_end(partition, leader_epoch)?;
     Some(end as i64)
@@ -134,7 +132,7 @@ async fn find(
             ListOffsetsPartitionResponse { error_code: REQUEST_TIMED_OUT, ..response }
         }
         Err(error) => {
-            let error_code = fetch_code(&client.server.context, &error);
+            let error_code = fetch_code(&client.server.gate, &error);
             ListOffsetsPartitionResponse { error_code, ..response }
         }
     }
@@ -160,17 +158,16 @@ async fn find_offset(
     spec: OffsetSpec,
     requested: i64,
 ) -> Result<Found, Error> {
-    let context = &client.server.context;
-    client.may_describe(Permission::Read, topic).await?;
+    let gate = &client.server.gate;
+    let topic = client.caller.authorize::<to::Describe>(topic).await?;
     let call = client.call(TIMEOUT_MS);
-    // The empty topic id means that only the name selects the topic.
-    let target = context.target(topic, "", partition).await?;
+    let target = topic.target(partition).await?;
     if spec == OffsetSpec::Earliest
-        && let Route::Local(handle) = context.route(target.log, None)
+        && gate.topology().leads(target.log)
+        && let Some((log_start, status)) = topic.local_status(target)
     {
         // No majority is asked: if the records there are deleted by now, the client asks again.
-        let offset = handle.log_start() as i64;
-        let status = handle.status();
+        let offset = log_start as i64;
         let acknowledged_end = status.committed_end as i64;
         return Ok(Found {
             offset,
@@ -179,8 +176,7 @@ async fn find_offset(
             acknowledged_end,
         });
     }
-    let found = look_up(context, topic, vec![(spec, target)], call).await?;
-    let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+    let found = topic.find_offset(target, spec, call).await?;
     let leader_epoch = epoch(found.leader_epoch);
     let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
     let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };
@@ -190,14 +186,7 @@ async fn find_offset(
         // The start and the end of the log need no search, and have no time.
         _ => return Ok(result(found.offset as i64, -1)),
     };
-    let search = Search {
-        client,
-        topic,
-        target,
-        leader_epoch: found.leader_epoch,
-        offsets: start..found.high_watermark,
-        call,
-    };
+    let search = topic.search(target, start, &found, client.account.disconnect(), call);
     let record = if requested == LATEST_TIMESTAMP {
         search.latest().await?
     } else {

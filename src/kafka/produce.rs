@@ -3,13 +3,12 @@
 use std::io;
 use std::time::Duration;
 
+use quipu_api::Error;
+use quipu_api::gate::{Authorized, Gate, WriteTurn, to};
 use quipu_api::limits::quota::WAIT_MAX;
-use quipu_api::log::retry;
-use quipu_api::log::submit::{Submitted, convert, submit as submit_to_leader};
+use quipu_api::log::submit::Submitted;
 use quipu_api::peer::RequestContext;
-use quipu_api::{Context, Error};
 use quipu_protocol::batch::{self, Limits, Measure, kafka, plain_bytes, verify};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{Acks, ErrorReason};
 use quipu_protocol::types::now_ms;
 
@@ -33,7 +32,20 @@ pub(super) struct Submissions {
     /// False if the client wants no response.
     is_answered: bool,
     is_transactional: bool,
-    topics: Vec<(String, Vec<Submission>)>,
+    topics: Vec<SubmittedTopic>,
+}
+
+struct SubmittedTopic {
+    name: String,
+    allowed: Result<Allowed, Failure>,
+    batches: Vec<Submission>,
+}
+
+/// The result of the checks that apply to all batches of a topic.
+struct Allowed {
+    topic: Authorized<to::Write>,
+    turn: WriteTurn,
+    acks: Acks,
 }
 
 struct Submission {
@@ -48,16 +60,15 @@ impl Submission {
     /// outcome.
     async fn outcome(self, client: &Client, is_transactional: bool) -> Result<i64, Failure> {
         let Self { batch, result, .. } = self;
-        let context = &client.server.context;
+        let gate = &client.server.gate;
         let failed = &client.failed_batches;
         let stored = match result {
             Ok(submitted) => {
                 let is_repeated = batch.is_some_and(|batch| failed.is_repeated(batch));
                 let may_reuse = may_be_kafkajs(client);
-                let stored =
-                    submitted.outcome(context, &client.leaders, is_repeated, may_reuse).await;
+                let stored = submitted.outcome(&client.leaders, is_repeated, may_reuse).await;
                 stored.map_err(|error| {
-                    let mut failure = Failure::of(context, &error);
+                    let mut failure = Failure::of(gate, &error);
                     if is_transactional && is_repeated && error.lacks_earlier_batch() {
                         // The missing batch will not come any more.
                         failure.code = OUT_OF_ORDER_SEQUENCE;
@@ -106,9 +117,9 @@ impl From<i16> for Failure {
 impl Failure {
     /// Converts an error. If one record has too many headers, names that record, so that the client
     /// can send the other records again.
-    fn of(context: &Context, error: &Error) -> Self {
+    fn of(gate: &Gate, error: &Error) -> Self {
         let text = Some(error.to_string());
-        let code = error::code(context, error);
+        let code = error::code(gate, error);
         if let Error::Batch(batch::Error::RecordTooLarge {
             ordinal,
             measure: Measure::Headers,
@@ -121,9 +132,9 @@ impl Failure {
     }
 
     /// Refuses the records of a batch that have no key.
-    async fn without_keys(context: &Context, batch: Bytes) -> Self {
+    async fn without_keys(gate: &Gate, batch: Bytes) -> Self {
         let text = "records of a topic with cleanup.policy=compact need a key".to_owned();
-        let records = context.compute(plain_bytes(&batch), move |scratch| {
+        let records = gate.compute(plain_bytes(&batch), move |scratch| {
             let batch = verify(&batch, None, &Limits::STORED, scratch)?;
             let keyless = batch.records().zip(0..).filter(|(record, _)| record.key.is_none());
             Ok(keyless.map(|(_, position)| position).collect())
@@ -134,11 +145,11 @@ impl Failure {
 
 /// Waits until the quota allows a Produce request of `bytes` bytes, and submits all its batches.
 pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usize) -> Submissions {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     // A client would send the request again after its timeout, and the quota would go to the
     // copies. A client that wants no response cannot repeat a refused request.
     let wait_max = if request.acks == 0 { Duration::MAX } else { WAIT_MAX };
-    let admitted = client.throttle().write(bytes, wait_max).await;
+    let admitted = client.caller.wait_to_write(bytes, wait_max).await;
     let acks = match request.acks {
         -1 => Ok(Acks::Quorum),
         // Transactions need `acks=all`.
@@ -147,19 +158,19 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
         1 => Ok(Acks::Leader),
         _ => Err(INVALID_REQUIRED_ACKS),
     };
-    let acks = match admitted {
-        Ok(_) => acks.map_err(Failure::from),
-        Err(error) => Err(Failure::of(context, &error)),
+    let admitted = match admitted {
+        Ok(turn) => acks.map(|acks| (turn, acks)).map_err(Failure::from),
+        Err(error) => Err(Failure::of(gate, &error)),
     };
     let call = client.call(request.timeout_ms);
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for topic in request.topic_data {
         let mut submissions = Vec::with_capacity(topic.partition_data.len());
-        let allowed = match acks.clone() {
-            Ok(acks) => {
-                let allowed = client.may(Permission::Write, &topic.name).await;
-                allowed.map(|()| acks).map_err(|error| Failure::of(context, &error))
-            }
+        let allowed = match admitted.clone() {
+            Ok((turn, acks)) => match client.caller.authorize(&topic.name).await {
+                Ok(topic) => Ok(Allowed { topic, turn, acks }),
+                Err(error) => Err(Failure::of(gate, &error)),
+            },
             Err(failure) => Err(failure),
         };
         for data in topic.partition_data {
@@ -168,14 +179,12 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
             let producer = kafka::producer_of(&records);
             let batch = producer.map(|producer| Numbered::new(&topic.name, partition, &producer));
             let result = match &allowed {
-                Ok(acks) => {
-                    submit_batch(client, &topic.name, partition, records, *acks, call).await
-                }
+                Ok(allowed) => submit_batch(client, allowed, partition, records, call).await,
                 Err(failure) => Err(failure.clone()),
             };
             submissions.push(Submission { partition, batch, result });
         }
-        topics.push((topic.name, submissions));
+        topics.push(SubmittedTopic { name: topic.name, allowed, batches: submissions });
     }
     Submissions {
         is_answered: request.acks != 0,
@@ -188,23 +197,21 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
 /// not wait until the batch is stored: the result has a method `outcome` for that.
 async fn submit_batch(
     client: &Client,
-    topic: &str,
+    Allowed { topic, turn, acks }: &Allowed,
     partition: i32,
     records: Bytes,
-    acks: Acks,
     call: RequestContext,
 ) -> Result<Box<Submitted>, Failure> {
-    let context = &client.server.context;
-    let failed = |error: Error| Failure::of(context, &error);
-    // The empty topic id means that only the name selects the topic.
-    let target = context.target(topic, "", partition_of(partition)).await.map_err(failed)?;
-    let times = RecordSettings::of(context, target.topic_id).times;
-    let converted = convert(context, topic, target, records, times).await.map_err(failed)?;
+    let gate = &client.server.gate;
+    let failed = |error: Error| Failure::of(gate, &error);
+    let target = topic.target(partition_of(partition)).await.map_err(failed)?;
+    let times = RecordSettings::of(&topic.state(), target.topic_id).times;
+    let converted = topic.convert(target, records, times).await.map_err(failed)?;
     // A compacted topic accepts only records with a key.
     if converted.lacks_keys() {
-        return Err(Failure::without_keys(context, converted.records.batch).await);
+        return Err(Failure::without_keys(gate, converted.records.batch).await);
     }
-    let submitted = submit_to_leader(context, &client.leaders, topic, converted, acks, call).await;
+    let submitted = topic.submit(*turn, &client.leaders, converted, *acks, call).await;
     submitted.map(Box::new).map_err(failed)
 }
 
@@ -219,16 +226,19 @@ impl Submissions {
         let mut node_endpoints = Vec::new();
         let mut responses = Vec::with_capacity(self.topics.len());
         let mut is_stored = true;
-        for (name, submissions) in self.topics {
+        for SubmittedTopic { name, allowed, batches: submissions } in self.topics {
+            let topic = allowed.as_ref().ok().map(|allowed| &allowed.topic);
             let mut partition_responses = Vec::with_capacity(submissions.len());
             for submission in submissions {
                 let partition = submission.partition;
                 let stored = submission.outcome(client, self.is_transactional).await;
                 is_stored &= stored.is_ok();
-                let context = &client.server.context;
-                let mut response = respond(context, &name, partition, stored, &mut node_endpoints);
-                if response.error_code == NONE {
-                    describe_log(context, &name, &mut response).await;
+                let gate = &client.server.gate;
+                let mut response = respond(gate, topic, partition, stored, &mut node_endpoints);
+                if response.error_code == NONE
+                    && let Some(topic) = topic
+                {
+                    describe_log(topic, &mut response).await;
                 }
                 partition_responses.push(response);
             }
@@ -241,21 +251,20 @@ impl Submissions {
             return Ok(None);
         }
         // The client sends nothing for this time, so its requests do not time out while they wait.
-        let throttle_time_ms = throttle_ms(client.throttle().write_delay());
+        let throttle_time_ms = throttle_ms(client.caller.connection_throttle().write_delay());
         Ok(Some(ProduceResponse { responses, throttle_time_ms, node_endpoints }))
     }
 }
 
 /// Adds the log start to the response for a stored batch, and its time if the topic has
 /// `LogAppendTime`.
-async fn describe_log(context: &Context, topic: &str, response: &mut PartitionProduceResponse) {
-    let Ok(target) = context.find_target(topic, "", partition_of(response.index)) else { return };
-    if let Some(replica) = context.node().replica(target.log) {
-        response.log_start_offset = replica.log_start() as i64;
+async fn describe_log(topic: &Authorized<to::Write>, response: &mut PartitionProduceResponse) {
+    let Ok(target) = topic.find_target(partition_of(response.index)) else { return };
+    if let Some((log_start, _)) = topic.local_status(target) {
+        response.log_start_offset = log_start as i64;
     }
-    if RecordSettings::of(context, target.topic_id).times == kafka::Times::OfLog {
-        let stored =
-            retry::append_time_ms(context, target.log, response.base_offset.unsigned_abs()).await;
+    if RecordSettings::of(&topic.state(), target.topic_id).times == kafka::Times::OfLog {
+        let stored = topic.append_time_ms(target.log, response.base_offset.unsigned_abs()).await;
         // Without the batch, the time of this node is an approximation.
         response.log_append_time_ms = stored.unwrap_or_else(now_ms);
     }
@@ -264,8 +273,8 @@ async fn describe_log(context: &Context, topic: &str, response: &mut PartitionPr
 /// Returns the response for a batch. Adds the address of the leader to `endpoints` if the client
 /// has asked another node.
 fn respond(
-    context: &Context,
-    topic: &str,
+    gate: &Gate,
+    topic: Option<&Authorized<to::Write>>,
     index: i32,
     stored: Result<i64, Failure>,
     endpoints: &mut Vec<NodeEndpoint>,
@@ -277,8 +286,9 @@ fn respond(
     };
     let mut current = None;
     if code == NOT_LEADER_OR_FOLLOWER
-        && let Ok(target) = context.find_target(topic, "", partition_of(index))
-        && let Some((leader, endpoint)) = current_leader(context, target.log)
+        && let Some(topic) = topic
+        && let Ok(target) = topic.find_target(partition_of(index))
+        && let Some((leader, endpoint)) = current_leader(gate, target.log)
     {
         current = Some(leader);
         if !endpoints.contains(&endpoint) {
@@ -297,17 +307,17 @@ fn respond(
     }
 }
 
-/// Serves an InitProducerId request. Without a transactional id, it needs no permission: a producer
-/// that gets no id stops, even if its user may write a moment later.
+/// Serves an InitProducerId request.
 pub(super) async fn init_producer(
     client: Client,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     if let Some(id) = request.transactional_id.clone() {
         return transactions::init(&client, id, request).await;
     }
-    let created = context.producer_id().await.map_err(|error| error::group_code(context, &error));
+    let created =
+        client.caller.producer_id().await.map_err(|error| error::group_code(gate, &error));
     let error_code = created.err().unwrap_or(NONE);
     let producer_id = created.map_or(-1, |id| id as i64);
     InitProducerIdResponse { error_code, producer_id, ..InitProducerIdResponse::default() }

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use quipu_api::cluster;
+use quipu_api::gate::{Authorized, to};
 use quipu_api::peer::RequestContext;
 use quipu_api::tasks::join_limited;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Partition;
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{ErrorReason, MovePartitionRequest, TransferLeadershipRequest};
 use quipu_protocol::types::{LogId, ReplicaId};
 
@@ -37,9 +36,9 @@ pub(super) async fn elect_leaders(
     client: Client,
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
-    let context = &client.server.context;
-    // `Admin` applies to the whole cluster, so there is no name of a topic or group to check.
-    let allowed = client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error));
+    let gate = &client.server.gate;
+    let allowed =
+        client.caller.authorize::<to::Administer>("").await.map_err(|error| client.refusal(&error));
     if allowed.is_err() && request.topics.is_none() {
         return ElectLeadersResponse {
             error_code: CLUSTER_AUTHORIZATION_FAILED,
@@ -48,7 +47,7 @@ pub(super) async fn elect_leaders(
     }
     // The partitions and their preferred leaders are looked up in the metadata of this node, which
     // may lack a change that the client has just made through another node.
-    context.try_catch_up().await;
+    gate.try_catch_up().await;
     let are_named = request.topics.is_some();
     let mut wanted = Vec::new();
     match request.topics {
@@ -60,7 +59,7 @@ pub(super) async fn elect_leaders(
             }
         }
         None => {
-            for topic in context.node().state().topics() {
+            for topic in client.caller.view().topics() {
                 wanted.extend(
                     (0..topic.partitions.len() as i32).map(|index| (topic.name.clone(), index)),
                 );
@@ -70,7 +69,7 @@ pub(super) async fn elect_leaders(
     let call = call(request.timeout_ms);
     let elect_one = async |(topic, index): (String, i32)| {
         let result = match &allowed {
-            Ok(()) => elect(&client, &topic, index, request.election_type, call).await,
+            Ok(admin) => elect(&client, admin, &topic, index, request.election_type, call).await,
             Err(refusal) => Err(refusal.clone()),
         };
         (topic, result_of(index, &result))
@@ -90,15 +89,16 @@ pub(super) async fn elect_leaders(
 /// `kind` is the type of the election. An unclean election is always refused.
 async fn elect(
     client: &Client,
+    admin: &Authorized<to::Administer>,
     topic: &str,
     index: i32,
     kind: i8,
     call: RequestContext,
 ) -> Result<(), Refusal> {
-    let context = &client.server.context;
-    let state = context.node().state();
+    let gate = &client.server.gate;
+    let state = admin.state();
     let (log, partition) = find(&state, topic, index)?;
-    let leader = context.node().live_leader_of(log).map(|leader| leader.node);
+    let leader = gate.topology().live_leader_of(log).map(|leader| leader.node);
     // As in Kafka, the first replica is the preferred leader. While the partition moves, that is
     // the first of its new replicas.
     let preferred = ReplicaId(partition.desired_replicas()[0]).node();
@@ -112,7 +112,7 @@ async fn elect(
         PREFERRED if leader == Some(preferred) => {
             return Err(Refusal::new(ELECTION_NOT_NEEDED, "the preferred node leads"));
         }
-        PREFERRED if !is_live(context, preferred) => {
+        PREFERRED if !is_live(gate, preferred) => {
             return Err(Refusal::new(
                 PREFERRED_LEADER_NOT_AVAILABLE,
                 format!("node {preferred} does not answer"),
@@ -126,7 +126,7 @@ async fn elect(
         partition: partition_of(index),
         target_node_id: preferred.0,
     };
-    let moved = client.change(request, |request| cluster::transfer(context, request, call)).await;
+    let moved = client.caller.call(request, call).await;
     moved
         .map(drop)
         .map_err(|error| Refusal { code: PREFERRED_LEADER_NOT_AVAILABLE, ..client.refusal(&error) })
@@ -138,18 +138,16 @@ pub(super) async fn move_partitions(
     client: Client,
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
-    // `Admin` applies to the whole cluster, so there is no name of a topic or group to check.
-    let allowed = client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error));
+    let allowed =
+        client.caller.authorize::<to::Administer>("").await.map_err(|error| client.refusal(&error));
     let (error_code, error_message) = Refusal::fields(&allowed);
     let mut response =
         AlterPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
-    if allowed.is_err() {
-        return response;
-    }
+    let Ok(admin) = allowed else { return response };
     // `move_partition` looks in the metadata of this node, which may lack a topic or a move that
     // the client has just created through another node. A failure to catch up is harmless, because
     // `cluster::move_partition` needs the newest metadata before it changes anything.
-    client.server.context.try_catch_up().await;
+    client.server.gate.try_catch_up().await;
     // The moves are recorded one after the other. Each only waits for the metadata, and not for the
     // copying of records. If the request names a partition twice, the later entry sees the earlier
     // move.
@@ -157,7 +155,8 @@ pub(super) async fn move_partitions(
         let mut partitions = Vec::new();
         for wanted in topic.partitions {
             let moved =
-                move_partition(&client, &topic.name, &wanted, call(request.timeout_ms)).await;
+                move_partition(&client, &admin, &topic.name, &wanted, call(request.timeout_ms))
+                    .await;
             partitions.push(result_of(wanted.partition_index, &moved));
         }
         response.topics.push(TopicResults { name: topic.name, partitions });
@@ -169,12 +168,12 @@ pub(super) async fn move_partitions(
 /// current move.
 async fn move_partition(
     client: &Client,
+    admin: &Authorized<to::Administer>,
     topic: &str,
     wanted: &ReassignablePartition,
     call: RequestContext,
 ) -> Result<(), Refusal> {
-    let context = &client.server.context;
-    let state = context.node().state();
+    let state = admin.state();
     let (_, partition) = find(&state, topic, wanted.partition_index)?;
     let replicas = match &wanted.replicas {
         Some(broker_ids) => placement_of(broker_ids).nodes,
@@ -189,8 +188,7 @@ async fn move_partition(
         partition: partition_of(wanted.partition_index),
         replicas,
     };
-    let moved =
-        client.change(request, |request| cluster::move_partition(context, request, call)).await;
+    let moved = client.caller.call(request, call).await;
     moved.map(drop).map_err(|error| match error.reason() {
         Some(ErrorReason::UnknownNode | ErrorReason::InvalidField) => {
             Refusal { code: INVALID_REPLICA_ASSIGNMENT, ..client.refusal(&error) }

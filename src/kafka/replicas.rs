@@ -4,11 +4,10 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use quipu_api::{Error, Route};
+use quipu_api::Error;
 use quipu_engine::cluster::command::Partition;
 use quipu_engine::partition::ProducerSummary;
 use quipu_engine::raft::{ReplicaStats, Role};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::types::ReplicaId;
 
 use super::client::Client;
@@ -57,7 +56,7 @@ pub(super) async fn describe_producers(
                 })
             };
             let found = found.unwrap_or_else(|error| PartitionProducers {
-                error_code: error::code(&client.server.context, &error),
+                error_code: error::code(&client.server.gate, &error),
                 error_message: Some(error.to_string()),
                 ..PartitionProducers::default()
             });
@@ -77,23 +76,11 @@ async fn producers_of(
     index: i32,
     head: Head,
 ) -> Result<PartitionProducers, Error> {
-    let context = &client.server.context;
-    // Kafka requires the permission to read. Here, the permission to write is enough as well,
-    // because Flink asks with the login of its producer.
-    if !client.has(Permission::Write, topic) {
-        client.may(Permission::Read, topic).await?;
-    }
-    // The empty topic id means that only the name selects the topic.
-    let log = context.target(topic, "", partition_of(index)).await?.log;
-    match context.route(log, None) {
-        Route::Local(handle) => {
-            // A tool aborts the transactions that it finds, so a former leader must not answer.
-            handle.read_index().await?;
-            let active_producers =
-                handle.producers().await?.into_iter().map(shown_producer).collect();
-            Ok(PartitionProducers { active_producers, ..PartitionProducers::default() })
-        }
-        Route::Remote(leader) if client.is_anywhere() => {
+    let gate = &client.server.gate;
+    let allowed = client.caller.authorize_producers(topic).await?;
+    let log = allowed.target(partition_of(index)).await?.log;
+    match gate.topology().remote_leader(log) {
+        Some(leader) if client.is_anywhere() => {
             let topics =
                 vec![NamedPartitions { name: topic.to_owned(), partition_indexes: vec![index] }];
             let request = DescribeProducersRequest { topics };
@@ -104,7 +91,11 @@ async fn producers_of(
                 .and_then(|mut found| found.topics.pop()?.partitions.pop())
                 .ok_or(Error::NoLeader)
         }
-        Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
+        _ => {
+            let active_producers =
+                allowed.producers(log).await?.into_iter().map(shown_producer).collect();
+            Ok(PartitionProducers { active_producers, ..PartitionProducers::default() })
+        }
     }
 }
 
@@ -124,22 +115,18 @@ pub(super) async fn list_moves(
     client: Client,
     request: ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
-    let context = &client.server.context;
-    context.try_catch_up().await;
-    let view = client.view();
+    let gate = &client.server.gate;
+    gate.try_catch_up().await;
+    let view = client.caller.view();
     let wanted: Option<HashSet<(&str, i32)>> = request.topics.as_ref().map(|topics| {
         topics
             .iter()
             .flat_map(|topic| topic.partition_indexes.iter().map(|index| (&*topic.name, *index)))
             .collect()
     });
-    let state = context.node().state();
+
     let mut topics = Vec::new();
-    for topic in state.topics() {
-        if !view.has_topic(&topic.name) {
-            // The client may not see this topic.
-            continue;
-        }
+    for topic in view.topics() {
         let mut partitions = Vec::new();
         for (partition, index) in topic.partitions.iter().zip(0..) {
             let is_moving = !partition.target_replicas.is_empty();
@@ -183,7 +170,7 @@ pub(super) async fn describe_quorum(
     if !request.topics.iter().any(|topic| topic.topic_name == METADATA_TOPIC) {
         return failed(UNKNOWN_TOPIC_OR_PARTITION);
     }
-    let node = client.server.context.node();
+    let node = client.server.gate.topology();
     match (node.inspect_metadata().await, node.metadata_leader()) {
         (Some(replica), _) if replica.role == Role::Leader => {
             let topic = QuorumTopic {

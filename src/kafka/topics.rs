@@ -26,7 +26,7 @@ const AT_ONCE_MAX: usize = 100;
 
 /// Serves a CreateTopics request.
 pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let call = call(request.timeout_ms);
     let validate_only = request.validate_only;
     let mut topics = request.topics;
@@ -45,7 +45,7 @@ pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> Crea
             Ok(created) => CreatableTopicResult { name, ..created },
             Err(error) => CreatableTopicResult {
                 name,
-                error_code: error::code(context, &error),
+                error_code: error::code(gate, &error),
                 error_message: Some(error.to_string()),
                 ..CreatableTopicResult::default()
             },
@@ -64,7 +64,7 @@ async fn create_one(
     validate_only: bool,
     call: RequestContext,
 ) -> Result<CreatableTopicResult, Error> {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let mut create = CreateTopicRequest {
         name: topic.name,
         partition_count: count_of(topic::PARTITIONS, topic.num_partitions)?,
@@ -98,19 +98,18 @@ async fn create_one(
     let chosen =
         assignments.iter().map(|assignment| placement_of(&assignment.broker_ids)).collect();
     let partitions = if create.partition_count == 0 {
-        context.limits().topic_partitions
+        gate.limits().topic_partitions
     } else {
         create.partition_count
     };
     let replicas = create.replication_factor;
-    let created =
-        client.change(create, |create| topic::create_on(context, create, chosen, call)).await?;
-
-    let state = context.node().state();
+    let allowed = client.caller.authorize_call(&create).await?;
+    let created = client.caller.create_topic(create, chosen, call).await?;
+    let state = allowed.state();
     // With `validate_only`, no topic exists, so the response has no configuration.
     let topic_id = Uuid::try_parse(&created.topic.unwrap_or_default().id).unwrap_or_default();
     let configs =
-        state.topic(topic_id.into()).map(|topic| of_topic(topic, &context.limits().topic_defaults));
+        state.topic(topic_id.into()).map(|topic| of_topic(topic, &gate.limits().topic_defaults));
     let configs = configs.into_iter().flatten().map(|config| CreatableTopicConfigs {
         name: config.name,
         value: config.value,
@@ -120,7 +119,7 @@ async fn create_one(
     Ok(CreatableTopicResult {
         topic_id,
         num_partitions: partitions as i32,
-        replication_factor: topic::replicas_of(replicas, &state)? as i16,
+        replication_factor: gate.topology().replicas_of(replicas)? as i16,
         configs: Some(configs.collect()),
         ..CreatableTopicResult::default()
     })
@@ -145,7 +144,7 @@ pub(super) async fn add_partitions(
     client: Client,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     // The node needs the ends of the existing partitions, which other nodes lead.
     let call = RequestContext { may_forward: true, ..call(request.timeout_ms) };
     let validate_only = request.validate_only;
@@ -156,7 +155,7 @@ pub(super) async fn add_partitions(
             result.error_code = match error {
                 // The usual code is NOT_LEADER_OR_FOLLOWER, at which clients would try again.
                 Error::TopicMoved { .. } => error::INVALID_REQUEST,
-                _ => error::code(context, &error),
+                _ => error::code(gate, &error),
             };
             result.error_message = Some(error.to_string());
         }
@@ -184,21 +183,12 @@ async fn add_to_topic(
     let partition_count =
         u32::try_from(topic.count).map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
     let add = AddPartitionsRequest { name: topic.name, partition_count };
-    let context = &client.server.context;
-    if validate_only {
-        client.check(&add).await?;
-        topic::place_partitions(context, &add, chosen).await.map(drop)
-    } else {
-        client
-            .change(add, |add| topic::add_partitions_on(context, add, chosen, call))
-            .await
-            .map(drop)
-    }
+    client.caller.add_partitions(add, chosen, validate_only, call).await
 }
 
 /// Serves a DeleteTopics request.
 pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let call = call(request.timeout_ms);
     let named = request
         .topic_names
@@ -206,18 +196,18 @@ pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> Dele
         .map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::nil() });
     let mut responses = Vec::new();
     for DeleteTopicState { name, topic_id } in named.chain(request.topics) {
-        let deleted = match find_name(context, name.clone().unwrap_or_default(), topic_id).await {
+        let deleted = match find_name(&client, name.clone().unwrap_or_default(), topic_id).await {
             Ok(name) => {
                 // The id protects a new topic that gets the same name in the meantime.
                 let id = if topic_id.is_nil() { String::new() } else { topic_id.to_string() };
                 let delete = DeleteTopicRequest { name, id };
-                client.change(delete, |delete| topic::delete(context, delete, call)).await
+                client.caller.call(delete, call).await
             }
             Err(error) => Err(error),
         };
         let mut response = DeletableTopicResult { name, topic_id, ..Default::default() };
         if let Err(error) = deleted {
-            response.error_code = error::code(context, &error);
+            response.error_code = error::code(gate, &error);
             response.error_message = Some(error.to_string());
         }
         responses.push(response);

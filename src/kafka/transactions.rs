@@ -21,20 +21,13 @@
 //! these differ between requests.
 
 use futures_util::future::join;
-use quipu_api::commands::{execute, execute_in_generation};
 use quipu_api::counters::add;
-use quipu_api::transaction::coordinator::{
-    coordinate, coordinator_of, deliver, deliver_soon, own_call,
-};
-use quipu_api::transaction::list::{partitions_of, unfinished};
+use quipu_api::gate::{Authorized, Enlisted, to};
 use quipu_api::{Error, Freshness};
-use quipu_engine::partition::{
-    Command, Finish, HoldOffset, Join, ProducerEpoch, Sender, Start, Step,
-};
-use quipu_protocol::proto::access::Permission;
+use quipu_engine::partition::ProducerEpoch;
 use quipu_protocol::proto::internal::{Coordinated, TransactionRef, TransactionalId};
 use quipu_protocol::proto::v1::{ErrorReason, TopicPartitions};
-use quipu_protocol::types::{Id, LogId, now_ms};
+use quipu_protocol::types::{Id, now_ms};
 
 use super::client::Client;
 use super::error::{
@@ -74,7 +67,11 @@ impl Client {
     ///
     /// # Errors
     /// An error code.
-    async fn admit_transaction(&self, id: &str, api: Api) -> Result<Request, i16> {
+    async fn admit_transaction(
+        &self,
+        id: &str,
+        api: Api,
+    ) -> Result<(Authorized<to::Transact>, Request), i16> {
         if id.is_empty() || id.len() > ID_BYTES_MAX {
             return Err(INVALID_REQUEST);
         }
@@ -82,20 +79,16 @@ impl Client {
             // The prefix is reserved.
             return Err(INVALID_REQUEST);
         }
-        let allowed = self.may(Permission::TransactionalId, id).await;
-        allowed.map_err(|error| self.transaction_code(&error))?;
-        let term = self.server.context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
-        let sender = (self.user_name(), id.to_owned());
-        Ok(Request { sender, api, connection: self.connection, term })
-    }
-
-    fn sender(&self, id: &str) -> Option<Sender> {
-        Some(Sender { id: id.to_owned(), user: self.user_name() })
+        let allowed = self.caller.authorize(id).await;
+        let allowed = allowed.map_err(|error| self.transaction_code(&error))?;
+        let term = self.server.gate.topology().metadata_term().ok_or(NOT_COORDINATOR)?;
+        let sender = (self.caller.user_name().to_owned(), id.to_owned());
+        Ok((allowed, Request { sender, api, connection: self.connection, term }))
     }
 
     /// Returns the code for an error of a coordinator.
     fn transaction_code(&self, error: &Error) -> i16 {
-        let code = error::group_code(&self.server.context, error);
+        let code = error::group_code(&self.server.gate, error);
         match error.reason() {
             Some(ErrorReason::ProducerFenced) => self.fenced_code(),
             // The transaction took too long. The client aborts it, and continues.
@@ -129,26 +122,26 @@ impl Client {
     /// An error code.
     async fn join(
         &self,
+        allowed: &Authorized<to::Transact>,
         request: &Request,
         producer: ProducerEpoch,
         log_ids: Vec<Id>,
     ) -> Result<TransactionRef, i16> {
-        let (_, id) = &request.sender;
         let must_be_open = request.api == Api::TxnOffsetCommit;
-        let context = &self.server.context;
-        let coordinator = coordinator_of(context, id, own_call())
-            .await
-            .map_err(|error| self.transaction_code(&error))?;
-        let join = Join { producer, log_ids, must_be_open, sender: self.sender(id) };
+
+        let coordinator =
+            allowed.coordinator().await.map_err(|error| self.transaction_code(&error))?;
+
         for _ in 0..ATTEMPTS {
-            let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call())
+            let joined = coordinator
+                .join(producer, log_ids.clone(), must_be_open)
                 .await
                 .map_err(|error| self.transaction_code(&error))?;
             let number = joined.number;
             if number == 0 {
                 // No transaction begins before all partitions know the outcome of the last one.
                 let ended = joined.ended.unwrap_or_default();
-                deliver(context, coordinator, ended, own_call()).await;
+                coordinator.deliver(ended).await;
                 continue;
             }
             if !self.server.bindings.admit(request, number) {
@@ -156,7 +149,7 @@ impl Client {
                 return Err(REPEAT);
             }
             let ProducerEpoch { producer_id, producer_epoch } = producer;
-            let coordinator_id = Some(coordinator.into());
+            let coordinator_id = Some(coordinator.log().into());
             return Ok(TransactionRef { producer_id, producer_epoch, number, coordinator_id });
         }
         Err(CONCURRENT_TRANSACTIONS)
@@ -196,7 +189,7 @@ async fn start(
     id: String,
     request: &InitProducerIdRequest,
 ) -> Result<Coordinated, i16> {
-    let admitted = client.admit_transaction(&id, Api::InitProducerId).await?;
+    let (allowed, admitted) = client.admit_transaction(&id, Api::InitProducerId).await?;
     let timeout_ms = u64::try_from(request.transaction_timeout_ms).unwrap_or(0);
     if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
         return Err(INVALID_TRANSACTION_TIMEOUT);
@@ -205,23 +198,19 @@ async fn start(
         -1 => None,
         producer => Some(producer_of(producer, request.producer_epoch)?),
     };
-    let context = &client.server.context;
-    let coordinator = coordinator_of(context, &id, own_call())
-        .await
-        .map_err(|error| client.transaction_code(&error))?;
+    let coordinator =
+        allowed.coordinator().await.map_err(|error| client.transaction_code(&error))?;
     if !client.server.bindings.admit_start(&admitted) {
         // The request can be a late one, which would fence the running producer.
         return Err(REPEAT);
     }
-    let user = client.user_name();
-    let start =
-        Start { id: id.clone(), user, known, timeout_ms, is_abort: false, is_permitted: true };
-    let started = coordinate(context, coordinator, Step::Start(start), own_call())
+    let started = coordinator
+        .start(known, timeout_ms)
         .await
         .map_err(|error| client.transaction_code(&error))?;
     let ended = started.ended.clone().unwrap_or_default();
     client.server.bindings.note_end(&admitted, ended.number, false);
-    deliver_soon(context, coordinator, ended).await;
+    coordinator.deliver_soon(ended).await;
     Ok(started)
 }
 
@@ -233,20 +222,23 @@ pub(super) async fn add_partitions(
     let mut logs = Vec::new();
     let mut codes = Vec::new();
     for topic in &request.topics {
-        let allowed = client.may(Permission::Write, &topic.name).await;
-        let context = &client.server.context;
-        let allowed = allowed.map_err(|error| error::code(context, &error));
+        let allowed = client.caller.authorize::<to::Write>(&topic.name).await;
+        let gate = &client.server.gate;
+        let allowed = allowed.map_err(|error| error::code(gate, &error));
         for partition in &topic.partitions {
-            if let Err(code) = allowed {
-                codes.push(code);
-                continue;
-            }
-            match context.target(&topic.name, "", partition_of(*partition)).await {
-                Ok(target) => {
-                    codes.push(NONE);
-                    logs.push(target.log);
+            let topic = match &allowed {
+                Ok(topic) => topic,
+                Err(code) => {
+                    codes.push(*code);
+                    continue;
                 }
-                Err(error) => codes.push(error::group_code(context, &error)),
+            };
+            match topic.enlist(partition_of(*partition)).await {
+                Ok(enlisted) => {
+                    codes.push(NONE);
+                    logs.push(enlisted);
+                }
+                Err(error) => codes.push(error::group_code(gate, &error)),
             }
         }
     }
@@ -279,24 +271,17 @@ pub(super) async fn add_partitions(
 async fn begin(
     client: &Client,
     request: &AddPartitionsToTxnRequest,
-    logs: Vec<LogId>,
+    logs: Vec<Enlisted>,
 ) -> Result<(), i16> {
     let id = &request.transactional_id;
-    let admitted = client.admit_transaction(id, Api::AddPartitionsToTxn).await?;
+    let (allowed, admitted) = client.admit_transaction(id, Api::AddPartitionsToTxn).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
-    let log_ids = logs.iter().map(|log| (*log).into()).collect();
-    let transaction = client.join(&admitted, producer, log_ids).await?;
-    let begin = logs.into_iter().map(|log| (log, Command::BeginTransaction(transaction)));
-    let begun = execute(&client.server.context, begin.collect(), own_call()).await;
-    for begun in begun {
-        if let Err(error) = begun {
-            return Err(match client.transaction_code(&error) {
-                COORDINATOR_LOAD_IN_PROGRESS => CONCURRENT_TRANSACTIONS,
-                code => code,
-            });
-        }
-    }
-    Ok(())
+    let log_ids = logs.iter().map(|partition| partition.log().into()).collect();
+    let transaction = client.join(&allowed, &admitted, producer, log_ids).await?;
+    allowed.begin(transaction, &logs).await.map_err(|error| match client.transaction_code(&error) {
+        COORDINATOR_LOAD_IN_PROGRESS => CONCURRENT_TRANSACTIONS,
+        code => code,
+    })
 }
 
 /// Serves an AddOffsetsToTxn request. The partitions of the offsets follow with TxnOffsetCommit.
@@ -305,12 +290,12 @@ pub(super) async fn add_offsets(
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let added = async {
-        let allowed = client.may(Permission::Group, &request.group_id).await;
-        allowed.map_err(|error| error::code(&client.server.context, &error))?;
-        let admitted =
+        let allowed = client.caller.authorize::<to::UseGroup>(&request.group_id).await;
+        allowed.map_err(|error| error::code(&client.server.gate, &error))?;
+        let (allowed, admitted) =
             client.admit_transaction(&request.transactional_id, Api::AddOffsetsToTxn).await?;
         let producer = producer_of(request.producer_id, request.producer_epoch)?;
-        client.join(&admitted, producer, Vec::new()).await
+        client.join(&allowed, &admitted, producer, Vec::new()).await
     };
     let error_code = added.await.err().unwrap_or(NONE);
     AddOffsetsToTxnResponse { error_code, throttle_time_ms: 0 }
@@ -352,29 +337,26 @@ fn offset_code(code: i16) -> i16 {
 
 /// Holds the offsets of a request in their partitions. Returns an error code for each of them.
 async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i16>, i16> {
-    let admitted =
+    let (allowed, admitted) =
         client.admit_transaction(&request.transactional_id, Api::TxnOffsetCommit).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
-    let (group, commits) = offsets_to_hold(client, request).await?;
+    let (consumer, group, commits) = offsets_to_hold(client, request).await?;
     let log_ids = commits.iter().flatten().map(|(log, _)| (*log).into()).collect();
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     // DURABILITY: the binding of the connection counts only if no other node has been the
     // coordinator in the meantime.
-    let (joined, confirmed) =
-        join(client.join(&admitted, producer, log_ids), context.state(Freshness::Linearizable))
-            .await;
+    let (joined, confirmed) = join(
+        client.join(&allowed, &admitted, producer, log_ids),
+        gate.catch_up(Freshness::Linearizable),
+    )
+    .await;
     let transaction = joined?;
-    if confirmed.is_err() || context.node().metadata_term() != Some(admitted.term) {
+    if confirmed.is_err() || gate.topology().metadata_term() != Some(admitted.term) {
         return Err(NOT_COORDINATOR);
     }
-    let mut commands = Vec::new();
-    for (log, commit) in commits.iter().flatten() {
-        let commit = commit.clone();
-        let hold = HoldOffset { transaction, commit, creates_group: true, may_rewind: true };
-        commands.push((*log, Command::HoldOffset(hold)));
-    }
+    let valid = commits.iter().flatten().cloned().collect();
     // Only the valid offsets have a result, in the order of the request.
-    let mut results = execute_in_generation(context, group, commands, own_call()).await.into_iter();
+    let mut results = consumer.hold(group, transaction, valid).await.into_iter();
     let mut codes = Vec::with_capacity(commits.len());
     for commit in commits {
         if let Err(code) = commit {
@@ -387,7 +369,7 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
             Some(Err(error)) if error.reason() == Some(ErrorReason::OffsetRegressed) => {
                 ILLEGAL_GENERATION
             }
-            Some(Err(error)) => error::group_code(context, &error),
+            Some(Err(error)) => error::group_code(gate, &error),
             None => COORDINATOR_LOAD_IN_PROGRESS,
         });
     }
@@ -409,16 +391,13 @@ pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnRespons
 async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
     let is_committed = *is_committed;
-    let admitted = client.admit_transaction(id, Api::EndTxn).await?;
+    let (allowed, admitted) = client.admit_transaction(id, Api::EndTxn).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
-    let context = &client.server.context;
-    let coordinator = coordinator_of(context, id, own_call())
-        .await
-        .map_err(|error| client.transaction_code(&error))?;
+    let gate = &client.server.gate;
+    let coordinator =
+        allowed.coordinator().await.map_err(|error| client.transaction_code(&error))?;
     let finish = async |number| {
-        let sender = client.sender(id);
-        let finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
-        let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
+        let finished = coordinator.finish(producer, number, is_committed).await;
         finished.map_err(|error| match client.transaction_code(&error) {
             // The client wants to abort a committed transaction. At UNKNOWN_PRODUCER_ID, it would
             // try that again and again.
@@ -445,14 +424,14 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     }
     let finished = finished?;
     bindings.note_end(&admitted, number, is_committed);
-    let counters = context.counters();
+    let counters = gate.counters();
     let counter = if is_committed {
         &counters.transactions_committed
     } else {
         &counters.transactions_aborted
     };
     add(counter, 1);
-    deliver_soon(context, coordinator, finished.ended.unwrap_or_default()).await;
+    coordinator.deliver_soon(finished.ended.unwrap_or_default()).await;
     Ok(())
 }
 
@@ -471,24 +450,20 @@ pub(super) async fn list(
     client: Client,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    let context = &client.server.context;
-    let found = match unfinished(context, own_call()).await {
+    let gate = &client.server.gate;
+    let found = match client.caller.list_transactions().await {
         Ok(found) => found,
         Err(error) => {
-            let error_code = error::group_code(context, &error);
+            let error_code = error::group_code(gate, &error);
             return ListTransactionsResponse { error_code, ..Default::default() };
         }
     };
     let now_ms = now_ms();
-    let view = client.view();
+
     let states = &request.state_filters;
     let producers = &request.producer_id_filters;
     let mut transaction_states = Vec::new();
     for id in found {
-        if !view.has_user(&id.user) {
-            // The client may not see the transactions of this user.
-            continue;
-        }
         // An empty filter selects all transactions.
         let transaction_state = state_of(&id);
         if !states.is_empty() && !states.contains(&transaction_state) {
@@ -517,29 +492,28 @@ pub(super) async fn describe(
 ) -> DescribeTransactionsResponse {
     // Each repetition would add all partitions of the transaction to the response.
     remove_repeated(&mut request.transactional_ids, String::clone);
-    let context = &client.server.context;
-    let found =
-        unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
-    let sees_all = client.view().is_complete();
+    let gate = &client.server.gate;
+    let found = client
+        .caller
+        .describe_transactions()
+        .await
+        .map_err(|error| error::group_code(gate, &error));
+    let may_describe = client.caller.may_describe_transaction();
     let mut transaction_states = Vec::with_capacity(request.transactional_ids.len());
     for transactional_id in request.transactional_ids {
-        // For `has`, an empty name stands for any id, so it proves no permission.
-        let may_describe = sees_all
-            || (!transactional_id.is_empty()
-                && client.has(Permission::TransactionalId, &transactional_id));
-        let id = if may_describe {
+        let id = if may_describe(&transactional_id) {
             match &found {
                 Ok(found) => found
                     .iter()
-                    .find(|id| id.name == transactional_id)
+                    .find(|(id, _)| id.name == transactional_id)
                     .ok_or(TRANSACTIONAL_ID_NOT_FOUND),
                 Err(error_code) => Err(*error_code),
             }
         } else {
             Err(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         };
-        let id = match id {
-            Ok(id) => id,
+        let (id, partitions) = match id {
+            Ok(found) => found,
             Err(error_code) => {
                 transaction_states.push(DescribedTransaction {
                     error_code,
@@ -549,11 +523,10 @@ pub(super) async fn describe(
                 continue;
             }
         };
-        let topics =
-            partitions_of(context, id).into_iter().map(|TopicPartitions { topic, partitions }| {
-                let partitions = partitions.into_iter().map(|partition| partition as i32).collect();
-                DescribedTransactionTopic { topic, partitions }
-            });
+        let topics = partitions.iter().cloned().map(|TopicPartitions { topic, partitions }| {
+            let partitions = partitions.into_iter().map(|partition| partition as i32).collect();
+            DescribedTransactionTopic { topic, partitions }
+        });
         transaction_states.push(DescribedTransaction {
             error_code: NONE,
             transactional_id,

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quipu_api::Freshness;
 use quipu_api::access::user::changed_quota;
 use quipu_engine::cluster::command::{User, UserToken};
 use quipu_protocol::proto::v1::{AlterUserRequest, NewToken, Quota};
@@ -54,20 +53,16 @@ pub(super) async fn describe_quotas(
     client: Client,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
-    let context = &client.server.context;
-    context.try_catch_up().await;
-    let view = client.view();
+    let gate = &client.server.gate;
+    gate.try_catch_up().await;
+    let view = client.caller.view();
     let mut entries = Vec::new();
     if request.strict && request.components.is_empty() {
         // A strict filter excludes the kinds of entities that it does not name, so also users.
         return DescribeClientQuotasResponse { entries: Some(entries), ..Default::default() };
     }
-    let state = context.node().state();
-    for user in state.users() {
-        if !view.has_user(&user.name) {
-            // The client may not see the quota of this user.
-            continue;
-        }
+
+    for user in view.users() {
         if !request.components.iter().all(|filter| selects(filter, user)) {
             continue;
         }
@@ -108,27 +103,24 @@ pub(super) async fn describe_scram(
     client: Client,
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
-    let context = &client.server.context;
-    context.try_catch_up().await;
-    let state = context.node().state();
-    let view = client.view();
+    let gate = &client.server.gate;
+    gate.try_catch_up().await;
+
+    let view = client.caller.view();
     let mut names: Vec<_> = request.users.into_iter().flatten().map(|user| user.name).collect();
     remove_repeated(&mut names, String::clone);
     if names.is_empty() {
         // A request without names asks for all users with credentials.
-        for user in state.users() {
-            if view.has_user(&user.name) && !credentials_of(user).is_empty() {
+        for user in view.users() {
+            if !credentials_of(user).is_empty() {
                 names.push(user.name.clone());
             }
         }
     }
     let mut results = Vec::with_capacity(names.len());
     for user in names {
-        let credential_infos = match state.user(&user) {
-            Some(known) if view.has_user(&known.name) => credentials_of(known),
-            // A user that the client may not see looks like a user that does not exist.
-            _ => Vec::new(),
-        };
+        // A user that the client may not see looks like a user that does not exist.
+        let credential_infos = view.user(&user).map(credentials_of).unwrap_or_default();
         results.push(if credential_infos.is_empty() {
             ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() }
         } else {
@@ -173,7 +165,7 @@ async fn alter_quota(
     changes: &QuotaChanges,
     validate_only: bool,
 ) -> Result<(), Refusal> {
-    check_admin(client).await?;
+    let admin = check_admin(client).await?;
     let name = match &changes.entity[..] {
         [QuotaEntity { entity_type, entity_name: Some(name) }] if entity_type == USER => {
             name.clone()
@@ -218,7 +210,7 @@ async fn alter_quota(
         Ok(())
     };
     // `change` makes the change. The request is what the audit log shows.
-    edit_user(client, AlterUserRequest { name, quota, ..Default::default() }, change).await
+    edit_user(client, &admin, AlterUserRequest { name, quota, ..Default::default() }, change).await
 }
 
 /// Serves an AlterUserScramCredentials request. All changes of one user succeed or fail together.
@@ -249,13 +241,8 @@ async fn alter_passwords(
     deleted: &[i8],
     set: &[&ScramUpsertion],
 ) -> Result<(), Refusal> {
-    check_admin(client).await?;
-    let state = client
-        .server
-        .context
-        .state(Freshness::Linearizable)
-        .await
-        .map_err(|error| client.refusal(&error))?;
+    let admin = check_admin(client).await?;
+    let state = admin.newest_state().await.map_err(|error| client.refusal(&error))?;
     let mut logged = AlterUserRequest { name: name.to_owned(), ..Default::default() };
     let mut changes = Vec::new();
     for mechanism in deleted {
@@ -286,7 +273,7 @@ async fn alter_passwords(
         }
         Ok(())
     };
-    edit_user(client, logged, change).await
+    edit_user(client, &admin, logged, change).await
 }
 
 fn scram_of(mechanism: i8) -> Result<Scram, Refusal> {

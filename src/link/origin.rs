@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use futures_util::stream::{StreamExt as _, unfold};
 use prost::Message as _;
-use quipu_api::access::Caller;
+use quipu_api::gate::Caller;
 use quipu_api::lifetime::{Lifetime, Messages, StreamContext};
 use quipu_api::page::Page;
 use quipu_api::{Context, Error, Freshness, Route, peer};
@@ -33,20 +33,18 @@ const ENTRIES_BYTES: usize = 128 << 10;
 /// Size of a piece of a partition's state.
 const STATE_BYTES: usize = 1 << 20;
 
-/// Lists the topics and groups of this cluster. `caller` is missing on a node without TLS.
+/// Lists the topics and groups of this cluster.
 pub async fn describe(
     context: &Context,
     request: api::DescribeOriginRequest,
-    caller: Option<&Caller>,
+    caller: &Caller,
 ) -> Result<api::DescribeOriginResponse, Error> {
     // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link
     // would take the missing topics for deleted ones.
-    if let Some(client) = caller
-        && !Caller::view(caller).is_complete()
-    {
-        client.check(&&[Need::new(Permission::Group, Object::Name, "link.*")][..]).await?;
+    if !caller.view().is_complete() {
+        caller.check(&Need::new(Permission::Group, Object::Name, "link.*")).await?;
     }
-    if request.with_webhooks && caller.is_none() {
+    if request.with_webhooks && !caller.is_checked() {
         let expected =
             "false, because a cluster without TLS gives the secrets of its webhooks to no client";
         return Err(Error::field("with_webhooks", expected));

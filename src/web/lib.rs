@@ -38,8 +38,9 @@ use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONT
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::Full;
+use quipu_api::Error;
+use quipu_api::gate::Gate;
 use quipu_api::limits::compute::ThreadBudget;
-use quipu_api::{Context, Error};
 use quipu_engine::telemetry::MEDIA_TYPE;
 use quipu_engine::telemetry::http::Probes;
 use quipu_protocol::proto::stream::{Client, Share};
@@ -109,14 +110,14 @@ pub struct Source {
     /// True if the client has shown a certificate.
     pub has_certificate: bool,
     /// The node, once it runs.
-    pub node: Option<Context>,
+    pub node: Option<Gate>,
 }
 
 impl Source {
     /// Returns true for the host in the address of a node.
     fn is_node(&self, name: &str) -> bool {
-        let Some(state) = &self.node else { return false };
-        for node in state.node().state().nodes() {
+        let Some(gate) = &self.node else { return false };
+        for node in gate.topology().nodes() {
             if node.address.rsplit_once(':').is_some_and(|(host, _)| host == name) {
                 return true;
             }

@@ -267,8 +267,15 @@ impl Change {
         Some(Self { clients: context.clients().clone(), event })
     }
 
-    /// Logs the change, with its error if it has failed.
-    pub fn end(mut self, error: Option<&Error>) {
+    /// Logs a change with its result, if the change has an entry. Returns the same result.
+    pub fn end<T>(change: Option<Self>, result: Result<T, Error>) -> Result<T, Error> {
+        if let Some(mut change) = change {
+            change.set_outcome(result.as_ref().err());
+        }
+        result
+    }
+
+    fn set_outcome(&mut self, error: Option<&Error>) {
         self.event.outcome = match error.map(Error::effect) {
             None => Outcome::Done,
             Some(Effect::Unknown) => Outcome::Unknown,

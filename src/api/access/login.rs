@@ -125,7 +125,7 @@ impl Principal {
     }
 
     /// Describes the client for the audit log, without its secret.
-    pub(super) fn actor(&self, address: IpAddr) -> Actor {
+    pub(crate) fn actor(&self, address: IpAddr) -> Actor {
         let (login, subject) = match &self.proof {
             Proof::Token(hash) => {
                 (format!("token:{}/{}", self.name, token_id(hash.bytes())), String::new())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{KafkaAcl, User};
+use quipu_engine::cluster::command::{KafkaAcl, Topic, User};
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::{is_pattern, matches};
 use quipu_protocol::proto::access::Permission::{self, Manage};
@@ -13,14 +13,17 @@ use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
 
 use super::permission::{is_sqs_queue, may_use_topic};
 
-/// The part of a cluster that a client sees. The default sees everything.
-#[derive(Debug, Default)]
-pub struct View(Option<Limited>);
+/// The part of a cluster that a client sees.
+#[derive(Debug)]
+pub struct View {
+    state: Arc<State>,
+    /// `None` if the client sees everything.
+    limited: Option<Limited>,
+}
 
 /// The view of a user that does not see everything.
 #[derive(Debug)]
 struct Limited {
-    state: Arc<State>,
     user: User,
     /// The topics that the user's groups read, by name.
     topics: BTreeSet<String>,
@@ -31,7 +34,7 @@ struct Limited {
 impl Limited {
     /// Returns true if the user manages a topic that `entry` selects. `entry` is a topic name or a
     /// pattern from the definition of a group.
-    fn manages_topic_of(&self, entry: &str) -> bool {
+    fn manages_topic_of(&self, state: &State, entry: &str) -> bool {
         for grant in &self.user.grants {
             if grant.permission() != Manage {
                 continue;
@@ -42,7 +45,7 @@ impl Limited {
             // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
             // So look for an existing topic that matches both.
             if is_pattern(entry) {
-                for topic in self.state.topics() {
+                for topic in state.topics() {
                     if matches(entry, &topic.name) && matches(&grant.name, &topic.name) {
                         return true;
                     }
@@ -54,26 +57,57 @@ impl Limited {
 }
 
 impl View {
+    /// Returns the view of a client that sees everything.
+    pub fn complete(state: Arc<State>) -> Self {
+        Self { state, limited: None }
+    }
+
     /// Returns the view of the user with this name. A user that was just deleted sees nothing.
-    pub(super) fn of_user(state: Arc<State>, name: &str) -> Self {
+    pub(crate) fn of_user(state: Arc<State>, name: &str) -> Self {
         let user = state.user(name).cloned().unwrap_or_default();
         if user.sees_all() {
-            return Self::default();
+            return Self::complete(state);
         }
         let groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
         let (patterns, topics) =
             groups.flat_map(|group| group.topics.clone()).partition(|entry| is_pattern(entry));
-        Self(Some(Limited { state, user, topics, patterns }))
+        Self { state, limited: Some(Limited { user, topics, patterns }) }
+    }
+
+    /// Returns the visible topics by name, beginning at the name `first`.
+    pub fn topics_from(&self, first: &str) -> impl Iterator<Item = &Topic> {
+        self.state.topics_from(first).filter(|topic| self.has_topic(&topic.name))
+    }
+
+    pub fn topics(&self) -> impl Iterator<Item = &Topic> {
+        self.state.topics().filter(|topic| self.has_topic(&topic.name))
+    }
+
+    pub fn topic(&self, name: &str) -> Option<&Topic> {
+        self.state.topic_named(name).filter(|_| self.has_topic(name))
+    }
+
+    /// Returns the visible groups by name, beginning at the name `first`.
+    pub fn groups_from(&self, first: &str) -> impl Iterator<Item = &Arc<Group>> {
+        self.state.groups().named_from(first).filter(|group| self.has_group(group))
+    }
+
+    pub fn users(&self) -> impl Iterator<Item = &User> {
+        self.state.users().filter(|user| self.has_user(&user.name))
+    }
+
+    pub fn user(&self, name: &str) -> Option<&User> {
+        self.state.user(name).filter(|_| self.has_user(name))
     }
 
     /// Returns true if the client sees everything.
     pub fn is_complete(&self) -> bool {
-        self.0.is_none()
+        self.limited.is_none()
     }
 
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
     pub fn has_topic(&self, name: &str) -> bool {
-        let Some(view) = &self.0 else { return true };
+        let Some(view) = &self.limited else { return true };
         may_use_topic(&view.user, name)
             || view.topics.contains(name)
             || view.patterns.iter().any(|pattern| matches(pattern, name))
@@ -82,13 +116,13 @@ impl View {
     /// Returns true if the user may use a group, or manages one of the group's topics: deleting the
     /// topic affects the group.
     pub fn has_group(&self, group: &Group) -> bool {
-        let Some(view) = &self.0 else { return true };
+        let Some(view) = &self.limited else { return true };
         if view.user.may(Permission::Group, &group.name)
             || view.user.has_describe(KafkaAcl::GROUP, &group.name)
         {
             return true;
         }
-        if group.topics.iter().any(|entry| view.manages_topic_of(entry)) {
+        if group.topics.iter().any(|entry| view.manages_topic_of(&self.state, entry)) {
             return true;
         }
         // The senders of an SQS queue have permissions only for its topic, but see the queue.
@@ -97,7 +131,7 @@ impl View {
 
     /// Returns true if the client sees a user. With a limited view, a user sees only itself.
     pub fn has_user(&self, name: &str) -> bool {
-        self.0.as_ref().is_none_or(|view| view.user.name == name)
+        self.limited.as_ref().is_none_or(|view| view.user.name == name)
     }
 
     /// Removes the samples of other teams from metrics in the OpenMetrics format.
@@ -153,10 +187,12 @@ impl View {
     /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same
     /// for all teams.
     fn has(&self, kind: &str, name: &str) -> bool {
-        let Some(view) = &self.0 else { return true };
+        if self.is_complete() {
+            return true;
+        }
         match kind {
             "topic" | "exchange" => self.has_topic(name),
-            "group" => view.state.groups().named(name).is_some_and(|group| self.has_group(group)),
+            "group" => self.state.groups().named(name).is_some_and(|group| self.has_group(group)),
             "user" | "client" => self.has_user(name),
             "link" | "backup" => false,
             _ => true,

@@ -28,6 +28,7 @@ use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;
 use crate::access::View;
+use crate::gate::Caller;
 use crate::page::{Page, page_size};
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness, convert};
@@ -35,16 +36,16 @@ use crate::{Context, Error, Freshness, convert};
 /// Maximum size of the arguments of a binding. Every node keeps them in memory.
 const ARGUMENTS_BYTES_MAX: usize = 4 << 10;
 
-/// Serves a CreateExchange request. `user` is the user of the route to the alternate exchange.
+/// Serves a CreateExchange request. The caller becomes a user of the route to the alternate.
 pub async fn create(
     context: &Context,
+    caller: &Caller,
     request: api::CreateExchangeRequest,
-    user: String,
     call: RequestContext,
 ) -> Result<api::CreateExchangeResponse, Error> {
     let mut exchange = exchange_of(request.exchange)?;
     if !exchange.alternate.is_empty() {
-        exchange.users = suspension::users_of(user);
+        exchange.users = suspension::users_of(caller.route_user());
     }
     let state = context.state(Freshness::Linearizable).await?;
     if let Some(known) = state.exchanges().get(&exchange.name) {
@@ -87,14 +88,17 @@ pub async fn delete(
     Ok(api::DeleteExchangeResponse {})
 }
 
-/// Serves a Bind request. `user` becomes a user of the binding.
+/// Serves a Bind request. The caller becomes a user of the binding.
 pub async fn bind(
     context: &Context,
+    caller: &Caller,
     request: api::BindRequest,
-    user: String,
     call: RequestContext,
 ) -> Result<api::BindResponse, Error> {
-    let binding = Binding { users: suspension::users_of(user), ..binding_of(request.binding)? };
+    let binding = Binding {
+        users: suspension::users_of(caller.route_user()),
+        ..binding_of(request.binding)?
+    };
     let state = context.state(Freshness::Linearizable).await?;
     if !binding.is_to_exchange
         && let Some(queue) = state.groups().named(&binding.destination)

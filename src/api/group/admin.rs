@@ -24,6 +24,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::exchange::names::stored_name;
 use crate::exchange::publish::KEY_BYTES_MAX;
+use crate::gate::Caller;
 use crate::lookup::PartitionRef;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
@@ -42,10 +43,12 @@ const ATTEMPTS_MAX: u32 = 1_000;
 /// group without storing it. `user` becomes the user of the dead-letter route.
 pub async fn create(
     context: &Context,
+    caller: &Caller,
     request: api::CreateGroupRequest,
-    user: String,
+
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
+    let user = caller.route_user();
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
     let mut group = group_of(&request, start.clone())?;
     if let Some(route) = &mut group.dead_letter_route {
@@ -433,10 +436,12 @@ pub async fn list(
 /// dead-letter route in the request.
 pub async fn alter(
     context: &Context,
+    caller: &Caller,
     request: api::AlterGroupRequest,
-    user: String,
+
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
+    let user = caller.route_user();
     let (state, group) = find(context, &request.group).await?;
     if !group.mode().is_queue() {
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);

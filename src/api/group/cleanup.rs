@@ -1,14 +1,19 @@
-//! Deletes the offsets of deleted groups from the partitions that this node leads.
+//! Deletes offsets: those of deleted groups, and those that a tool removes from a group.
 
-use quipu_engine::cluster::command::topic_of;
+use std::collections::BTreeMap;
+
+use quipu_engine::cluster::Rejection;
+use quipu_engine::cluster::command::{CommandKind, topic_of};
+use quipu_engine::group::{Group, LeavePartitions, TopicPartitions};
 use quipu_engine::partition::{Command, GroupId, Handle};
-use quipu_protocol::types::LogId;
+use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::types::{Id, LogId};
 
-use crate::Freshness;
 use crate::commands::execute;
 use crate::context::Context;
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::Failures;
+use crate::{Error, Freshness};
 
 /// Deletes the offsets of deleted groups from the partitions that this node leads.
 ///
@@ -57,4 +62,87 @@ pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Failures> 
         }
     }
     failures.into_result()
+}
+
+/// Deletes the offsets of a group from the logs of partitions. Then notes in the metadata that
+/// these partitions need not keep records for the group any more. Returns a result for each log.
+///
+/// `is_read` returns true if a member of the group reads one of the given topics.
+pub(crate) async fn delete_offsets(
+    context: &Context,
+    group: &Group,
+    logs: Vec<LogId>,
+    is_read: impl Fn(&Group, &[&String]) -> bool,
+    call: RequestContext,
+) -> Vec<Result<(), Error>> {
+    assert!(
+        !group.mode().is_queue(),
+        "group {:?} has the mode {:?}, and would deliver finished records again without offsets",
+        group.name,
+        group.mode()
+    );
+    let commands = logs.iter().map(|log| (*log, Command::DeleteGroup(group.id))).collect();
+    let mut done = Vec::with_capacity(logs.len());
+    for result in execute(context, commands, call).await {
+        done.push(match result {
+            Ok(_) => Ok(()),
+            // The group had no offset there, or an earlier attempt has deleted it.
+            Err(error) if error.reason() == Some(ErrorReason::UnknownGroup) => Ok(()),
+            Err(error) => Err(error),
+        });
+    }
+    let state = context.node().state();
+    let mut left: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
+    for (log, result) in logs.iter().zip(&done) {
+        if result.is_err() {
+            // The partition may still have the offset, so it must keep the records for the group.
+            continue;
+        }
+        if let Some((topic, partition)) = topic_of(*log)
+            && let Some(topic) = state.topic(topic)
+        {
+            left.entry(&topic.name).or_default().push(partition);
+        }
+    }
+    let left = left.into_iter().map(|(topic, partitions)| {
+        let topic = topic.clone();
+        TopicPartitions { topic, partitions }
+    });
+    match leave(context, group.id, left.collect(), is_read).await {
+        Ok(()) => done,
+        // The tool can repeat the request. Until then, the partitions keep all records for the
+        // group.
+        Err(_) => done.into_iter().map(|done| done.and(Err(Error::NoLeader))).collect(),
+    }
+}
+
+/// Notes that a group needs no more records of partitions, unless a member reads one of the topics
+/// by now.
+async fn leave(
+    context: &Context,
+    group: Id,
+    left: Vec<TopicPartitions>,
+    is_read: impl Fn(&Group, &[&String]) -> bool,
+) -> Result<(), Error> {
+    let names: Vec<_> = left.iter().map(|left| &left.topic).collect();
+    loop {
+        let state = context.node().state();
+        let Some(group) = state.groups().get(group) else { return Ok(()) };
+        if names.is_empty() {
+            return Ok(());
+        }
+        if is_read(group, &names) {
+            // A member has subscribed in the meantime, and needs the records.
+            return Ok(());
+        }
+        let generation = group.generation;
+        let leave = LeavePartitions { group: group.id, generation, left: left.clone() };
+        match context.propose(CommandKind::LeavePartitions(leave)).await {
+            // The last member has left in the meantime, for example.
+            Err(Error::Metadata(Rejection::Stale)) => {
+                context.try_catch_up().await;
+            }
+            done => return done.map(drop),
+        }
+    }
 }

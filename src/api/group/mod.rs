@@ -13,7 +13,7 @@
 //! partitions of a request. `progress` measures all groups in the partitions that this node leads.
 
 pub mod admin;
-mod cleanup;
+pub(crate) mod cleanup;
 pub mod lag;
 pub mod offsets;
 pub mod partitions;

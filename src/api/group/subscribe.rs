@@ -17,18 +17,18 @@ use uuid::Uuid;
 use super::admin::{check_cluster, find, settings_of};
 use super::lag;
 use super::partitions::{self, GroupPartition};
-use crate::access::Caller;
 use crate::commands::execute;
 use crate::convert::OffsetSpec;
+use crate::gate::Caller;
 use crate::log::offsets::look_up;
 use crate::peer::RequestContext;
 use crate::topic::settings::SNS_PREFIX;
 use crate::{Context, Error, Freshness, convert};
 
-/// Serves a Subscribe call. `caller` is `None` on a node without TLS.
+/// Serves a Subscribe call.
 pub async fn subscribe(
     context: &Context,
-    caller: Option<&Caller>,
+    caller: &Caller,
     request: api::SubscribeRequest,
     call: RequestContext,
 ) -> Result<api::SubscribeResponse, Error> {
@@ -62,7 +62,7 @@ fn has_lost_race(attempt: Result<(), Error>, call: RequestContext) -> Result<boo
 /// `Rejection::Stale` if another change of the group came first.
 async fn try_subscribe(
     context: &Context,
-    caller: Option<&Caller>,
+    caller: &Caller,
     request: &api::SubscribeRequest,
     call: RequestContext,
 ) -> Result<(), Error> {
@@ -83,12 +83,10 @@ async fn try_subscribe(
     // The same holds for the dead-letter route of another user. That route would pass on records of
     // the topic after the caller has lost the permission to read them.
     let route = group.dead_letter_route.as_ref();
-    let has_foreign_route = route.is_some_and(|route| route.user != Caller::route_user(caller));
-    if (group.webhook.is_some() || has_foreign_route)
-        && let Some(caller) = caller
-    {
+    let has_foreign_route = route.is_some_and(|route| route.user != caller.route_user());
+    if group.webhook.is_some() || has_foreign_route {
         // The permission `Admin` is not for a particular object, so the name is empty.
-        caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
+        caller.check(&Need::new(Permission::Admin, Object::Name, "")).await?;
     }
     // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
     // its open records.

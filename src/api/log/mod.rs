@@ -22,3 +22,4 @@ pub mod produce_stream;
 mod producer_ids;
 pub mod retry;
 pub mod submit;
+pub mod time_search;

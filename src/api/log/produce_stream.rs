@@ -15,7 +15,6 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, FutureExt as _, select};
@@ -37,8 +36,9 @@ use super::leader_streams::LeaderStreams;
 use super::oversized;
 use super::produce::{ValidatedRequest, check, check_for, no_partition};
 use crate::Error;
-use crate::access::{AccessError, Caller};
+use crate::access::AccessError;
 use crate::context::{Context, Route};
+use crate::gate::Caller;
 use crate::lifetime::{Messages, StreamContext};
 use crate::limits::quota::Throttle;
 use crate::lookup::is_missing;
@@ -48,16 +48,16 @@ use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
 /// 15 seconds.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Serves a ProduceStream call. `caller` is missing on a node without TLS.
+/// Serves a ProduceStream call.
 pub async fn produce_stream(
     context: Context,
     mut requests: Messages<StreamRequest>,
     stream: StreamContext,
-    caller: Option<Arc<Caller>>,
+    caller: Caller,
 ) -> Result<Messages<ProduceStreamResponse>, Error> {
     let mut lifetime = stream.lifetime(&context).map(Error::from).boxed();
     let StreamContext { source, share, throttle, _counted, .. } = stream;
-    if let Some(caller) = caller {
+    if caller.is_checked() {
         lifetime = select(lifetime, caller.logged_out().boxed())
             .map(|first| first.factor_first().0)
             .boxed();

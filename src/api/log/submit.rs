@@ -61,6 +61,7 @@ pub async fn convert(
 
 /// A batch that was sent to the leader of its partition.
 pub struct Submitted {
+    context: Context,
     appending: Appending,
     checked: ValidatedRequest,
     call: RequestContext,
@@ -145,7 +146,7 @@ pub async fn submit(
         length::check_room(context, &target, &checked.batch).await?;
     }
     let appending = leaders.append(context, &checked, call).await?;
-    Ok(Submitted { appending, checked, call })
+    Ok(Submitted { context: context.clone(), appending, checked, call })
 }
 
 /// Waits for the result of an append.
@@ -171,12 +172,11 @@ impl Submitted {
     /// have given the sequence number to other records before.
     pub async fn outcome(
         self,
-        context: &Context,
         leaders: &Leaders,
         is_repeated: bool,
         may_reuse_sequence: bool,
     ) -> Produced {
-        let Self { appending, mut checked, call } = self;
+        let Self { ref context, appending, mut checked, call } = self;
         let mut stored = outcome_of(context, appending, &checked, call).await;
         let reason = stored.as_ref().err().and_then(Error::reason);
         if let Some(ErrorReason::UnknownProducerId | ErrorReason::OutOfOrderSequence) = reason {

@@ -3,10 +3,7 @@
 //! Each request runs the function of its unary call, so both forms have the same guarantees. Each
 //! request also counts like a unary call: for the limit of calls, the memory and the metrics.
 
-use std::sync::Arc;
-
 use bytes::Buf as _;
-use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use quipu_protocol::proto::Method;
@@ -20,7 +17,7 @@ use tracing::Instrument as _;
 
 use super::session::Session;
 use super::{receive, settle};
-use crate::access::Caller;
+use crate::gate::Caller;
 use crate::lifetime::{Messages, StreamContext, error_of};
 use crate::limits::quota::WAIT_MAX;
 use crate::peer::RequestContext;
@@ -38,8 +35,7 @@ type Counted = (BytesList, Share);
 pub struct WorkStream {
     pub context: Context,
     pub stream: StreamContext,
-    /// `None` on a node without TLS.
-    pub caller: Option<Arc<Caller>>,
+    pub caller: Caller,
     /// The account for the memory of the client.
     pub client: Client,
 }
@@ -133,7 +129,7 @@ impl WorkStream {
         session: &Session,
         request: ReceiveRequest,
     ) -> Result<ReceiveResponse, Error> {
-        let refused = self.caller.as_ref().map(|caller| caller.loses(&request));
+        let refused = self.caller.loses(&request);
         let throttle = &self.stream.throttle;
         let receiving = async {
             tokio::select! {
@@ -149,7 +145,7 @@ impl WorkStream {
         tokio::select! {
             biased;
             received = receiving => received,
-            Some(error) = OptionFuture::from(refused) => Err(error),
+            error = refused => Err(error),
         }
     }
 }

@@ -262,8 +262,10 @@ const WITHOUT_EFFECT: [&str; 20] = [
     "segment.ms",
     "unclean.leader.election.enable",
 ];
-/// The prefix of the attributes and tags of SQS queues, which [`quipu_web::aws`] reads.
+/// The prefix of the attributes and tags of SQS queues, which `web/aws` reads.
 pub const SQS_PREFIX: &str = "sqs.";
+/// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
+pub const LAST_MOVE_TASK: &str = "sqs.LastMessageMoveTask";
 /// The prefix of the attributes and tags of SNS topics.
 pub const SNS_PREFIX: &str = "sns.";
 pub const UNLIMITED: &str = "unlimited";

@@ -12,5 +12,3 @@
 pub mod coordinator;
 pub mod list;
 pub mod write;
-
-pub use self::write::Writers;

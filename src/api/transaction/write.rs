@@ -10,7 +10,7 @@
 //! 4. It sends the outcome to the partitions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use quipu_engine::partition::{
@@ -42,9 +42,9 @@ use crate::queue::settle::finishing;
 const TIMEOUT_MS: u64 = 5_000;
 
 /// A pool of transactional ids for Write calls without a `writer`, each with its last call number.
-/// Each running call borrows one id. A cheap clone.
-#[derive(Debug, Clone, Default)]
-pub struct Writers(Arc<Mutex<Vec<Writer>>>);
+/// Each running call borrows one id.
+#[derive(Debug, Default)]
+struct Writers(Mutex<Vec<Writer>>);
 
 /// The identity of a Write call, by which the coordinator recognizes a retry.
 #[derive(Debug, Clone)]
@@ -88,11 +88,11 @@ struct Changes {
 /// Serves a Write call. `user` is empty on a cluster without users.
 pub async fn write(
     context: &Context,
-    writers: Writers,
     request: WriteRequest,
     user: String,
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
+    let writers = context.feature::<Writers>();
     let has_writer = !request.writer.is_empty();
     let writer = if has_writer {
         check_name(&request.writer)?;

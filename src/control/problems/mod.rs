@@ -146,7 +146,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     findings.extend(groups::check(state.groups()));
     findings.extend(routes::check(&state));
     findings.extend(of_offsets(context, &state, call).await?);
-    let all = View::default();
+    let all = View::complete(state.clone());
     let open =
         transaction::list::list(context, &all, api::ListTransactionsRequest::default(), call);
     // If the transactions cannot be listed, the partitions that fail have findings of their own.

@@ -1,31 +1,23 @@
 //! OffsetCommit, OffsetFetch and OffsetDelete. The offsets are in the logs of the partitions, like
 //! those of gRPC clients.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::time::Duration;
+use std::collections::{BTreeSet, HashSet};
 
-use quipu_api::commands::{execute, execute_in_generation, fence};
 use quipu_api::convert::OffsetSpec;
-use quipu_api::group::lag::inspect;
-use quipu_api::group::{admin, run_valid};
-use quipu_api::log::offsets::look_up;
+use quipu_api::gate::{Authorized, Gate, to};
+use quipu_api::group::run_valid;
 use quipu_api::peer::RequestContext;
-use quipu_api::transaction::coordinator::ask_outcome;
-use quipu_api::{Context, Error, PartitionRef};
-use quipu_engine::cluster::command::{CommandKind, Id, topic_of};
-use quipu_engine::cluster::{Rejection, State};
+use quipu_api::{Error, PartitionRef};
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::Id;
 use quipu_engine::group::subscription::reads_name;
-use quipu_engine::group::{Group, LeavePartitions, Mode, TopicPartitions};
-use quipu_engine::partition::{Command, METADATA_BYTES_MAX, NO_START, OffsetCommit};
-use quipu_protocol::proto::access::Permission;
-use quipu_protocol::proto::internal::GroupOffset;
-use quipu_protocol::proto::v1::{DeleteGroupRequest, ErrorReason};
+use quipu_engine::group::{Group, Mode};
+use quipu_engine::partition::{METADATA_BYTES_MAX, NO_START, OffsetCommit};
 use quipu_protocol::types::LogId;
 
 use super::classic::{subscribed_topics, uuid_of};
 use super::consumer::Generations;
 use super::has_moved;
-use super::member::check_topics;
 use crate::client::Client;
 use crate::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, GROUP_SUBSCRIBED_TO_TOPIC, ILLEGAL_GENERATION,
@@ -79,8 +71,8 @@ pub(crate) async fn commit(
     client: Client,
     mut request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let stored = match access(&client, &request).await {
-        Ok(access) => store(&client, &mut request, &access).await,
+    let stored = match store(&client, &mut request).await {
+        Ok(stored) => stored,
         Err(code) => {
             let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
             vec![Err(code); count]
@@ -99,17 +91,30 @@ pub(crate) async fn commit(
     OffsetCommitResponse { topics: topics.collect(), ..OffsetCommitResponse::default() }
 }
 
-/// Checks the permissions of a client, and returns what it may commit.
+/// Checks that a client may use the group of a request, and read its topics.
+async fn authorize(
+    client: &Client,
+    request: &OffsetCommitRequest,
+) -> Result<Authorized<to::Consume>, i16> {
+    let allowed = client.caller.authorize_consumer(&request.group_id, &topics_of(request)).await;
+    allowed.map_err(|error| error::code(&client.server.gate, &error))
+}
+
+fn topics_of(request: &OffsetCommitRequest) -> BTreeSet<String> {
+    request.topics.iter().map(|topic| topic.name.clone()).collect()
+}
+
+/// Checks the membership of a client, and returns what it may commit.
 ///
 /// # Errors
 /// An error code.
-async fn access(client: &Client, request: &OffsetCommitRequest) -> Result<Access, i16> {
+async fn access(
+    client: &Client,
+    group: &Authorized<to::Consume>,
+    request: &OffsetCommitRequest,
+) -> Result<Access, i16> {
     let server = &client.server;
-    let group = request.group_id.as_str();
-    let topics: BTreeSet<_> = request.topics.iter().map(|topic| topic.name.clone()).collect();
-    let allowed = check_topics(client, group, &topics).await;
-    allowed.map_err(|error| error::code(&server.context, &error))?;
-    let state = server.context.node().state();
+    let state = group.state();
     if let Some(access) = server.consumers.access(&state, request) {
         return access;
     }
@@ -120,7 +125,7 @@ async fn access(client: &Client, request: &OffsetCommitRequest) -> Result<Access
         let instance = request.group_instance_id.as_ref();
         return server.groups.member_access(group, &request.member_id, instance, generation).await;
     }
-    let mut known_topics = topics;
+    let mut known_topics = topics_of(request);
     known_topics.retain(|topic| state.topic_named(topic).is_some());
     server.groups.free_access(group, known_topics).await
 }
@@ -136,7 +141,7 @@ type Commits = Vec<Result<(LogId, OffsetCommit), i16>>;
 pub(crate) async fn offsets_to_hold(
     client: &Client,
     request: &TxnOffsetCommitRequest,
-) -> Result<(Id, Commits), i16> {
+) -> Result<(Authorized<to::Consume>, Id, Commits), i16> {
     let partition = |partition: &TxnOffsetCommitRequestPartition| OffsetCommitRequestPartition {
         partition_index: partition.partition_index,
         committed_offset: partition.committed_offset,
@@ -155,11 +160,12 @@ pub(crate) async fn offsets_to_hold(
         topics: request.topics.iter().map(topic).collect(),
         ..OffsetCommitRequest::default()
     };
-    let access = match access(client, &request).await {
+    let consumer = authorize(client, &request).await?;
+    let access = match access(client, &consumer, &request).await {
         Err(UNKNOWN_MEMBER_ID) if request.member_id.is_empty() => {
             // Some clients do not name their member here. Only the transactional id keeps their
             // former processes out.
-            let state = client.server.context.node().state();
+            let state = consumer.state();
             let group = state.groups().named(&request.group_id).ok_or(UNKNOWN_MEMBER_ID)?;
             if group.mode() != Mode::Classic {
                 // Only in a classic group do all partitions have the generation of the group.
@@ -174,12 +180,16 @@ pub(crate) async fn offsets_to_hold(
         }
         access => access?,
     };
-    let commits = commits_of(&client.server.context, &request, &access);
-    Ok((access.group, commits))
+    let commits = commits_of(&consumer, &request, &access);
+    Ok((consumer, access.group, commits))
 }
 
 /// Checks each offset of a request, and converts it for the log of its partition.
-fn commits_of(context: &Context, request: &OffsetCommitRequest, access: &Access) -> Commits {
+fn commits_of(
+    consumer: &Authorized<to::Consume>,
+    request: &OffsetCommitRequest,
+    access: &Access,
+) -> Commits {
     let member = uuid_of(&request.member_id).unwrap_or(NO_MEMBER);
     let mut commits = Vec::new();
     for topic in &request.topics {
@@ -188,7 +198,7 @@ fn commits_of(context: &Context, request: &OffsetCommitRequest, access: &Access)
                 commits.push(Err(INVALID_REQUEST));
                 continue;
             };
-            commits.push(match context.find_target(&topic.name, "", number) {
+            commits.push(match consumer.find_partition(&topic.name, number) {
                 Ok(target) => commit_of(target, partition, access, member),
                 Err(_) => Err(UNKNOWN_TOPIC_OR_PARTITION),
             });
@@ -197,30 +207,29 @@ fn commits_of(context: &Context, request: &OffsetCommitRequest, access: &Access)
     commits
 }
 
-/// Stores the offsets of a request. Returns an error code for each that is not stored.
+/// Stores the offsets of a request. Returns an error code for each that is not stored, or one
+/// for the whole request.
 async fn store(
     client: &Client,
     request: &mut OffsetCommitRequest,
-    access: &Access,
-) -> Vec<Result<(), i16>> {
-    let context = &client.server.context;
-    resolve(context, request).await;
-    let commits = commits_of(context, request, access);
+) -> Result<Vec<Result<(), i16>>, i16> {
+    let gate = &client.server.gate;
+    let consumer = &authorize(client, request).await?;
+    let access = &access(client, consumer, request).await?;
+    resolve(client, request).await;
+    let commits = commits_of(consumer, request, access);
     let execute = |commits: Vec<(LogId, OffsetCommit)>| async {
         let requested: Vec<_> = commits.iter().map(|(log, commit)| (*log, commit.offset)).collect();
-        let commits =
-            commits.into_iter().map(|(log, commit)| (log, Command::SetOffset(commit))).collect();
-        let stored = execute_in_generation(context, access.group, commits, call_to_leaders()).await;
-        context.counters().count_commits(&stored);
+        let stored = consumer.commit(access.group, commits, call_to_leaders()).await;
         let is_joining = client.server.groups.is_joining(&request.group_id);
         let mut results = Vec::new();
         for ((log, offset), stored) in requested.into_iter().zip(stored) {
             let result = match stored {
                 Ok(stored) if stored.offset < offset => {
-                    check_stored(context, access.group, log).await
+                    check_stored(gate, consumer, access.group, log).await
                 }
                 Ok(_) => Ok(()),
-                Err(error) => Err(error::group_code(context, &error)),
+                Err(error) => Err(error::group_code(gate, &error)),
             };
             results.push(
                 result.map_err(|code| commit_code(code, access.assigned.is_some(), is_joining)),
@@ -228,15 +237,20 @@ async fn store(
         }
         results
     };
-    run_valid(commits, execute).await
+    Ok(run_valid(commits, execute).await)
 }
 
 /// Fails with an error code if a partition has ignored an offset beyond its end. It does so for the
 /// first commit of a group.
-async fn check_stored(context: &Context, group: Id, log: LogId) -> Result<(), i16> {
-    match inspect(context, group, vec![(log, NO_START)], call_to_leaders()).await.pop() {
+async fn check_stored(
+    gate: &Gate,
+    consumer: &Authorized<to::Consume>,
+    group: Id,
+    log: LogId,
+) -> Result<(), i16> {
+    match consumer.offsets(group, vec![(log, NO_START)], call_to_leaders()).await.pop() {
         Some(Ok(found)) if found.offset != NO_START => Ok(()),
-        Some(Err(error)) => Err(error::group_code(context, &error)),
+        Some(Err(error)) => Err(error::group_code(gate, &error)),
         _ => Err(OFFSET_OUT_OF_RANGE),
     }
 }
@@ -287,7 +301,7 @@ fn commit_code(code: i16, is_assigned: bool, is_joining: bool) -> i16 {
 
 /// Replaces the special offsets that kafkajs commits to reset a group: the start and the end of a
 /// partition.
-async fn resolve(context: &Context, request: &mut OffsetCommitRequest) {
+async fn resolve(client: &Client, request: &mut OffsetCommitRequest) {
     for topic in &mut request.topics {
         for partition in &mut topic.partitions {
             let spec = match partition.committed_offset {
@@ -296,10 +310,9 @@ async fn resolve(context: &Context, request: &mut OffsetCommitRequest) {
                 _ => continue,
             };
             let number = partition_of(partition.partition_index);
-            if let Ok(target) = context.find_target(&topic.name, "", number)
-                && let Ok(found) =
-                    look_up(context, &topic.name, vec![(spec, target)], call_to_leaders()).await
-                && let Some(found) = found.first()
+            if let Some(topic) = client.caller.try_authorize::<to::Read>(&topic.name)
+                && let Ok(target) = topic.find_target(number)
+                && let Ok(found) = topic.find_offset(target, spec, call_to_leaders()).await
             {
                 partition.committed_offset = found.offset as i64;
             }
@@ -313,18 +326,18 @@ pub(crate) async fn delete_offsets(
     client: Client,
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let refused = |error_code| OffsetDeleteResponse { error_code, ..Default::default() };
     let found = async {
-        client.may(Permission::Group, &request.group_id).await?;
+        let allowed = client.caller.authorize::<to::UseGroup>(&request.group_id).await?;
         for topic in &request.topics {
-            client.may_describe(Permission::Read, &topic.name).await?;
+            client.caller.authorize::<to::Describe>(&topic.name).await?;
         }
-        admin::find(context, &request.group_id).await
+        Ok((allowed.find().await?, allowed))
     };
-    let (state, group) = match found.await {
+    let ((state, group), allowed) = match found.await {
         Ok(found) => found,
-        Err(error) => return refused(error::group_code(context, &error)),
+        Err(error) => return refused(error::group_code(gate, &error)),
     };
     // A queue would deliver finished records again.
     if group.mode().is_queue() {
@@ -354,19 +367,12 @@ pub(crate) async fn delete_offsets(
         }
     }
     let delete = |logs| async {
-        let deleted = delete_from(context, &state, &group, logs).await.into_iter();
-        deleted.map(|done| done.map_err(|error| error::group_code(context, &error))).collect()
+        let is_read = |group: &Group, names: &[&String]| !read_topics(group, names).is_empty();
+        let deleted =
+            allowed.delete_offsets(&group, logs, is_read, call_to_leaders()).await.into_iter();
+        deleted.map(|done| done.map_err(|error| error::group_code(gate, &error))).collect()
     };
-    // No call of the API deletes offsets. The audit log shows the group, as for its deletion.
-    let logged = DeleteGroupRequest { group: request.group_id.clone(), force: false };
-    let is_change = logs.iter().any(Result::is_ok);
-    let deleting = async { Ok(run_valid(logs, delete).await) };
-    let results =
-        if is_change { client.change(logged, |_| deleting).await } else { deleting.await };
-    let results: Vec<Result<(), i16>> = match results {
-        Ok(results) => results,
-        Err(error) => return refused(error::group_code(context, &error)),
-    };
+    let results: Vec<Result<(), i16>> = run_valid(logs, delete).await;
     let mut codes = results.into_iter().map(|deleted| deleted.err().unwrap_or(NONE));
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut codes);
@@ -377,80 +383,6 @@ pub(crate) async fn delete_offsets(
         OffsetDeleteResponseTopic { name: topic.name.clone(), partitions: partitions.collect() }
     });
     OffsetDeleteResponse { topics: topics.collect(), ..OffsetDeleteResponse::default() }
-}
-
-/// Deletes the offsets of a group from the logs of partitions. Then notes in the metadata that
-/// these partitions need not keep records for the group any more. Returns a result for each log.
-async fn delete_from(
-    context: &Context,
-    state: &State,
-    group: &Group,
-    logs: Vec<LogId>,
-) -> Vec<Result<(), Error>> {
-    assert!(
-        !group.mode().is_queue(),
-        "group {:?} has the mode {:?}, and would deliver finished records again without offsets",
-        group.name,
-        group.mode()
-    );
-    let commands = logs.iter().map(|log| (*log, Command::DeleteGroup(group.id))).collect();
-    let mut done = Vec::with_capacity(logs.len());
-    for result in execute(context, commands, call_to_leaders()).await {
-        done.push(match result {
-            Ok(_) => Ok(()),
-            // The group had no offset there, or an earlier attempt has deleted it.
-            Err(error) if error.reason() == Some(ErrorReason::UnknownGroup) => Ok(()),
-            Err(error) => Err(error),
-        });
-    }
-    let mut left: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
-    for (log, result) in logs.iter().zip(&done) {
-        if result.is_err() {
-            // The partition may still have the offset, so it must keep the records for the group.
-            continue;
-        }
-        if let Some((topic, partition)) = topic_of(*log)
-            && let Some(topic) = state.topic(topic)
-        {
-            left.entry(&topic.name).or_default().push(partition);
-        }
-    }
-    let left = left.into_iter().map(|(topic, partitions)| {
-        let topic = topic.clone();
-        TopicPartitions { topic, partitions }
-    });
-    match leave(context, group.id, left.collect()).await {
-        Ok(()) => done,
-        // The tool can repeat the request. Until then, the partitions keep all records for the
-        // group.
-        Err(_) => done.into_iter().map(|done| done.and(Err(Error::NoLeader))).collect(),
-    }
-}
-
-/// Notes that a group needs no more records of partitions, unless a member reads one of the topics
-/// by now.
-async fn leave(context: &Context, group: Id, left: Vec<TopicPartitions>) -> Result<(), Error> {
-    let names: Vec<_> = left.iter().map(|left| &left.topic).collect();
-    loop {
-        let state = context.node().state();
-        let Some(group) = state.groups().get(group) else { return Ok(()) };
-        if names.is_empty() {
-            return Ok(());
-        }
-        if !read_topics(group, &names).is_empty() {
-            // A member has subscribed in the meantime, and needs the records.
-            return Ok(());
-        }
-        let generation = group.generation;
-        let leave = LeavePartitions { group: group.id, generation, left: left.clone() };
-        match context.propose(CommandKind::LeavePartitions(leave)).await {
-            // The last member has left in the meantime, for example.
-            Err(Error::Metadata(Rejection::Stale)) => {
-                context.try_catch_up().await;
-            }
-            done => return done.map(drop),
-        }
-    }
 }
 
 /// Returns those of the named topics that members read.
@@ -496,10 +428,10 @@ pub(crate) async fn fetch(client: Client, request: OffsetFetchRequest) -> Offset
                 |number| *number,
             );
         }
-        let context = &client.server.context;
-        groups.push(match client.may_describe(Permission::Group, &group.group_id).await {
-            Ok(()) => fetch_group(context, group, request.require_stable).await,
-            Err(error) => refuse(group, error::group_code(context, &error), request.require_stable),
+        let gate = &client.server.gate;
+        groups.push(match client.caller.authorize::<to::DescribeGroup>(&group.group_id).await {
+            Ok(allowed) => fetch_group(gate, &allowed, group, request.require_stable).await,
+            Err(error) => refuse(group, error::group_code(gate, &error), request.require_stable),
         });
     }
     if !is_single {
@@ -523,20 +455,21 @@ pub(crate) async fn fetch(client: Client, request: OffsetFetchRequest) -> Offset
 
 /// Returns the offsets of one group. See [`fill_in`] for `must_be_stable`.
 async fn fetch_group(
-    context: &Context,
+    gate: &Gate,
+    allowed: &Authorized<to::DescribeGroup>,
     request: OffsetFetchRequestGroup,
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
     // Another node than the coordinator first gets the newest metadata. A missing offset would make
     // the client skip records.
-    if !context.node().leads_metadata() && !context.catch_up_before_refusal().await {
+    if !gate.topology().leads_metadata() && !gate.catch_up_before_refusal().await {
         return refuse(request, NOT_COORDINATOR, must_be_stable);
     }
-    let (state, group) = match admin::find(context, &request.group_id).await {
+    let (state, group) = match allowed.find().await {
         Ok((state, group)) => (state, Some(group)),
         // A group that does not exist has no offsets.
-        Err(Error::Metadata(_) | Error::InvalidName(_)) => (context.node().state(), None),
-        Err(error) => return refuse(request, error::group_code(context, &error), must_be_stable),
+        Err(Error::Metadata(_) | Error::InvalidName(_)) => (allowed.state(), None),
+        Err(error) => return refuse(request, error::group_code(gate, &error), must_be_stable),
     };
     let are_named = request.topics.is_some();
     let topics = request.topics.unwrap_or_else(|| all_topics(&state, group.as_deref()));
@@ -546,7 +479,7 @@ async fn fetch_group(
     });
     let mut topics = topics.collect::<Vec<_>>();
     if let Some(group) = group {
-        fill_in(context, &state, &group, must_be_stable, &mut topics).await;
+        fill_in(gate, allowed, &state, &group, must_be_stable, &mut topics).await;
     }
     if !are_named {
         // The client has asked for all offsets, so partitions without an offset are left out.
@@ -606,7 +539,8 @@ fn without_offset(partition_index: i32) -> OffsetFetchResponsePartitions {
 /// partitions first fence earlier generations, and an offset that an open transaction holds gets
 /// the error UNSTABLE_OFFSET_COMMIT.
 async fn fill_in(
-    context: &Context,
+    gate: &Gate,
+    allowed: &Authorized<to::DescribeGroup>,
     state: &State,
     group: &Group,
     must_be_stable: bool,
@@ -625,24 +559,18 @@ async fn fill_in(
             }
         }
     }
-    if must_be_stable {
-        let fences = logs.iter().map(|(log, _)| fence(group, *log, generation_of(group, *log)));
-        // The response has the error if a partition does not answer.
-        execute(context, fences.collect(), call_to_leaders()).await;
-    }
     let partitions: Vec<_> = logs.iter().map(|(log, _)| *log).collect();
-    let found = inspect(context, group.id, logs, call_to_leaders()).await;
+    if must_be_stable {
+        // The response has the error if a partition does not answer.
+        allowed.fence_former_members(group, &partitions, call_to_leaders()).await;
+    }
+    let found = allowed.offsets(group.id, logs, call_to_leaders()).await;
     for ((response, found), log) in known.into_iter().zip(found).zip(partitions) {
         match found {
-            Ok(GroupOffset { held_by: Some(transaction), held_generation, .. })
-                if must_be_stable =>
-            {
+            Ok(found) if must_be_stable && found.held_by.is_some() => {
                 // The client asks again.
                 response.error_code = UNSTABLE_OFFSET_COMMIT;
-                let is_urgent = held_generation < generation_of(group, log);
-                if let Err(error) =
-                    ask_outcome(context, log, &transaction, Duration::ZERO, is_urgent).await
-                {
+                if let Err(error) = allowed.resolve_held_offset(group, log, &found).await {
                     // The task `open_transactions` asks as well, and reports a lasting failure.
                     tracing::debug!(%log, %error, "the outcome of a transaction is not known yet");
                 }
@@ -652,7 +580,7 @@ async fn fill_in(
                 response.metadata = Some(found.metadata);
                 // The offset can be from another cluster. A client ignores leaders with an earlier
                 // epoch than its own.
-                let current = context.node().leader_of(log).map_or(0, |leader| leader.term);
+                let current = gate.topology().leader_of(log).map_or(0, |leader| leader.term);
                 if (1..=current).contains(&found.leader_epoch) {
                     response.committed_leader_epoch = epoch(found.leader_epoch);
                 }
@@ -660,19 +588,13 @@ async fn fill_in(
             Ok(_) => {}
             Err(error) => {
                 // Java accepts the code of a loading coordinator only for a whole group.
-                response.error_code = match error::group_code(context, &error) {
+                response.error_code = match error::group_code(gate, &error) {
                     COORDINATOR_LOAD_IN_PROGRESS => UNSTABLE_OFFSET_COMMIT,
                     code => code,
                 };
             }
         }
     }
-}
-
-/// Returns the generation in which the members of a group commit offsets of a partition.
-fn generation_of(group: &Group, log: LogId) -> u64 {
-    let assigned = topic_of(log).and_then(|(topic, partition)| group.assignment(topic, partition));
-    assigned.map_or(group.generation, |assigned| assigned.generation)
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quipu_api::group::admin;
-use quipu_api::{Context, Error};
+use quipu_api::Error;
+use quipu_api::gate::{Gate, to};
 use quipu_engine::cluster::State;
 use quipu_engine::group::{Assignment, Group, Member, Mode};
 use quipu_protocol::proto::access::Permission;
@@ -46,9 +46,9 @@ pub(crate) async fn find(
     mut request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     remove_repeated(&mut request.coordinator_keys, String::clone);
-    let node = client.server.context.node();
-    let leader = coordinator_node(&client.server.context).await;
-    let ids = BrokerIds::of(&node.state());
+    let node = client.server.gate.topology();
+    let leader = coordinator_node(&client.server.gate).await;
+    let ids = BrokerIds::of(node);
     let address = leader.and_then(|leader| Some((ids.get(leader), node.client_address(leader)?)));
     let coordinator = |key: String| match &address {
         Some((node_id, address)) => {
@@ -77,10 +77,10 @@ pub(crate) async fn find(
 
 /// Returns the leader of the metadata. Waits for an election, because franz-go fails the records of
 /// a transaction if it finds no coordinator.
-async fn coordinator_node(context: &Context) -> Option<NodeId> {
+async fn coordinator_node(gate: &Gate) -> Option<NodeId> {
     let started = Instant::now();
     loop {
-        let leader = context.node().metadata_leader().filter(|leader| is_live(context, *leader));
+        let leader = gate.topology().metadata_leader().filter(|leader| is_live(gate, *leader));
         if leader.is_some() || started.elapsed() >= ELECTION_WAIT_MAX {
             return leader;
         }
@@ -99,22 +99,19 @@ fn kind_of(group: &Group) -> (String, &'static str) {
 
 /// Serves a ListGroups request. Clients ask all nodes, so only the coordinator has groups.
 pub(crate) async fn list(client: Client, request: ListGroupsRequest) -> ListGroupsResponse {
-    let context = &client.server.context;
-    if !(context.node().leads_metadata() || client.is_anywhere()) {
+    let gate = &client.server.gate;
+    if !(gate.topology().leads_metadata() || client.is_anywhere()) {
         return ListGroupsResponse::default();
     }
-    context.try_catch_up().await;
-    let state = context.node().state();
-    let view = client.view();
+    gate.try_catch_up().await;
+
+    let view = client.caller.view();
     let mut groups = Vec::new();
-    for group in state.groups().named_from("") {
+    for group in view.groups_from("") {
         if group.mode() == Mode::Link {
             continue;
         }
-        if !view.has_group(group) {
-            // The client may not see this group.
-            continue;
-        }
+
         let listed = if group.mode().is_queue() {
             ListedGroup {
                 group_id: group.name.clone(),
@@ -151,23 +148,26 @@ pub(crate) async fn describe(
     client: Client,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let mut requested = request.groups;
     remove_repeated(&mut requested, String::clone);
     let mut groups = Vec::with_capacity(requested.len());
     for group_id in requested {
-        if let Err(error) = client.may_describe(Permission::Group, &group_id).await {
-            let error_code = error::group_code(context, &error);
-            groups.push(DescribedGroup { group_id, error_code, ..DescribedGroup::default() });
-            continue;
-        }
-        let mut described = match admin::find(context, &group_id).await {
-            _ if !(context.node().leads_metadata() || client.is_anywhere()) => {
+        let allowed = match client.caller.authorize::<to::DescribeGroup>(&group_id).await {
+            Ok(allowed) => allowed,
+            Err(error) => {
+                let error_code = error::group_code(gate, &error);
+                groups.push(DescribedGroup { group_id, error_code, ..DescribedGroup::default() });
+                continue;
+            }
+        };
+        let mut described = match allowed.find().await {
+            _ if !(gate.topology().leads_metadata() || client.is_anywhere()) => {
                 DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
             }
             Ok((state, group)) => {
                 let mut described = described(&state, &group);
-                if !client.has(Permission::Group, &group_id) {
+                if !client.caller.has(Permission::Group, &group_id) {
                     hide_details(&mut described);
                 }
                 described
@@ -177,7 +177,7 @@ pub(crate) async fn describe(
                 DescribedGroup { group_state: "Dead".to_owned(), ..DescribedGroup::default() }
             }
             Err(error) => {
-                let error_code = error::group_code(context, &error);
+                let error_code = error::group_code(gate, &error);
                 DescribedGroup { error_code, ..DescribedGroup::default() }
             }
         };
@@ -256,7 +256,7 @@ pub(crate) async fn describe_consumers(
     client: Client,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let mut requested = request.group_ids;
     remove_repeated(&mut requested, String::clone);
     let mut groups = Vec::with_capacity(requested.len());
@@ -266,16 +266,14 @@ pub(crate) async fn describe_consumers(
             error_message: Some(text),
             ..Default::default()
         };
-        let found = async {
-            client.may_describe(Permission::Group, &group_id).await?;
-            admin::find(context, &group_id).await
-        };
+        let found =
+            async { client.caller.authorize::<to::DescribeGroup>(&group_id).await?.find().await };
         let mut described = match found.await {
             Ok((state, group)) if is_assigned_by_server(&group) => {
-                consumer_group(&state, &group, client.has(Permission::Group, &group_id))
+                consumer_group(&state, &group, client.caller.has(Permission::Group, &group_id))
             }
             Ok(_) => failed(GROUP_ID_NOT_FOUND, "this is a classic group or a queue".to_owned()),
-            Err(error) => failed(error::group_code(context, &error), error.to_string()),
+            Err(error) => failed(error::group_code(gate, &error), error.to_string()),
         };
         if request.include_authorized_operations {
             described.authorized_operations = acls::group_operations(&client, &group_id);
@@ -352,23 +350,22 @@ fn by_topic<'a>(
 
 /// Serves a DeleteGroups request.
 pub(crate) async fn delete(client: Client, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
         // The members of a share group are not in the metadata, so `admin::delete` cannot see
-        // them. A client without the permission gets its refusal from `change` below.
-        if client.has(Permission::Group, &group_id)
+        // them. A client without the permission gets its refusal from `call` below.
+        if client.caller.has(Permission::Group, &group_id)
             && let Err(refusal) = client.server.shares.members.check_empty(&group_id)
         {
             results.push(DeletableGroupResult { group_id, error_code: refusal.code });
             continue;
         }
         let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
-        let deleted =
-            client.change(delete, |delete| admin::delete(context, delete, call(TIMEOUT_MS))).await;
+        let deleted = client.caller.call(delete, call(TIMEOUT_MS)).await;
         let error_code = match deleted {
             Ok(_) => NONE,
-            Err(error) => error::code(context, &error),
+            Err(error) => error::code(gate, &error),
         };
         results.push(DeletableGroupResult { group_id, error_code });
     }

@@ -2,10 +2,8 @@
 //! their requests to the coordinator.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use quipu_api::Error;
-use quipu_protocol::proto::access::Permission;
+use quipu_api::gate::{Authorized, to};
 
 use super::classic::{CONSUMER, refused_join, subscribed_topics};
 use crate::client::Client;
@@ -16,31 +14,16 @@ use crate::messages::groups::{
 };
 
 /// Fails with an error code unless the client may use a group.
-async fn check(client: &Client, group: &str) -> Result<(), i16> {
-    let allowed = client.may(Permission::Group, group).await;
-    allowed.map_err(|error| error::code(&client.server.context, &error))
-}
-
-/// Fails unless the client may use a group, and read the topics that it adds to the group.
-pub(crate) async fn check_topics(
-    client: &Client,
-    group: &str,
-    topics: &BTreeSet<String>,
-) -> Result<(), Error> {
-    client.may(Permission::Group, group).await?;
-    for topic in topics {
-        client.may(Permission::Read, topic).await?;
-    }
-    Ok(())
+async fn check(client: &Client, group: &str) -> Result<Authorized<to::UseGroup>, i16> {
+    let allowed = client.caller.authorize::<to::UseGroup>(group).await;
+    allowed.map_err(|error| error::code(&client.server.gate, &error))
 }
 
 /// Serves a JoinGroup request.
 pub(crate) async fn join(
     client: Client,
     request: JoinGroupRequest,
-    version: i16,
     client_id: String,
-    address: IpAddr,
 ) -> JoinGroupResponse {
     let subscriptions = request.protocols.iter().map(|protocol| &protocol.metadata);
     let topics = if request.protocol_type == CONSUMER {
@@ -49,16 +32,21 @@ pub(crate) async fn join(
         BTreeSet::new()
     };
     let server = &client.server;
-    match check_topics(&client, &request.group_id, &topics).await {
-        Ok(()) => server.groups.join(request, version, client_id, address.to_string()).await,
-        Err(error) => refused_join(error::code(&server.context, &error), request.member_id),
+    match client.caller.authorize_consumer(&request.group_id, &topics).await {
+        Ok(group) => {
+            server
+                .groups
+                .join(&group, request, client.version, client_id, client.address.to_string())
+                .await
+        }
+        Err(error) => refused_join(error::code(&server.gate, &error), request.member_id),
     }
 }
 
 /// Serves a SyncGroup request.
 pub(crate) async fn sync(client: Client, request: SyncGroupRequest) -> SyncGroupResponse {
     match check(&client, &request.group_id).await {
-        Ok(()) => client.server.groups.sync(request).await,
+        Ok(group) => client.server.groups.sync(&group, request).await,
         Err(error_code) => SyncGroupResponse { error_code, ..SyncGroupResponse::default() },
     }
 }
@@ -66,7 +54,7 @@ pub(crate) async fn sync(client: Client, request: SyncGroupRequest) -> SyncGroup
 /// Serves a Heartbeat request.
 pub(crate) async fn heartbeat(client: Client, request: HeartbeatRequest) -> HeartbeatResponse {
     match check(&client, &request.group_id).await {
-        Ok(()) => client.server.groups.heartbeat(request).await,
+        Ok(group) => client.server.groups.heartbeat(&group, request).await,
         Err(error_code) => HeartbeatResponse { error_code, ..HeartbeatResponse::default() },
     }
 }
@@ -74,9 +62,9 @@ pub(crate) async fn heartbeat(client: Client, request: HeartbeatRequest) -> Hear
 /// Serves a LeaveGroup request.
 pub(crate) async fn leave(client: Client, request: LeaveGroupRequest) -> LeaveGroupResponse {
     match check(&client, &request.group_id).await {
-        Ok(()) => match client.server.consumers.remove(&request).await {
+        Ok(group) => match client.server.consumers.remove(&group, &request).await {
             Some(response) => response,
-            None => client.server.groups.leave(request).await,
+            None => client.server.groups.leave(&group, request).await,
         },
         Err(error_code) => LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() },
     }

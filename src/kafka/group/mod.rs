@@ -25,7 +25,7 @@ pub(super) use self::classic::Coordinator;
 pub(super) use self::commits::{commit, delete_offsets, fetch, offsets_to_hold};
 pub(super) use self::consumer::{Consumers, heartbeat_of_consumer};
 pub(super) use self::describe::{delete, describe, describe_consumers, find, list};
-pub(super) use self::member::{check_topics, heartbeat, join, leave, sync};
+pub(super) use self::member::{heartbeat, join, leave, sync};
 
 /// Maximum length of each text that a client sends about itself. Other clients get it, and the
 /// metadata keeps it.

@@ -78,72 +78,84 @@ struct Versions {
     high: i16,
     /// The first version with tagged fields and short lengths.
     flexible: i16,
+    is_change: bool,
 }
 
-const fn row(api: Api, name: &'static str, served: RangeInclusive<i16>, flexible: i16) -> Versions {
-    Versions { api, name, low: *served.start(), high: *served.end(), flexible }
+/// Marks the requests that are charged to the quota for changes: those that can add to a log,
+/// except Produce, the heartbeats of members, and requests that only administrators may send.
+const CHANGE: bool = true;
+const OTHER: bool = false;
+
+const fn row(
+    api: Api,
+    name: &'static str,
+    served: RangeInclusive<i16>,
+    flexible: i16,
+    is_change: bool,
+) -> Versions {
+    Versions { api, name, low: *served.start(), high: *served.end(), flexible, is_change }
 }
 
 /// Later versions of Produce belong to another protocol for transactions, which the server does not
 /// offer.
 const SERVED: [Versions; 57] = [
-    row(Api::Produce, "Kafka/Produce", 3..=11, 9),
-    row(Api::Fetch, "Kafka/Fetch", 4..=16, 12),
-    row(Api::ListOffsets, "Kafka/ListOffsets", 1..=8, 6),
-    row(Api::Metadata, "Kafka/Metadata", 0..=12, 9),
-    row(Api::OffsetCommit, "Kafka/OffsetCommit", 2..=9, 8),
-    row(Api::OffsetFetch, "Kafka/OffsetFetch", 1..=9, 6),
-    row(Api::FindCoordinator, "Kafka/FindCoordinator", 0..=4, 3),
-    row(Api::JoinGroup, "Kafka/JoinGroup", 0..=9, 6),
-    row(Api::Heartbeat, "Kafka/Heartbeat", 0..=4, 4),
-    row(Api::LeaveGroup, "Kafka/LeaveGroup", 0..=5, 4),
-    row(Api::SyncGroup, "Kafka/SyncGroup", 0..=5, 4),
-    row(Api::DescribeGroups, "Kafka/DescribeGroups", 0..=5, 5),
-    row(Api::ListGroups, "Kafka/ListGroups", 0..=5, 3),
-    row(Api::SaslHandshake, "Kafka/SaslHandshake", 0..=1, i16::MAX),
-    row(Api::ApiVersions, "Kafka/ApiVersions", 0..=4, 3),
-    row(Api::CreateTopics, "Kafka/CreateTopics", 2..=7, 5),
-    row(Api::DeleteTopics, "Kafka/DeleteTopics", 1..=6, 4),
-    row(Api::DeleteRecords, "Kafka/DeleteRecords", 0..=2, 2),
-    row(Api::InitProducerId, "Kafka/InitProducerId", 0..=4, 2),
-    row(Api::OffsetForLeaderEpoch, "Kafka/OffsetForLeaderEpoch", 2..=4, 4),
-    row(Api::AddPartitionsToTxn, "Kafka/AddPartitionsToTxn", 0..=3, 3),
-    row(Api::AddOffsetsToTxn, "Kafka/AddOffsetsToTxn", 0..=3, 3),
-    row(Api::EndTxn, "Kafka/EndTxn", 0..=3, 3),
-    row(Api::TxnOffsetCommit, "Kafka/TxnOffsetCommit", 0..=3, 3),
-    row(Api::DescribeAcls, "Kafka/DescribeAcls", 0..=3, 2),
-    row(Api::CreateAcls, "Kafka/CreateAcls", 0..=3, 2),
-    row(Api::DeleteAcls, "Kafka/DeleteAcls", 0..=3, 2),
-    row(Api::DescribeConfigs, "Kafka/DescribeConfigs", 1..=4, 4),
-    row(Api::AlterConfigs, "Kafka/AlterConfigs", 0..=2, 2),
-    row(Api::DescribeLogDirs, "Kafka/DescribeLogDirs", 1..=4, 2),
-    row(Api::SaslAuthenticate, "Kafka/SaslAuthenticate", 0..=2, 2),
-    row(Api::CreatePartitions, "Kafka/CreatePartitions", 0..=3, 2),
-    row(Api::DeleteGroups, "Kafka/DeleteGroups", 0..=2, 2),
-    row(Api::ElectLeaders, "Kafka/ElectLeaders", 0..=2, 2),
-    row(Api::IncrementalAlterConfigs, "Kafka/IncrementalAlterConfigs", 0..=1, 1),
-    row(Api::AlterPartitionReassignments, "Kafka/AlterPartitionReassignments", 0..=0, 0),
-    row(Api::ListPartitionReassignments, "Kafka/ListPartitionReassignments", 0..=0, 0),
-    row(Api::OffsetDelete, "Kafka/OffsetDelete", 0..=0, i16::MAX),
-    row(Api::DescribeClientQuotas, "Kafka/DescribeClientQuotas", 0..=1, 1),
-    row(Api::AlterClientQuotas, "Kafka/AlterClientQuotas", 0..=1, 1),
-    row(Api::DescribeUserScramCredentials, "Kafka/DescribeUserScramCredentials", 0..=0, 0),
-    row(Api::AlterUserScramCredentials, "Kafka/AlterUserScramCredentials", 0..=0, 0),
-    row(Api::DescribeQuorum, "Kafka/DescribeQuorum", 0..=1, 0),
-    row(Api::DescribeCluster, "Kafka/DescribeCluster", 0..=1, 0),
-    row(Api::DescribeProducers, "Kafka/DescribeProducers", 0..=0, 0),
-    row(Api::DescribeTransactions, "Kafka/DescribeTransactions", 0..=0, 0),
-    row(Api::ListTransactions, "Kafka/ListTransactions", 0..=1, 0),
-    row(Api::ConsumerGroupHeartbeat, "Kafka/ConsumerGroupHeartbeat", 0..=1, 0),
-    row(Api::ConsumerGroupDescribe, "Kafka/ConsumerGroupDescribe", 0..=1, 0),
-    row(Api::DescribeTopicPartitions, "Kafka/DescribeTopicPartitions", 0..=0, 0),
-    row(Api::ShareGroupHeartbeat, "Kafka/ShareGroupHeartbeat", 1..=1, 0),
-    row(Api::ShareGroupDescribe, "Kafka/ShareGroupDescribe", 1..=1, 0),
-    row(Api::ShareFetch, "Kafka/ShareFetch", 1..=2, 0),
-    row(Api::ShareAcknowledge, "Kafka/ShareAcknowledge", 1..=2, 0),
-    row(Api::DescribeShareGroupOffsets, "Kafka/DescribeShareGroupOffsets", 0..=1, 0),
-    row(Api::AlterShareGroupOffsets, "Kafka/AlterShareGroupOffsets", 0..=0, 0),
-    row(Api::DeleteShareGroupOffsets, "Kafka/DeleteShareGroupOffsets", 0..=0, 0),
+    row(Api::Produce, "Kafka/Produce", 3..=11, 9, OTHER),
+    row(Api::Fetch, "Kafka/Fetch", 4..=16, 12, OTHER),
+    row(Api::ListOffsets, "Kafka/ListOffsets", 1..=8, 6, OTHER),
+    row(Api::Metadata, "Kafka/Metadata", 0..=12, 9, OTHER),
+    row(Api::OffsetCommit, "Kafka/OffsetCommit", 2..=9, 8, CHANGE),
+    row(Api::OffsetFetch, "Kafka/OffsetFetch", 1..=9, 6, OTHER),
+    row(Api::FindCoordinator, "Kafka/FindCoordinator", 0..=4, 3, OTHER),
+    row(Api::JoinGroup, "Kafka/JoinGroup", 0..=9, 6, CHANGE),
+    row(Api::Heartbeat, "Kafka/Heartbeat", 0..=4, 4, OTHER),
+    row(Api::LeaveGroup, "Kafka/LeaveGroup", 0..=5, 4, CHANGE),
+    row(Api::SyncGroup, "Kafka/SyncGroup", 0..=5, 4, CHANGE),
+    row(Api::DescribeGroups, "Kafka/DescribeGroups", 0..=5, 5, OTHER),
+    row(Api::ListGroups, "Kafka/ListGroups", 0..=5, 3, OTHER),
+    row(Api::SaslHandshake, "Kafka/SaslHandshake", 0..=1, i16::MAX, OTHER),
+    row(Api::ApiVersions, "Kafka/ApiVersions", 0..=4, 3, OTHER),
+    row(Api::CreateTopics, "Kafka/CreateTopics", 2..=7, 5, CHANGE),
+    row(Api::DeleteTopics, "Kafka/DeleteTopics", 1..=6, 4, CHANGE),
+    row(Api::DeleteRecords, "Kafka/DeleteRecords", 0..=2, 2, CHANGE),
+    row(Api::InitProducerId, "Kafka/InitProducerId", 0..=4, 2, CHANGE),
+    row(Api::OffsetForLeaderEpoch, "Kafka/OffsetForLeaderEpoch", 2..=4, 4, OTHER),
+    row(Api::AddPartitionsToTxn, "Kafka/AddPartitionsToTxn", 0..=3, 3, CHANGE),
+    row(Api::AddOffsetsToTxn, "Kafka/AddOffsetsToTxn", 0..=3, 3, CHANGE),
+    row(Api::EndTxn, "Kafka/EndTxn", 0..=3, 3, CHANGE),
+    row(Api::TxnOffsetCommit, "Kafka/TxnOffsetCommit", 0..=3, 3, CHANGE),
+    row(Api::DescribeAcls, "Kafka/DescribeAcls", 0..=3, 2, OTHER),
+    row(Api::CreateAcls, "Kafka/CreateAcls", 0..=3, 2, OTHER),
+    row(Api::DeleteAcls, "Kafka/DeleteAcls", 0..=3, 2, OTHER),
+    row(Api::DescribeConfigs, "Kafka/DescribeConfigs", 1..=4, 4, OTHER),
+    row(Api::AlterConfigs, "Kafka/AlterConfigs", 0..=2, 2, CHANGE),
+    row(Api::DescribeLogDirs, "Kafka/DescribeLogDirs", 1..=4, 2, OTHER),
+    row(Api::SaslAuthenticate, "Kafka/SaslAuthenticate", 0..=2, 2, OTHER),
+    row(Api::CreatePartitions, "Kafka/CreatePartitions", 0..=3, 2, CHANGE),
+    row(Api::DeleteGroups, "Kafka/DeleteGroups", 0..=2, 2, CHANGE),
+    row(Api::ElectLeaders, "Kafka/ElectLeaders", 0..=2, 2, OTHER),
+    row(Api::IncrementalAlterConfigs, "Kafka/IncrementalAlterConfigs", 0..=1, 1, CHANGE),
+    row(Api::AlterPartitionReassignments, "Kafka/AlterPartitionReassignments", 0..=0, 0, OTHER),
+    row(Api::ListPartitionReassignments, "Kafka/ListPartitionReassignments", 0..=0, 0, OTHER),
+    row(Api::OffsetDelete, "Kafka/OffsetDelete", 0..=0, i16::MAX, CHANGE),
+    row(Api::DescribeClientQuotas, "Kafka/DescribeClientQuotas", 0..=1, 1, OTHER),
+    row(Api::AlterClientQuotas, "Kafka/AlterClientQuotas", 0..=1, 1, OTHER),
+    row(Api::DescribeUserScramCredentials, "Kafka/DescribeUserScramCredentials", 0..=0, 0, OTHER),
+    row(Api::AlterUserScramCredentials, "Kafka/AlterUserScramCredentials", 0..=0, 0, OTHER),
+    row(Api::DescribeQuorum, "Kafka/DescribeQuorum", 0..=1, 0, OTHER),
+    row(Api::DescribeCluster, "Kafka/DescribeCluster", 0..=1, 0, OTHER),
+    row(Api::DescribeProducers, "Kafka/DescribeProducers", 0..=0, 0, OTHER),
+    row(Api::DescribeTransactions, "Kafka/DescribeTransactions", 0..=0, 0, OTHER),
+    row(Api::ListTransactions, "Kafka/ListTransactions", 0..=1, 0, OTHER),
+    row(Api::ConsumerGroupHeartbeat, "Kafka/ConsumerGroupHeartbeat", 0..=1, 0, OTHER),
+    row(Api::ConsumerGroupDescribe, "Kafka/ConsumerGroupDescribe", 0..=1, 0, OTHER),
+    row(Api::DescribeTopicPartitions, "Kafka/DescribeTopicPartitions", 0..=0, 0, OTHER),
+    row(Api::ShareGroupHeartbeat, "Kafka/ShareGroupHeartbeat", 1..=1, 0, OTHER),
+    row(Api::ShareGroupDescribe, "Kafka/ShareGroupDescribe", 1..=1, 0, OTHER),
+    row(Api::ShareFetch, "Kafka/ShareFetch", 1..=2, 0, OTHER),
+    row(Api::ShareAcknowledge, "Kafka/ShareAcknowledge", 1..=2, 0, CHANGE),
+    row(Api::DescribeShareGroupOffsets, "Kafka/DescribeShareGroupOffsets", 0..=1, 0, OTHER),
+    row(Api::AlterShareGroupOffsets, "Kafka/AlterShareGroupOffsets", 0..=0, 0, CHANGE),
+    row(Api::DeleteShareGroupOffsets, "Kafka/DeleteShareGroupOffsets", 0..=0, 0, CHANGE),
 ];
 
 impl Api {
@@ -160,6 +172,11 @@ impl Api {
     /// Returns the name in metrics.
     pub fn name(self) -> &'static str {
         self.versions().name
+    }
+
+    /// Returns true if the request is charged to the quota for changes.
+    pub fn is_change(self) -> bool {
+        self.versions().is_change
     }
 
     /// Returns true if the server answers this version.

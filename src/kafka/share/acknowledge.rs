@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use quipu_api::Error;
+use quipu_api::gate::to;
 use quipu_api::queue::settle;
 use quipu_api::tasks::join_limited;
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{AckRequest, ExtendRequest, NackRequest};
 use tokio::time::Instant;
@@ -57,7 +57,11 @@ pub(crate) async fn acknowledge(
     let group = request.group_id.unwrap_or_default();
     let epoch = request.share_session_epoch;
     let served = async {
-        client.may(Permission::Group, &group).await.map_err(|error| client.refusal(&error))?;
+        let allowed = client
+            .caller
+            .authorize::<to::UseGroup>(&group)
+            .await
+            .map_err(|error| client.refusal(&error))?;
         if epoch == OPEN {
             return Err(Refusal::new(
                 INVALID_SHARE_SESSION_EPOCH,
@@ -65,7 +69,7 @@ pub(crate) async fn acknowledge(
             ));
         }
         let member = request.member_id.as_deref().unwrap_or_default();
-        let session = client.server.shares.sessions.admit(&client, &group, member, epoch)?;
+        let session = client.server.shares.sessions.admit(&client, &allowed, member, epoch)?;
         let decided = decide_all(&session, &request.topics);
         let results = settle_all(&client, &session, decided).await;
         if epoch == CLOSE {
@@ -252,15 +256,14 @@ async fn store(
     receipts: Vec<String>,
     lease_ms: u64,
 ) -> Result<Vec<String>, Error> {
-    let context = &client.server.context;
     let call = call_to_leaders(0);
     let error = match decision {
         Decision::Accept => {
-            return Ok(settle::ack(context, AckRequest { receipts }, call).await?.lost);
+            return Ok(client.caller.call(AckRequest { receipts }, call).await?.lost);
         }
         Decision::Renew => {
             let request = ExtendRequest { receipts, lease_ms, may_shorten: false };
-            return Ok(settle::extend(context, request, call).await?.lost);
+            return Ok(client.caller.call(request, call).await?.lost);
         }
         Decision::Release => "a Kafka client has released the record",
         Decision::Reject => "a Kafka client has rejected the record",
@@ -276,5 +279,5 @@ async fn store(
         // A record that no worker has seen needs no backoff.
         retry_after_ms: if is_undelivered { Some(0) } else { None },
     };
-    Ok(settle::nack(context, request, call).await?.lost)
+    Ok(client.caller.call(request, call).await?.lost)
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::future::join;
 use prost::Message as _;
-use quipu_api::access::Caller;
-use quipu_api::queue::receive::{RECORDS_MAX, receive};
-use quipu_api::{Error, Route};
+use quipu_api::Error;
+use quipu_api::gate::{Authorized, to};
+use quipu_api::queue::receive::RECORDS_MAX;
 use quipu_protocol::batch::kafka::{Format, Place, to_kafka};
 use quipu_protocol::batch::{Scratch, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
@@ -26,12 +26,13 @@ use crate::error::{
     INVALID_REQUEST, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, Refusal,
     STORAGE_ERROR, UNKNOWN,
 };
+use crate::fetch::authorize_read;
 use crate::messages::records::NodeEndpoint;
 use crate::messages::share::{
     AcquiredRecords, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition,
     ShareFetchedTopic,
 };
-use crate::metadata::{current_leader, name_of};
+use crate::metadata::current_leader;
 use crate::{configs, partition_of, throttle_ms};
 
 /// Longest wait for records. The acknowledgements of the request get their result only after the
@@ -50,7 +51,7 @@ struct Response {
 /// A partition from which this node gives the client records.
 struct Served {
     id: PartitionId,
-    topic: String,
+    topic: Authorized<to::Read>,
     log: LogId,
 }
 
@@ -69,7 +70,7 @@ pub(crate) async fn fetch(client: Client, request: ShareFetchRequest) -> ShareFe
             .push(ShareFetchedPartition { partition_index, ..partition });
     }
     ShareFetchResponse {
-        throttle_time_ms: throttle_ms(Caller::throttle(client.caller.as_deref()).count_read(bytes)),
+        throttle_time_ms: throttle_ms(client.caller.throttle().count_read(bytes)),
         error_code,
         error_message,
         acquisition_lock_timeout_ms: queue::lease_ms(&client, group) as i32,
@@ -90,7 +91,11 @@ async fn serve(
     group: &str,
     request: &ShareFetchRequest,
 ) -> Result<Response, Refusal> {
-    client.may(Permission::Group, group).await.map_err(|error| client.refusal(&error))?;
+    let queue = client
+        .caller
+        .authorize::<to::UseGroup>(group)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     let epoch = request.share_session_epoch;
     let mut named = request.topics.iter().flat_map(|topic| &topic.partitions);
     if epoch == OPEN && named.any(|partition| !partition.acknowledgement_batches.is_empty()) {
@@ -100,14 +105,14 @@ async fn serve(
         ));
     }
     let member = request.member_id.as_deref().unwrap_or_default();
-    let session = client.server.shares.sessions.admit(client, group, member, epoch)?;
+    let session = client.server.shares.sessions.admit(client, &queue, member, epoch)?;
     change_partitions(&session, request)?;
     let decided = decide_all(&session, &request.topics);
     // Java sends a fetch without `max_records` only to acknowledge.
     let wants_records = epoch != CLOSE && request.max_records > 0 && !request.is_renew_ack;
     let fetching = async {
         if wants_records {
-            fetch_records(client, &session, request).await
+            fetch_records(client, &queue, &session, request).await
         } else {
             Response::default()
         }
@@ -155,6 +160,7 @@ fn change_partitions(session: &Session, request: &ShareFetchRequest) -> Result<(
 /// Leases records from the partitions of a session. A failure becomes an error of each partition.
 async fn fetch_records(
     client: &Client,
+    queue: &Authorized<to::UseGroup>,
     session: &Session,
     request: &ShareFetchRequest,
 ) -> Response {
@@ -165,12 +171,14 @@ async fn fetch_records(
         if response.partitions.is_empty() { WAIT_MS_MAX } else { PAUSE.as_millis() as i32 };
     let wait_ms = request.max_wait_ms.clamp(0, wait_ms_max);
     let mut needs = vec![Need::new(Permission::Group, Object::Name, &session.group)];
-    let topics: BTreeSet<_> = served.iter().map(|partition| partition.topic.as_str()).collect();
+    let topics: BTreeSet<_> = served.iter().map(|partition| partition.topic.name()).collect();
     needs.extend(topics.into_iter().map(|topic| Need::new(Permission::Read, Object::Name, topic)));
+    let needs = needs.as_slice();
+    let leasing = lease(client, queue, session, &served, request.max_records, wait_ms);
     let received = tokio::select! {
-        received = lease(client, session, &served, request.max_records, wait_ms) => received,
+        received = leasing => received,
         // The next fetch gets the error.
-        () = client.loses(&needs) => return response,
+        _ = client.caller.loses(&needs) => return response,
     };
     let error = match received {
         Ok(deliveries) => {
@@ -202,40 +210,35 @@ async fn find_partitions(
     session: &Session,
     response: &mut Response,
 ) -> Vec<Served> {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     let serves_all = client.is_forwarded || client.is_anywhere();
     let wanted: Vec<_> = session.state().partitions.iter().copied().collect();
     let mut served = Vec::new();
     for of_topic in wanted.chunk_by(|a, b| a.0 == b.0) {
-        let topic = match name_of(context, String::new(), of_topic[0].0).await {
-            Ok(name) => match client.may(Permission::Read, &name).await {
-                Ok(()) => Ok(name),
-                Err(error) => Err(client.refusal(&error)),
-            },
-            Err(code) => Err(Refusal::new(code, "no topic has this id")),
-        };
+        let topic = authorize_read(client, "", of_topic[0].0).await;
+        let topic = topic.map_err(|error| client.refusal(&error));
         for id in of_topic.iter().copied() {
-            let name = match &topic {
-                Ok(name) => name,
+            let topic = match &topic {
+                Ok(topic) => topic,
                 Err(refusal) => {
                     response.fail(id, refusal.clone());
                     continue;
                 }
             };
-            let log = match context.find_target(name, "", partition_of(id.1)) {
+            let log = match topic.find_target(partition_of(id.1)) {
                 Ok(target) => target.log,
                 Err(error) => {
                     response.fail(id, client.refusal(&error));
                     continue;
                 }
             };
-            if serves_all || matches!(context.route(log, None), Route::Local(_)) {
-                served.push(Served { id, topic: name.clone(), log });
+            if serves_all || gate.topology().leads(log) {
+                served.push(Served { id, topic: topic.clone(), log });
                 continue;
             }
             response
                 .fail(id, Refusal::new(NOT_LEADER_OR_FOLLOWER, "another node leads the partition"));
-            if let Some((leader, endpoint)) = current_leader(context, log) {
+            if let Some((leader, endpoint)) = current_leader(gate, log) {
                 response.partitions.entry(id).or_default().current_leader = leader;
                 if !response.endpoints.contains(&endpoint) {
                     response.endpoints.push(endpoint);
@@ -249,6 +252,7 @@ async fn find_partitions(
 /// Waits for the quota and for records, and leases them.
 async fn lease(
     client: &Client,
+    queue: &Authorized<to::UseGroup>,
     session: &Session,
     served: &[Served],
     max_records: i32,
@@ -259,22 +263,15 @@ async fn lease(
         sleep(wait).await;
         return Ok(Vec::new());
     }
-    // The node with the session applies the quota, because only this node can wait before a lease
-    // begins.
-    if Caller::throttle(client.caller.as_deref()).wait_to_read(wait.max(PAUSE)).await.is_err() {
-        return Ok(Vec::new());
-    }
-    session.receiving.limit_to(served.iter().map(|partition| partition.log).collect());
+    let partitions = served.iter().map(|partition| (&partition.topic, partition.log)).collect();
     let request = ReceiveRequest {
-        group: session.group.clone(),
         max_records: max_records.unsigned_abs().min(RECORDS_MAX),
         lease_ms: queue::lease_ms(client, &session.group),
         wait_ms: Some(wait_ms.unsigned_abs()),
         ..Default::default()
     };
-    let server = &client.server;
-    let call = call_to_leaders(wait_ms);
-    Ok(receive(&server.context, &session.receiving, &request, call).await?.deliveries)
+    let call = || call_to_leaders(wait_ms);
+    queue.receive(&session.receiving, partitions, request, wait.max(PAUSE), call).await
 }
 
 /// Notes leased records in their session, and puts them into the response. They are all from one
@@ -289,7 +286,7 @@ async fn deliver(
     let Some(first) = deliveries.first() else { return Ok(()) };
     let source = served
         .iter()
-        .find(|one| one.topic == first.topic && partition_of(one.id.1) == first.partition)
+        .find(|one| one.topic.name() == first.topic && partition_of(one.id.1) == first.partition)
         .ok_or(Error::Unexpected("a record is from another partition"))?;
     let receipts =
         deliveries.iter().map(|delivery| (delivery.offset as i64, delivery.receipt.clone()));
@@ -318,14 +315,14 @@ async fn deliver(
     });
     let acquired_records = acquired_records.collect();
 
-    let context = &client.server.context;
-    let format = configs::RecordSettings::of(context, source.id.0).format(0, true);
-    let leader_epoch = context.node().leader_of(source.log).map_or(0, |leader| leader.term);
+    let gate = &client.server.gate;
+    let format = configs::RecordSettings::of(&source.topic.state(), source.id.0).format(0, true);
+    let leader_epoch = gate.topology().leader_of(source.log).map_or(0, |leader| leader.term);
     let bytes = deliveries.iter().map(Delivery::encoded_len).sum();
-    let mut records = context
+    let mut records = gate
         .compute(bytes, move |scratch| encode(deliveries, leader_epoch, format, scratch))
         .await?;
-    let mut space = context.read_buffer().reserve(records.len()).await;
+    let mut space = gate.read_buffer().reserve(records.len()).await;
     space.split(records.len()).hold([&mut records], client.account.disconnect());
     response.partitions.insert(
         source.id,

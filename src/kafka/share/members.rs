@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use quipu_api::group::admin::check_cluster;
+use quipu_api::gate::to;
 use quipu_engine::cluster::State;
 use quipu_engine::group::TOPICS_MAX;
 use quipu_protocol::proto::access::Permission;
@@ -17,7 +17,7 @@ use crate::error::{
     FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED, INVALID_REQUEST,
     NON_EMPTY_GROUP, NOT_COORDINATOR, Refusal, UNKNOWN_MEMBER_ID,
 };
-use crate::group::{TEXT_BYTES_MAX, check_topics};
+use crate::group::TEXT_BYTES_MAX;
 use crate::messages::describe::{AssignedPartitions, MemberAssignment};
 use crate::messages::groups::{HeartbeatAssignment, TopicPartitions};
 use crate::messages::share::{
@@ -100,7 +100,7 @@ impl Members {
 
 /// Fails unless this node is the coordinator. No other node knows the members of share groups.
 pub(super) fn check_coordinator(client: &Client) -> Result<(), Refusal> {
-    if !client.server.context.node().leads_metadata() {
+    if !client.server.gate.topology().leads_metadata() {
         return Err(Refusal::new(NOT_COORDINATOR, "another node coordinates the groups"));
     }
     Ok(())
@@ -134,13 +134,17 @@ async fn serve_heartbeat(
     client_id: String,
 ) -> Result<ShareGroupHeartbeatResponse, Refusal> {
     let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, .. } = request;
-    let context = &client.server.context;
+
     let members = &client.server.shares.members;
-    client.may(Permission::Group, group_id).await.map_err(|error| client.refusal(&error))?;
+    let allowed = client
+        .caller
+        .authorize::<to::UseGroup>(group_id)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     check_coordinator(client)?;
     check_request(request, &client_id)?;
     let known = members.get(group_id, member_id);
-    if known.as_ref().is_some_and(|known| known.user != client.user_name()) {
+    if known.as_ref().is_some_and(|known| known.user != client.caller.user_name()) {
         return Err(Refusal::new(INVALID_REQUEST, "a client of another user has this member id"));
     }
     if *member_epoch == LEAVE {
@@ -148,19 +152,23 @@ async fn serve_heartbeat(
         return Ok(ShareGroupHeartbeatResponse { member_epoch: LEAVE, ..Default::default() });
     }
     let mut member = member_of(client, request, known, client_id)?;
-    check_topics(client, group_id, &member.topics).await.map_err(|error| client.refusal(&error))?;
+    client
+        .caller
+        .authorize_consumer(group_id, &member.topics)
+        .await
+        .map_err(|error| client.refusal(&error))?;
 
     let queue = match *member_epoch {
-        JOIN => queue::find_or_create(client, group_id).await?,
-        _ => queue::find(client, group_id).await.map_err(|refusal| match refusal.code {
+        JOIN => queue::find_or_create(client, &allowed).await?,
+        _ => queue::find(client, &allowed).await.map_err(|refusal| match refusal.code {
             // The queue was deleted. The client joins again.
             GROUP_ID_NOT_FOUND => Refusal { code: UNKNOWN_MEMBER_ID, ..refusal },
             _ => refusal,
         })?,
     };
     // The heartbeat fails if another cluster has taken over the queue.
-    check_cluster(context, &queue).map_err(|error| client.group_refusal(&error))?;
-    let state = context.node().state();
+    allowed.check_cluster(&queue).map_err(|error| client.group_refusal(&error))?;
+    let state = allowed.state();
     let mut assigned = Vec::new();
     for topic in member.topics.iter().filter_map(|name| state.topic_named(name)) {
         queue::add_topic(client, &queue, &topic.name).await?;
@@ -228,7 +236,7 @@ fn member_of(
             return Err(Refusal::new(FENCED_MEMBER_EPOCH, "the member never had this epoch"));
         }
         None if request.member_epoch == JOIN => Member {
-            user: client.user_name(),
+            user: client.caller.user_name().to_owned(),
             client_id,
             address: client.address.to_string(),
             rack: request.rack_id.clone(),
@@ -266,14 +274,18 @@ pub(crate) async fn describe(
 
 /// Describes a share group with the members that this node knows as the coordinator.
 async fn describe_group(client: &Client, name: &str) -> Result<ShareGroup, Refusal> {
-    client.may_describe(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
+    let allowed = client
+        .caller
+        .authorize::<to::DescribeGroup>(name)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     check_coordinator(client)?;
     // The call only checks that the queue exists.
-    queue::find(client, name).await?;
-    let state = client.server.context.node().state();
+    queue::find(client, &allowed).await?;
+    let state = allowed.state();
     let all = &client.server.shares.members;
     // A client that may only describe the group does not see the hosts of the members.
-    let shows_addresses = client.has(Permission::Group, name);
+    let shows_addresses = client.caller.has(Permission::Group, name);
     let known = all.lock().get(name).cloned().unwrap_or_default();
     let members: Vec<_> =
         known.into_iter().map(|(id, member)| shown(&state, id, member, shows_addresses)).collect();

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use quipu_api::group::{lag, offsets, subscribe};
+use quipu_api::gate::{Authorized, to};
+use quipu_api::group::lag;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{Group, subscription};
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
     ErrorReason, OffsetSpec, ResetOffsetsRequest, TopicPartitions, UnsubscribeRequest,
@@ -56,9 +56,13 @@ async fn offsets_of_group(
     name: &str,
     wanted: Option<Vec<NamedPartitions>>,
 ) -> Result<Vec<ShareTopicOffsets>, Refusal> {
-    client.may_describe(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
-    let queue = queue::find(client, name).await?;
-    let state = client.server.context.node().state();
+    let allowed = client
+        .caller
+        .authorize::<to::DescribeGroup>(name)
+        .await
+        .map_err(|error| client.refusal(&error))?;
+    let queue = queue::find(client, &allowed).await?;
+    let state = allowed.state();
     let mut wanted = wanted.unwrap_or_else(|| {
         let topics = subscription::topics(&state, &queue).map(|topic| NamedPartitions {
             name: topic.name.clone(),
@@ -69,7 +73,7 @@ async fn offsets_of_group(
     remove_repeated(&mut wanted, |topic| topic.name.clone());
     let mut topics = Vec::new();
     for wanted in wanted {
-        topics.push(offsets_of_topic(client, &state, &queue, wanted).await);
+        topics.push(offsets_of_topic(client, &allowed, &state, &queue, wanted).await);
     }
     Ok(topics)
 }
@@ -78,6 +82,7 @@ async fn offsets_of_group(
 /// does not read.
 async fn offsets_of_topic(
     client: &Client,
+    allowed: &Authorized<to::DescribeGroup>,
     state: &State,
     queue: &Group,
     mut wanted: NamedPartitions,
@@ -109,7 +114,7 @@ async fn offsets_of_topic(
             known.push(shown);
         }
     }
-    let found = lag::inspect(&client.server.context, queue.id, starts, call_to_leaders(0)).await;
+    let found = allowed.offsets(queue.id, starts, call_to_leaders(0)).await;
     for (shown, found) in known.into_iter().zip(found) {
         match found {
             Ok(found) => {
@@ -129,18 +134,21 @@ async fn offsets_of_topic(
 }
 
 /// Fails unless the client may change a group, and the group has no members.
-async fn check_change(client: &Client, name: &str) -> Result<(), Refusal> {
-    client.may(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
+async fn check_change(client: &Client, name: &str) -> Result<Authorized<to::UseGroup>, Refusal> {
+    let allowed = client
+        .caller
+        .authorize::<to::UseGroup>(name)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     check_coordinator(client)?;
-    client.server.shares.members.check_empty(name)
+    client.server.shares.members.check_empty(name)?;
+    Ok(allowed)
 }
 
 /// Returns the id of a topic that the client may read.
 async fn readable_id(client: &Client, topic: &str) -> Result<Uuid, Refusal> {
-    client.may(Permission::Read, topic).await.map_err(|error| client.refusal(&error))?;
-    // The empty topic id means that only the name selects the topic.
-    let found =
-        client.server.context.lookup(topic, "").await.map_err(|error| client.refusal(&error))?;
+    let found = async { client.caller.authorize::<to::Read>(topic).await?.lookup().await };
+    let found = found.await.map_err(|error| client.refusal(&error))?;
     Ok(found.topic().id.uuid())
 }
 
@@ -151,8 +159,8 @@ pub(crate) async fn alter_offsets(
     mut request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     let found: Result<Arc<Group>, Refusal> = async {
-        check_change(&client, &request.group_id).await?;
-        queue::find_or_create(&client, &request.group_id).await
+        let allowed = check_change(&client, &request.group_id).await?;
+        queue::find_or_create(&client, &allowed).await
     }
     .await;
     let (error_code, error_message) = Refusal::fields(&found);
@@ -208,9 +216,7 @@ async fn reset(
         target: Some(OffsetSpec { spec: Some(Spec::Offset(offset)), allow_future_time: false }),
         ..Default::default()
     };
-    let reset = client.change(request, |request| {
-        offsets::reset(&client.server.context, request, call_to_leaders(0))
-    });
+    let reset = client.caller.call(request, call_to_leaders(0));
     let response = reset.await.map_err(|error| client.group_refusal(&error))?;
     match response.resets.into_iter().find_map(|reset| reset.error) {
         None => Ok(()),
@@ -228,8 +234,8 @@ pub(crate) async fn delete_offsets(
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let found: Result<Arc<Group>, Refusal> = async {
-        check_change(&client, &request.group_id).await?;
-        queue::find(&client, &request.group_id).await
+        let allowed = check_change(&client, &request.group_id).await?;
+        queue::find(&client, &allowed).await
     }
     .await;
     let (error_code, error_message) = Refusal::fields(&found);
@@ -258,9 +264,7 @@ async fn leave_topic(client: &Client, queue: &Group, topic: &str) -> Result<Uuid
     }
     let request =
         UnsubscribeRequest { group: queue.name.clone(), topic: topic.to_owned(), force: true };
-    let left = client.change(request, |request| {
-        subscribe::unsubscribe(&client.server.context, request, call_to_leaders(0))
-    });
+    let left = client.caller.call(request, call_to_leaders(0));
     left.await.map_err(|error| client.group_refusal(&error))?;
     Ok(id)
 }

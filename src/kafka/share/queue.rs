@@ -4,18 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use quipu_api::Error;
 use quipu_api::convert::check_group_name;
-use quipu_api::group::{admin, subscribe};
-use quipu_api::{Error, Freshness};
+use quipu_api::gate::{Authorized, to};
 use quipu_engine::cluster::Rejection;
-use quipu_engine::cluster::command::CommandKind;
-use quipu_engine::group::{AlterGroup, CreateGroup, Group, Mode, Start, StartOffset};
+use quipu_engine::group::Group;
 use quipu_engine::partition::FAILURES_MAX;
-use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, LogBoundary};
 use quipu_protocol::types::now_ms;
-use uuid::Uuid;
 
 use super::call_to_leaders;
 use crate::client::Client;
@@ -48,9 +45,13 @@ impl Number {
 }
 
 /// Finds the queue of a share group in the newest metadata.
-pub(super) async fn find(client: &Client, name: &str) -> Result<Arc<Group>, Refusal> {
+pub(super) async fn find(
+    client: &Client,
+    allowed: &Authorized<impl to::OnGroup>,
+) -> Result<Arc<Group>, Refusal> {
+    let name = allowed.name();
     check_group_name(name).map_err(|error| Refusal::new(INVALID_GROUP_ID, error.to_string()))?;
-    let found = admin::find(&client.server.context, name).await;
+    let found = allowed.find().await;
     let (_, group) = found.map_err(|error| client.group_refusal(&error))?;
     if !group.mode().is_queue() {
         let text = format!(
@@ -62,32 +63,19 @@ pub(super) async fn find(client: &Client, name: &str) -> Result<Arc<Group>, Refu
 }
 
 /// Like [`find`], but first creates a queue without topics if no group has the name.
-pub(super) async fn find_or_create(client: &Client, name: &str) -> Result<Arc<Group>, Refusal> {
-    let context = &client.server.context;
-    if check_group_name(name).is_ok() && context.node().state().groups().named(name).is_none() {
-        let group = Group {
-            id: Uuid::new_v4().into(),
-            name: name.to_owned(),
-            mode: Mode::Queue.into(),
-            start: Start { offset: Some(StartOffset::Latest(true)) },
-            failures_max: ATTEMPTS_DEFAULT,
-            is_share_group: true,
-            ..Group::default()
-        };
-        let logged = api::CreateGroupRequest {
-            name: name.to_owned(),
-            mode: api::GroupMode::Queue.into(),
-            max_attempts: ATTEMPTS_DEFAULT,
-            ..Default::default()
-        };
-        let create = CommandKind::CreateGroup(CreateGroup { group });
-        match client.change(logged, |_| context.propose(create)).await {
+pub(super) async fn find_or_create(
+    client: &Client,
+    allowed: &Authorized<to::UseGroup>,
+) -> Result<Arc<Group>, Refusal> {
+    let name = allowed.name();
+    if check_group_name(name).is_ok() && allowed.state().groups().named(name).is_none() {
+        match allowed.create_share_group(ATTEMPTS_DEFAULT).await {
             // Another member was faster.
-            Ok(_) | Err(Error::Metadata(Rejection::GroupExists(_))) => {}
+            Ok(()) | Err(Error::Metadata(Rejection::GroupExists(_))) => {}
             Err(error) => return Err(client.group_refusal(&error)),
         }
     }
-    find(client, name).await
+    find(client, allowed).await
 }
 
 /// Adds a topic to a queue, unless the queue reads the topic already.
@@ -103,16 +91,16 @@ pub(super) async fn add_topic(client: &Client, queue: &Group, topic: &str) -> Re
         start: Some(api::OffsetSpec { spec, allow_future_time: true }),
         ..Default::default()
     };
-    let context = &client.server.context;
-    let add = |request| {
-        subscribe::subscribe(context, client.caller.as_deref(), request, call_to_leaders(0))
-    };
-    client.change(request, add).await.map(drop).map_err(|error| client.group_refusal(&error))
+    let added = client.caller.call(request, call_to_leaders(0)).await;
+    added.map(drop).map_err(|error| client.group_refusal(&error))
 }
 
 /// Returns the duration of a lease in the share group `name`, in milliseconds.
 pub(super) fn lease_ms(client: &Client, name: &str) -> u64 {
-    let state = client.server.context.node().state();
+    let Some(allowed) = client.caller.try_authorize::<to::UseGroup>(name) else {
+        return default_lease_ms(client);
+    };
+    let state = allowed.state();
     let stored = state.groups().named(name).and_then(|queue| queue.kafka_settings.get(LEASE));
     stored.and_then(|value| value.parse().ok()).unwrap_or(default_lease_ms(client))
 }
@@ -126,8 +114,7 @@ pub(crate) async fn settings(
     client: &Client,
     name: &str,
 ) -> Result<Vec<(&'static str, String, bool)>, Error> {
-    client.may_describe(Permission::Group, name).await?;
-    let state = client.server.context.state(Freshness::Linearizable).await?;
+    let state = client.caller.authorize::<to::DescribeGroup>(name).await?.newest_state().await?;
     let queue = state.groups().named(name).filter(|group| group.mode().is_queue());
     let attempts = match queue.map(|queue| queue.failures_max) {
         None => ATTEMPTS_DEFAULT,
@@ -156,7 +143,11 @@ pub(crate) async fn alter_settings(
     changes: Vec<(String, Option<String>)>,
     validate_only: bool,
 ) -> Result<(), Refusal> {
-    client.may(Permission::Group, name).await.map_err(|error| client.refusal(&error))?;
+    let allowed = client
+        .caller
+        .authorize::<to::UseGroup>(name)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     let mut kafka_settings = BTreeMap::new();
     let mut failures_max = None;
     for (key, value) in changes {
@@ -171,20 +162,9 @@ pub(crate) async fn alter_settings(
     if validate_only || (kafka_settings.is_empty() && failures_max.is_none()) {
         return Ok(());
     }
-    let id = find_or_create(client, name).await?.id;
-    let logged = api::AlterGroupRequest {
-        group: name.to_owned(),
-        max_attempts: failures_max,
-        ..Default::default()
-    };
-    let alter = CommandKind::AlterGroup(AlterGroup {
-        id,
-        failures_max,
-        kafka_settings,
-        ..AlterGroup::default()
-    });
-    let altered = client.change(logged, |_| client.server.context.propose(alter)).await;
-    altered.map(drop).map_err(|error| client.refusal(&error))
+    let id = find_or_create(client, &allowed).await?.id;
+    let altered = allowed.alter_share_group(id, failures_max, kafka_settings).await;
+    altered.map_err(|error| client.refusal(&error))
 }
 
 /// Fails unless Quipu supports a setting with this value. `None` stands for the default.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quipu_api::gate::{Authorized, to};
 use quipu_api::queue;
 use quipu_protocol::proto::stream::Share;
 use tokio::time::Instant;
@@ -79,10 +80,11 @@ impl Sessions {
     pub(super) fn admit(
         &self,
         client: &Client,
-        group: &str,
+        group: &Authorized<to::UseGroup>,
         member: &str,
         epoch: i32,
     ) -> Result<Arc<Session>, Refusal> {
+        let group = group.name();
         if [group, member].iter().any(|text| text.is_empty() || text.len() > TEXT_BYTES_MAX) {
             return Err(Refusal::new(
                 INVALID_REQUEST,
@@ -91,7 +93,7 @@ impl Sessions {
         }
         let key = (group.to_owned(), member.to_owned());
         let mut all = self.lock();
-        let sessions = all.entry(client.user_name()).or_default();
+        let sessions = all.entry(client.caller.user_name().to_owned()).or_default();
         if epoch == OPEN {
             if sessions.len() >= SESSIONS_MAX && !sessions.contains_key(&key) {
                 let text = format!("a user has at most {SESSIONS_MAX} share sessions on a node");

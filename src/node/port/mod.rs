@@ -27,8 +27,8 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, NeverError};
 use http_body_util::BodyExt as _;
-use quipu_api::access::Access;
 use quipu_api::connection::{Connection, Listener, unread};
+use quipu_api::gate::Gate;
 use quipu_api::limits::Refusal;
 use quipu_api::peer::{PeerServer, Unencrypted, addressee};
 use quipu_api::{Clients, Context, Error, Limits};
@@ -132,21 +132,15 @@ impl Ports {
         }
     }
 
-    /// Starts to serve the API of the running node on both ports. `access` checks the clients,
-    /// unless the node has no TLS. `kafka` serves the requests of Kafka clients that other nodes
-    /// forward.
+    /// Starts to serve the API of the running node on both ports. `kafka` serves the requests of
+    /// Kafka clients that other nodes forward.
     ///
     /// # Panics
     /// Panics if it was started before.
-    pub(crate) fn open(
-        &self,
-        state: &Context,
-        access: Option<Access>,
-        kafka: Option<quipu_kafka::Server>,
-    ) {
+    pub(crate) fn open(&self, state: &Context, gate: Gate, kafka: Option<quipu_kafka::Server>) {
         let kafka =
             kafka.map(|kafka| ServeKafka(Arc::new(move |request| kafka.serve_forwarded(request))));
-        let opened = self.clients.api.set(ApiService::new(state.clone(), access, kafka));
+        let opened = self.clients.api.set(ApiService::new(state.clone(), gate, kafka));
         assert!(opened.is_ok(), "the API of a node is opened once");
     }
 
@@ -378,16 +372,14 @@ impl PortService {
         let admitted = match (refusal, api) {
             (Some(refusal), _) => Err(refusal.into()),
             (None, None) => Err(Error::Starting),
-            (None, Some(api)) => {
-                api.admit(&mut request).await.map(|permit| (api.state().clone(), permit))
-            }
+            (None, Some(api)) => api.admit(&mut request).await,
         };
         match admitted {
-            Ok((context, permit)) => {
+            Ok((caller, permit)) => {
                 let aws = self.aws.clone();
                 let port = BoxCloneService::new(self);
                 let admitted =
-                    Admitted { signature, request, port, context, client, is_encrypted, permit };
+                    Admitted { signature, request, port, caller, client, is_encrypted, permit };
                 aws.answer(admitted).await
             }
             Err(error) => signature.reject(request.headers(), error.into()),
@@ -421,7 +413,7 @@ impl PortService {
             client: connection.map(|from| from.client.clone()).unwrap_or_default(),
             lacks_tls: refusal == Some(Refusal::NoTls),
             has_certificate: connection.is_some_and(|from| from.certificate.is_some()),
-            node: self.api.get().map(|api| api.state().clone()),
+            node: self.api.get().map(|api| api.gate().clone()),
         }
     }
 }

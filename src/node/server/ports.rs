@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quipu_api::access::Access;
+use quipu_api::gate::{Gate, GroupStore};
 use quipu_api::peer::PeerServer;
 use quipu_api::{Clients, Context};
 use quipu_control::IsReady;
@@ -160,15 +160,16 @@ impl Ports {
     /// Starts to serve all calls through the running node.
     pub(super) fn open(&mut self, context: &Context, config: &ServerConfig, is_ready: IsReady) {
         let kafka = config.kafka;
-        let access = self.tls.clone().map(|tls| Access::new(context.clone(), tls));
-        let server = quipu_kafka::Server::new(context.clone(), kafka, access.clone());
+        let gate = Gate::new(context.clone(), self.tls.clone());
+        let server =
+            quipu_kafka::Server::new(gate.clone(), GroupStore::new(context.clone()), kafka);
         let server = kafka.is_enabled.then_some(server);
         if config.is_amqp_enabled {
-            let server = quipu_amqp::Server::new(context.clone(), access.clone());
+            let server = quipu_amqp::Server::new(gate.clone());
             let serving = serve_amqp(server, self.api.accept_amqp(), self.release.subscribe());
             self.clients.spawn(context.runner().guard("amqp", serving));
         }
-        self.api.open(context, access, server.clone());
+        self.api.open(context, gate, server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
             let serving = serve_kafka(server, connections, self.stop.subscribe());

@@ -66,10 +66,16 @@ impl<'a> Need<'a> {
     }
 }
 
+impl Guarded for Need<'_> {
+    fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
+        visit(Need::new(self.permission, self.object, &self.name));
+    }
+}
+
 impl Guarded for &[Need<'_>] {
     fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
         for need in *self {
-            visit(Need::new(need.permission, need.object, &need.name));
+            need.needs(visit);
         }
     }
 }

@@ -29,14 +29,13 @@ use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use quipu_api::access::View;
+use quipu_api::gate;
+use quipu_api::gate::{Authorized, to};
 use quipu_api::limits::calls::CallPermit;
-use quipu_api::{Context, access};
 use quipu_engine::cluster::State;
-use quipu_protocol::proto::UnaryRequest;
-use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::stream::Client;
 use quipu_protocol::proto::v1::{LogBoundary, OffsetSpec, offset_spec};
+use quipu_protocol::proto::{Method, UnaryRequest};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer, Serialize};
 use serde_json::Value;
@@ -120,7 +119,7 @@ pub struct Admitted {
     pub request: Request<Body>,
     /// Serves gRPC calls.
     pub port: Port,
-    pub context: Context,
+    pub caller: gate::Caller,
     /// Counts the memory that the client's connection uses.
     pub client: Client,
     pub is_encrypted: bool,
@@ -143,10 +142,11 @@ impl Aws {
         admitted: Admitted,
         envelope: Envelope,
     ) -> Result<Response<Body>, Fault> {
-        let Admitted { signature, request, port, context, client, is_encrypted, permit } = admitted;
+        let Admitted { signature, request, port, caller: user, client, is_encrypted, permit } =
+            admitted;
         let (head, body) = request.into_parts();
         let receiving = crate::receive(body, &client, REQUEST_BYTES_MAX);
-        let Ok(received) = timeout(context.limits().body_timeout, receiving).await else {
+        let Ok(received) = timeout(user.gate().limits().body_timeout, receiving).await else {
             return Err(Status::deadline_exceeded("the request did not arrive in time").into());
         };
         // `_held` counts the body as memory of the client until the response is ready.
@@ -165,8 +165,7 @@ impl Aws {
         let scheme = if is_encrypted { "https" } else { "http" };
         let address = format!("{scheme}://{host}/{ACCOUNT}/");
         let port = Mutex::new(port);
-        let caller =
-            Caller { port, head, context, sources: self.sqs, address, signature, envelope };
+        let caller = Caller { port, head, user, sources: self.sqs, address, signature, envelope };
         let response = if caller.signature.service.name == sns::SERVICE.name {
             sns::execute(&caller, &operation, request).await?
         } else {
@@ -186,7 +185,8 @@ struct Caller {
     port: Mutex<Port>,
     /// The header of the request, with the token for gRPC calls.
     head: Parts,
-    context: Context,
+    /// The same client, as the gate has admitted it.
+    user: gate::Caller,
     sources: sqs::Sources,
     /// The scheme and host that the client has used, and the account: the prefix of URLs.
     address: String,
@@ -201,37 +201,24 @@ impl Caller {
         crate::unary(port, &self.head, request).await
     }
 
-    /// Returns true if the user has the permissions for a call, as far as this node knows.
-    fn may(&self, request: &dyn Guarded) -> bool {
-        let Some(user) = self.user() else { return true };
-        let mut has_all = true;
-        request.needs(&mut |need| has_all &= user.may(&need));
-        has_all
-    }
-
     /// Fails unless the user may make a call. A request that makes several changes checks the later
     /// calls before the first one, so that a refused request changes nothing.
-    async fn check(&self, request: &dyn Guarded) -> Result<(), Status> {
-        let Some(user) = self.user() else { return Ok(()) };
-        if self.may(request) {
-            return Ok(());
-        }
-        // The metadata on this node may be stale. The full check asks for newer metadata before it
-        // refuses, and writes the refusal to the audit log.
-        Ok(user.check(request).await?)
+    async fn check<Q: UnaryRequest>(&self, request: &Q) -> Result<Authorized<to::Call>, Status> {
+        Ok(self.user.for_method(Q::METHOD.name()).authorize_call(request).await?)
     }
 
-    /// Returns the user, unless the cluster has no users.
-    fn user(&self) -> Option<&Arc<access::Caller>> {
-        self.head.extensions.get()
+    /// Checks one permission before a call of `method`, in order to read the metadata for it.
+    async fn authorize<A: to::Action>(
+        &self,
+        method: Method,
+        name: &str,
+    ) -> Result<Authorized<A>, Status> {
+        Ok(self.user.for_method(method.name()).authorize(name).await?)
     }
 
-    fn view(&self) -> View {
-        access::Caller::view(self.user().map(Arc::as_ref))
-    }
-
-    fn metadata(&self) -> Arc<State> {
-        self.context.node().state()
+    /// Returns the metadata, if the user may describe a queue.
+    async fn metadata(&self, queue: &str) -> Result<Arc<State>, Status> {
+        Ok(self.authorize::<to::DescribeGroup>(Method::DescribeGroup, queue).await?.state())
     }
 
     fn arn(&self, name: &str) -> String {

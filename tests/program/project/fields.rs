@@ -18,7 +18,7 @@ const KNOWN: &str = include_str!("fields.txt");
 #[test]
 fn no_field_changes_its_number_or_type() {
     let mut found = declared_in_proto();
-    for source in sources().iter().filter(|source| !source.path.starts_with("node/")) {
+    for source in sources().iter().filter(|source| !source.path.starts_with("grpc/")) {
         found.extend(declared_in_rust(&source.code));
     }
     let known: BTreeSet<_> = KNOWN.lines().map(str::to_owned).collect();

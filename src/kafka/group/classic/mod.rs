@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_api::convert::{check_group_name, check_name};
-use quipu_api::group::admin;
-use quipu_api::{Context, Error, Freshness};
-use quipu_engine::cluster::command::{CommandKind, Id};
+use quipu_api::gate::{Authorized, Gate, GroupStore, to};
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::command::Id;
 use quipu_engine::cluster::{State, next_tick};
 use quipu_engine::group::subscription::reads_name;
-use quipu_engine::group::{Assignment, ClassicProtocol, CreateGroup, Mode, SetClassicMembers};
+use quipu_engine::group::{Assignment, ClassicProtocol, Mode, SetClassicMembers};
 use quipu_engine::wait;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -56,15 +56,16 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The classic groups that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
-    context: Context,
+    gate: Gate,
+    store: GroupStore,
     groups: Mutex<HashMap<String, Classic>>,
     /// Notified when a group may have a result for the metadata, or an earlier deadline.
     changed: Notify,
 }
 
 impl Coordinator {
-    pub(crate) fn new(context: Context) -> Self {
-        Self { context, groups: Mutex::default(), changed: Notify::new() }
+    pub(crate) fn new(gate: Gate, store: GroupStore) -> Self {
+        Self { gate, store, groups: Mutex::default(), changed: Notify::new() }
     }
 
     fn groups(&self) -> MutexGuard<'_, HashMap<String, Classic>> {
@@ -94,13 +95,13 @@ impl Coordinator {
     fn advance(&self) -> (Vec<(String, Outcome)>, Instant) {
         let mut groups = self.groups();
         let now = Instant::now();
-        if self.context.node().leads_metadata() {
+        if self.gate.topology().leads_metadata() {
             self.load_all(&mut groups, now);
         } else {
             groups.clear();
         }
         let expired = groups.values_mut().map(|group| group.tick(now)).sum();
-        self.context.counters().count_expired(expired);
+        self.gate.counters().count_expired(expired);
         groups.retain(|_, group| !group.is_idle());
         let mut outcomes = Vec::new();
         for (name, group) in &mut *groups {
@@ -116,7 +117,7 @@ impl Coordinator {
     /// Loads all classic groups that have members. A member may have stopped while the cluster had
     /// no coordinator, and only a loaded group ends the session of such a member.
     fn load_all(&self, groups: &mut HashMap<String, Classic>, now: Instant) {
-        let state = self.context.node().state();
+        let state = self.store.state();
         for group in state.groups().iter() {
             if group.mode() != Mode::Classic || group.members.is_empty() {
                 continue;
@@ -129,7 +130,7 @@ impl Coordinator {
 
     /// Stores the result of a rebalance in the metadata.
     async fn store(&self, name: String, outcome: Outcome) -> (String, Result<u64, Error>) {
-        let state = self.context.node().state();
+        let state = self.store.state();
         let Some(group) = state.groups().named(&name) else { return (name, Err(Error::NoLeader)) };
         let command = command_of(&state, group.id, outcome);
         let mut new_topics = BTreeSet::new();
@@ -140,7 +141,7 @@ impl Coordinator {
                 new_topics.insert(topic.clone());
             }
         }
-        let stored = self.context.propose(CommandKind::SetClassicMembers(command)).await;
+        let stored = self.store.set_members(command).await;
         if stored.is_ok() && !new_topics.is_empty() {
             self.hold_records(&name, &new_topics).await;
         }
@@ -150,15 +151,9 @@ impl Coordinator {
     /// Lets partitions keep the records that a group needs in new topics, before its members look
     /// for their start.
     async fn hold_records(&self, name: &str, topics: &BTreeSet<String>) {
-        let state = self.context.node().state();
+        let state = self.store.state();
         let Some(group) = state.groups().named(name) else { return };
-        let held = admin::hold_records(
-            &self.context,
-            group,
-            |topic| topics.contains(topic),
-            call_to_leaders(),
-        );
-        if let Err(error) = held.await {
+        if let Err(error) = self.store.hold_records(group, topics, call_to_leaders()).await {
             tracing::info!(
                 %error,
                 group = name,
@@ -190,19 +185,20 @@ impl Coordinator {
     /// # Errors
     /// An error code.
     async fn load(&self, name: &str, new_topics: &[String]) -> Result<(), i16> {
-        if !self.context.node().leads_metadata() {
+        if !self.gate.topology().leads_metadata() {
             return Err(NOT_COORDINATOR);
         }
-        let known = self.context.node().state().groups().named(name).map(|group| group.generation);
+        let known = self.store.state().groups().named(name).map(|group| group.generation);
         if let Some(group) = self.groups().get(name)
             && known.is_some_and(|known| group.is_current(known))
         {
             return Ok(());
         }
         // The group may exist only in metadata that this node has not applied yet.
-        let Ok(state) = self.context.state(Freshness::Linearizable).await else {
+        if self.gate.catch_up(Freshness::Linearizable).await.is_err() {
             return Err(COORDINATOR_NOT_AVAILABLE);
-        };
+        }
+        let state = self.store.state();
         let Some(group) = state.groups().named(name) else {
             self.groups().remove(name);
             return Err(GROUP_ID_NOT_FOUND);
@@ -231,22 +227,21 @@ impl Coordinator {
     /// Loads a group, or creates it.
     async fn load_or_create(
         &self,
-        name: &str,
+        allowed: &Authorized<to::Consume>,
         new_topics: &[String],
         expire_after_idle_ms: u64,
     ) -> Result<(), i16> {
+        let name = allowed.name();
         match self.load(name, new_topics).await {
             Err(GROUP_ID_NOT_FOUND) => {}
             loaded => return loaded,
         }
-        let create =
-            CommandKind::CreateGroup(CreateGroup { group: new_group(name, expire_after_idle_ms) });
-        let created = self.context.propose(create).await;
+        let created = allowed.create(new_group(name, expire_after_idle_ms)).await;
         // Another request can have created it.
         let loaded = self.load(name, new_topics).await;
         match created {
             Err(error) if loaded == Err(GROUP_ID_NOT_FOUND) => {
-                Err(error::group_code(&self.context, &error))
+                Err(error::group_code(&self.gate, &error))
             }
             _ => loaded,
         }
@@ -274,12 +269,13 @@ impl Coordinator {
     /// Serves a JoinGroup request.
     pub(crate) async fn join(
         &self,
+        allowed: &Authorized<to::Consume>,
         request: JoinGroupRequest,
         version: i16,
         client_id: String,
         address: String,
     ) -> JoinGroupResponse {
-        let name = request.group_id.clone();
+        let name = allowed.name();
         let joining = match joining(request, version, client_id, address) {
             Ok(joining) => joining,
             Err((error_code, member_id)) => return refused_join(error_code, member_id),
@@ -287,10 +283,10 @@ impl Coordinator {
         let id = joining.id.clone();
         let topics: Vec<_> =
             joining.protocols.iter().flat_map(|(_, it)| subscribed_topics(it)).collect();
-        let joined = match self.load_or_create(&name, &topics, IDLE_MS_MAX).await {
+        let joined = match self.load_or_create(allowed, &topics, IDLE_MS_MAX).await {
             Ok(()) => {
                 let join = |group: &mut Classic, reply| group.join(joining, Instant::now(), reply);
-                self.answer(&name, join).await
+                self.answer(name, join).await
             }
             Err(error_code) => Err(error_code),
         };
@@ -298,12 +294,16 @@ impl Coordinator {
     }
 
     /// Serves a SyncGroup request.
-    pub(crate) async fn sync(&self, request: SyncGroupRequest) -> SyncGroupResponse {
-        let name = request.group_id.clone();
-        let synced = match self.load(&name, &[]).await {
+    pub(crate) async fn sync(
+        &self,
+        allowed: &Authorized<to::UseGroup>,
+        request: SyncGroupRequest,
+    ) -> SyncGroupResponse {
+        let name = allowed.name();
+        let synced = match self.load(name, &[]).await {
             Ok(()) => {
                 let sync = |group: &mut Classic, reply| group.sync(request, Instant::now(), reply);
-                self.answer(&name, sync).await
+                self.answer(name, sync).await
             }
             // Clients do not expect this code here. They join again, and get it then.
             Err(COORDINATOR_LOAD_IN_PROGRESS) => Err(REBALANCE_IN_PROGRESS),
@@ -314,12 +314,17 @@ impl Coordinator {
     }
 
     /// Serves a Heartbeat request.
-    pub(crate) async fn heartbeat(&self, request: HeartbeatRequest) -> HeartbeatResponse {
-        let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
-        let error_code = match self.load(&group_id, &[]).await {
+    pub(crate) async fn heartbeat(
+        &self,
+        allowed: &Authorized<to::UseGroup>,
+        request: HeartbeatRequest,
+    ) -> HeartbeatResponse {
+        let name = allowed.name();
+        let HeartbeatRequest { generation_id, member_id, group_instance_id, .. } = request;
+        let error_code = match self.load(name, &[]).await {
             Ok(()) => {
                 let mut groups = self.groups();
-                groups.get_mut(&group_id).map_or(NOT_COORDINATOR, |group| {
+                groups.get_mut(name).map_or(NOT_COORDINATOR, |group| {
                     let instance = group_instance_id.as_ref();
                     group.heartbeat(&member_id, instance, generation_id, Instant::now())
                 })
@@ -330,16 +335,21 @@ impl Coordinator {
     }
 
     /// Serves a LeaveGroup request.
-    pub(crate) async fn leave(&self, request: LeaveGroupRequest) -> LeaveGroupResponse {
-        let LeaveGroupRequest { group_id, member_id, members } = request;
+    pub(crate) async fn leave(
+        &self,
+        allowed: &Authorized<to::UseGroup>,
+        request: LeaveGroupRequest,
+    ) -> LeaveGroupResponse {
+        let name = allowed.name();
+        let LeaveGroupRequest { member_id, members, .. } = request;
         let is_single = members.is_empty();
         let single = MemberIdentity { member_id, ..MemberIdentity::default() };
         let leaving = if is_single { vec![single] } else { members };
-        if let Err(error_code) = self.load(&group_id, &[]).await {
+        if let Err(error_code) = self.load(name, &[]).await {
             let error_code = member_error(error_code);
             return LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() };
         }
-        let left = self.with(&group_id, |group| {
+        let left = self.with(name, |group| {
             let mut members = Vec::with_capacity(leaving.len());
             for MemberIdentity { member_id, group_instance_id, .. } in leaving {
                 let instance = group_instance_id.as_ref();
@@ -353,7 +363,7 @@ impl Coordinator {
         };
         // After the response, the client may delete the group or its offsets.
         if let Some(generation) = emptied {
-            self.wait_until_stored(&group_id, generation).await;
+            self.wait_until_stored(name, generation).await;
         }
         let error_code = match members.first() {
             // Old versions name one member, and have only the error code of the whole response.
@@ -365,7 +375,7 @@ impl Coordinator {
 
     /// Waits until the metadata has a generation of a group.
     async fn wait_until_stored(&self, name: &str, generation: u64) {
-        let mut states = self.context.node().watch_state();
+        let mut states = self.store.watch_state();
         let is_stored = |state: &Arc<State>| {
             state.groups().named(name).is_none_or(|group| group.generation >= generation)
         };
@@ -383,17 +393,18 @@ impl Coordinator {
     /// An error code.
     pub(super) async fn member_access(
         &self,
-        name: &str,
+        allowed: &Authorized<to::Consume>,
         member: &str,
         instance: Option<&String>,
         generation: i32,
     ) -> Result<Access, i16> {
+        let name = allowed.name();
         self.load(name, &[]).await.map_err(member_error)?;
         let generation = match self.groups().get_mut(name) {
             Some(group) => group.commit(member, instance, generation, Instant::now())?,
             None => return Err(NOT_COORDINATOR),
         };
-        let state = self.context.node().state();
+        let state = self.store.state();
         let group = state.groups().named(name).ok_or(NOT_COORDINATOR)?.id;
         Ok(Access::new(group, generation))
     }
@@ -405,11 +416,12 @@ impl Coordinator {
     /// An error code.
     pub(super) async fn free_access(
         &self,
-        name: &str,
+        allowed: &Authorized<to::Consume>,
         topics: BTreeSet<String>,
     ) -> Result<Access, i16> {
+        let name = allowed.name();
         check_group_name(name).map_err(|_| INVALID_GROUP_ID)?;
-        let state = self.context.node().state();
+        let state = self.store.state();
         if let Some(group) = state.groups().named(name)
             && group.mode() == Mode::Ordered
             && !group.members.is_empty()
@@ -417,12 +429,12 @@ impl Coordinator {
             // The group has members whose partitions the server assigns.
             return Err(UNKNOWN_MEMBER_ID);
         }
-        self.load_or_create(name, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;
+        self.load_or_create(allowed, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;
         if self.groups().get(name).ok_or(NOT_COORDINATOR)?.has_members() {
             // The group has classic members.
             return Err(UNKNOWN_MEMBER_ID);
         }
-        let state = self.context.node().state();
+        let state = self.store.state();
         let group = state.groups().named(name).ok_or(NOT_COORDINATOR)?;
         let access = Access::new(group.id, group.generation);
         if topics.iter().all(|topic| reads_name(group, topic)) {
@@ -441,7 +453,7 @@ impl Coordinator {
             },
             ..SetClassicMembers::default()
         };
-        match self.context.propose(CommandKind::SetClassicMembers(command)).await {
+        match self.store.set_members(command).await {
             Ok(generation) => Ok(Access { generation, ..access }),
             // The group has changed in the meantime. The client tries again.
             Err(_) => Err(COORDINATOR_LOAD_IN_PROGRESS),

@@ -14,19 +14,19 @@ mod held;
 mod request;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quipu_api::convert::check_group_name;
+use quipu_api::gate::{Authorized, Gate, GroupStore, to};
 use quipu_api::peer::RequestContext;
-use quipu_api::{Context, Error, Freshness, commands};
-use quipu_engine::cluster::command::{CommandKind, Id, log_of};
+use quipu_api::{Error, Freshness};
+use quipu_engine::cluster::command::{Id, log_of};
 use quipu_engine::cluster::{State, tick};
 use quipu_engine::group::subscription::moved_topic;
 use quipu_engine::group::{
-    Assignment, CreateGroup, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeaveGroups,
-    LeavingMember, Member, Mode, ReleaseAssignments, Session, Sessions,
+    Assignment, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeavingMember, Member, Mode,
+    ReleaseAssignments, Session,
 };
 use quipu_engine::wait;
 use quipu_protocol::proto::access::Permission;
@@ -38,7 +38,6 @@ pub(super) use self::held::Generations;
 use self::held::{Difference, Held, PartitionId, Returning};
 use self::request::{is_valid, owned_partitions, subscription};
 use super::commits::Access;
-use super::member::check_topics;
 use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group, shown};
 use crate::client::Client;
 use crate::error::{
@@ -64,7 +63,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The members that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Consumers {
-    context: Context,
+    gate: Gate,
+    store: GroupStore,
     clients: Mutex<Clients>,
 }
 
@@ -116,17 +116,16 @@ pub(crate) async fn heartbeat_of_consumer(
     client: Client,
     mut request: ConsumerGroupHeartbeatRequest,
     client_id: String,
-    address: IpAddr,
 ) -> ConsumerGroupHeartbeatResponse {
-    let context = &client.server.context;
+    let gate = &client.server.gate;
     if request.member_id.is_empty() && request.member_epoch == 0 {
         // In version 0, the server chooses the id.
         request.member_id = Uuid::new_v4().to_string();
     }
     let topics = request.subscribed_topic_names.iter().flatten().cloned().collect();
-    let served = match check_topics(&client, &request.group_id, &topics).await {
-        Ok(()) => client.server.consumers.heartbeat(&client, &request, client_id, address).await,
-        Err(error) => Err(error::code(context, &error)),
+    let served = match client.caller.authorize_consumer(&request.group_id, &topics).await {
+        Ok(group) => client.server.consumers.heartbeat(&client, &group, &request, client_id).await,
+        Err(error) => Err(error::code(gate, &error)),
     };
     served.unwrap_or_else(|error_code| ConsumerGroupHeartbeatResponse {
         error_code,
@@ -156,8 +155,8 @@ pub(super) fn shown_id(member: &Member) -> String {
 }
 
 impl Consumers {
-    pub(crate) fn new(context: Context) -> Self {
-        Self { context, clients: Mutex::default() }
+    pub(crate) fn new(gate: Gate, store: GroupStore) -> Self {
+        Self { gate, store, clients: Mutex::default() }
     }
 
     fn clients(&self) -> MutexGuard<'_, Clients> {
@@ -198,7 +197,7 @@ impl Consumers {
         let Some(served) = served else {
             // This node does not know which partitions the client was given. A new coordinator
             // learns that from the next heartbeat.
-            let is_coordinator = self.context.node().leads_metadata();
+            let is_coordinator = self.gate.topology().leads_metadata();
             let code = if is_coordinator { COORDINATOR_LOAD_IN_PROGRESS } else { NOT_COORDINATOR };
             return Some(Err(code));
         };
@@ -221,7 +220,7 @@ impl Consumers {
                 is_alive
             });
             // Members that continue with another coordinator have a new session.
-            let state = self.context.node().state();
+            let state = self.store.state();
             let mut expired = 0;
             for candidate in &leaving {
                 if let Some(group) = state.groups().get(candidate.group)
@@ -231,7 +230,7 @@ impl Consumers {
                     expired += 1;
                 }
             }
-            self.context.counters().count_expired(expired);
+            self.gate.counters().count_expired(expired);
             self.leave(leaving).await;
         }
     }
@@ -241,8 +240,8 @@ impl Consumers {
         if leaving.is_empty() {
             return;
         }
-        let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
-        if let Err(error) = self.context.propose(leave).await {
+
+        if let Err(error) = self.store.leave(leaving).await {
             // The members are not connected any more, so they are removed after the session
             // timeout.
             tracing::info!(%error, "cannot remove members of Kafka clients now");
@@ -251,9 +250,13 @@ impl Consumers {
 
     /// Removes members for a tool. Returns `None` if the group has no members whose partitions the
     /// server assigns.
-    pub(super) async fn remove(&self, request: &LeaveGroupRequest) -> Option<LeaveGroupResponse> {
-        let state = self.context.node().state();
-        let group = state.groups().named(&request.group_id)?;
+    pub(super) async fn remove(
+        &self,
+        allowed: &Authorized<to::UseGroup>,
+        request: &LeaveGroupRequest,
+    ) -> Option<LeaveGroupResponse> {
+        let state = allowed.state();
+        let group = state.groups().named(allowed.name())?;
         if group.mode() != Mode::Ordered || group.members.is_empty() {
             return None;
         }
@@ -274,8 +277,8 @@ impl Consumers {
             };
             members.push(MemberResponse { member_id, group_instance_id, error_code });
         }
-        let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
-        let left = self.context.propose(leave).await;
+
+        let left = self.store.leave(leaving).await;
         let error_code = left.map_or_else(|error| self.code(&error), |_| NONE);
         Some(LeaveGroupResponse { error_code, members, ..LeaveGroupResponse::default() })
     }
@@ -287,17 +290,17 @@ impl Consumers {
     async fn heartbeat(
         &self,
         client: &Client,
+        allowed: &Authorized<to::Consume>,
         request: &ConsumerGroupHeartbeatRequest,
         client_id: String,
-        address: IpAddr,
     ) -> Result<ConsumerGroupHeartbeatResponse, i16> {
-        if !self.context.node().leads_metadata() {
+        if !self.gate.topology().leads_metadata() {
             return Err(NOT_COORDINATOR);
         }
         if !is_valid(request, &client_id) {
             return Err(INVALID_REQUEST);
         }
-        let (group, known) = self.find(request).await?;
+        let (group, known) = self.find(allowed, request).await?;
         match (request.member_epoch, &known) {
             (0, _) if self.has_other_client(&group, request) => return Err(UNRELEASED_INSTANCE_ID),
             (0, _) => {}
@@ -312,12 +315,12 @@ impl Consumers {
                 }
             }
         }
-        let address = address.to_string();
-        let state = self.context.node().state();
+        let address = client.address.to_string();
+        let state = self.store.state();
         let readable = state
             .topics()
             .map(|topic| &topic.name)
-            .filter(|topic| client.has(Permission::Read, topic));
+            .filter(|topic| client.caller.has(Permission::Read, topic));
         let former = known.as_ref().and_then(|member| member.kafka.as_ref());
         let kafka = subscription(request, former, readable)?;
         let owned = owned_partitions(request);
@@ -385,7 +388,7 @@ impl Consumers {
             instance: text(&request.instance_id, former.map(|former| &former.instance)),
             client_id,
             rack: text(&request.rack_id, former.map(|former| &former.rack)),
-            node: self.context.node().id().0,
+            node: self.gate.topology().id().0,
             join_id: Uuid::new_v4().into(),
             kafka: Some(kafka),
             address,
@@ -396,13 +399,14 @@ impl Consumers {
     /// Returns the group of a request, and its member. Creates the group for a new member.
     async fn find(
         &self,
+        allowed: &Authorized<to::Consume>,
         request: &ConsumerGroupHeartbeatRequest,
     ) -> Result<(Arc<Group>, Option<Member>), i16> {
-        let name = &request.group_id;
-        let named = || self.context.node().state().groups().named(name).cloned();
+        let name = allowed.name();
+        let named = || self.store.state().groups().named(name).cloned();
         let known = match named() {
             // The group may exist only in metadata that this node has not applied yet.
-            None if self.context.state(Freshness::Linearizable).await.is_ok() => named(),
+            None if self.gate.catch_up(Freshness::Linearizable).await.is_ok() => named(),
             known => known,
         };
         let group = match known {
@@ -410,11 +414,9 @@ impl Consumers {
             None if request.member_epoch != 0 => return Err(GROUP_ID_NOT_FOUND),
             None => {
                 check_group_name(name).map_err(|_| INVALID_GROUP_ID)?;
-                let group = new_group(name, IDLE_MS_MAX);
-                let create = CommandKind::CreateGroup(CreateGroup { group });
-                let created = self.context.propose(create).await;
+                let created = allowed.create(new_group(name, IDLE_MS_MAX)).await;
                 // Another member can have created it at the same time.
-                self.context.try_catch_up().await;
+                self.gate.try_catch_up().await;
                 match named() {
                     Some(group) => group,
                     None => return Err(self.code(&created.err().unwrap_or(Error::NoLeader))),
@@ -424,7 +426,7 @@ impl Consumers {
         // If the group continues in another cluster, its members lose their partitions. They try to
         // join again and again, until they are restarted with the addresses of that cluster.
         let topics = request.subscribed_topic_names.iter().flatten();
-        if has_moved(&self.context.node().state(), &group, topics) {
+        if has_moved(&self.store.state(), &group, topics) {
             return Err(match request.member_epoch {
                 0 => COORDINATOR_LOAD_IN_PROGRESS,
                 _ => UNKNOWN_MEMBER_ID,
@@ -442,7 +444,7 @@ impl Consumers {
     }
 
     fn code(&self, error: &Error) -> i16 {
-        error::group_code(&self.context, error)
+        error::group_code(&self.gate, error)
     }
 
     /// Adds a member to its group, or lets it continue with this coordinator or another
@@ -465,14 +467,14 @@ impl Consumers {
             Some((served.held.clone(), served.revokes_since))
         });
         let join = JoinGroup { group: group.id, member, is_returning };
-        let joined = self.context.propose(CommandKind::JoinGroup(join)).await;
+        let joined = self.store.join(join).await;
         let session = joined.map_err(|error| self.code(&error))?;
         let has_joined = |state: &State| {
             let group = state.groups().get(group.id);
             group.and_then(|group| group.member(id)).is_some_and(|member| member.session >= session)
         };
         self.wait_until(has_joined).await;
-        let state = self.context.node().state();
+        let state = self.store.state();
         let joined = state.groups().get(group.id).ok_or(GROUP_ID_NOT_FOUND)?;
         let held = if is_returning {
             let former = former.as_ref().map(|(held, _)| held);
@@ -484,7 +486,7 @@ impl Consumers {
         let served = Served {
             session,
             previous_session: known.map_or(session, |known| known.session),
-            _connected: self.context.feature::<Sessions>().begin(group.id, id, session),
+            _connected: self.store.begin_session(group.id, id, session),
             expires_at: Instant::now() + timeout_of(joined),
             held,
             rebalance_timeout: Duration::from_millis(rebalance_timeout_ms.into()),
@@ -519,7 +521,7 @@ impl Consumers {
 
     /// Waits until the metadata fulfils a condition, for a limited time.
     async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
-        let mut states = self.context.node().watch_state();
+        let mut states = self.store.watch_state();
         // The client asks again soon.
         wait::at_most(FIRST_ASSIGNMENT_WAIT, states.wait_for(|state| condition(state))).await;
     }
@@ -532,7 +534,7 @@ impl Consumers {
         request: &ConsumerGroupHeartbeatRequest,
         owned: Option<BTreeSet<PartitionId>>,
     ) -> Result<ConsumerGroupHeartbeatResponse, i16> {
-        let state = self.context.node().state();
+        let state = self.store.state();
         let group = state.groups().get(group).ok_or(GROUP_ID_NOT_FOUND)?;
         let subscription = group.member(member).ok_or(UNKNOWN_MEMBER_ID)?;
         let reads = |topic| state.topic(topic).is_some_and(|topic| subscription.reads(&topic.name));
@@ -553,7 +555,7 @@ impl Consumers {
         if !released.is_empty() {
             let release = ReleaseAssignments { group: group.id, member, released };
             #[expect(clippy::let_underscore_must_use, reason = "the next heartbeat repeats it")]
-            let _ = self.context.propose(CommandKind::ReleaseAssignments(release)).await;
+            let _ = self.store.release(release).await;
         }
         let fenced = self.fence(group, new).await.into_iter();
         let new = fenced.map(|(partition, fenced)| (partition, fenced.generation)).collect();
@@ -574,11 +576,11 @@ impl Consumers {
         partitions: Generations,
     ) -> BTreeMap<PartitionId, CommandApplied> {
         let fence = |(&(topic, partition), &generation): (&PartitionId, &u64)| {
-            commands::fence(group, log_of(topic, partition), generation)
+            (log_of(topic, partition), generation)
         };
         let fences = partitions.iter().map(fence).collect();
         let call = RequestContext { may_forward: true, ..crate::call(FENCE_TIMEOUT_MS) };
-        let fenced = commands::execute_in_generation(&self.context, group.id, fences, call).await;
+        let fenced = self.store.fence(group, fences, call).await;
         let mut ready = BTreeMap::new();
         for (partition, fenced) in partitions.into_keys().zip(fenced) {
             // After an error, the next heartbeat tries again.

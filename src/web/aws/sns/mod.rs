@@ -26,6 +26,8 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use quipu_api::Freshness;
+use quipu_api::access::View;
+use quipu_api::gate::Authorized;
 use quipu_api::topic::settings::SNS_PREFIX as PREFIX;
 use quipu_engine::cluster::State;
 use serde::Deserialize;
@@ -134,8 +136,18 @@ fn invalid(message: impl Into<String>) -> Fault {
 
 /// Returns metadata that has the effects of the client's earlier requests, whichever node has
 /// served them.
-async fn newest(caller: &Caller) -> Result<Arc<State>, Fault> {
-    Ok(caller.context.state(Freshness::Linearizable).await.map_err(Status::from)?)
+async fn newest<A>(allowed: &Authorized<A>) -> Result<Arc<State>, Fault> {
+    Ok(allowed.newest_state().await.map_err(Status::from)?)
+}
+
+/// Like [`newest`], for lists.
+async fn newest_view(caller: &Caller) -> Result<View, Fault> {
+    catch_up(caller).await?;
+    Ok(caller.user.view())
+}
+
+async fn catch_up(caller: &Caller) -> Result<(), Status> {
+    Ok(caller.user.gate().catch_up(Freshness::Linearizable).await?)
 }
 
 /// Clients write the value of a boolean attribute in any case, such as `True`.

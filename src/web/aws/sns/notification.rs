@@ -3,7 +3,9 @@
 //! Each subscription chooses whether it wants the envelope. So a record has only the message, and
 //! the envelope is added when a worker receives the record.
 
+use quipu_api::gate::to;
 use quipu_engine::cluster::State;
+use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1::Delivery;
 use quipu_protocol::types::text::time;
 use serde::Deserialize;
@@ -119,12 +121,11 @@ async fn publish_all(
     }
     let messages =
         notifications.into_iter().map(Notification::into_message).collect::<Result<_, _>>()?;
-    let mut state = caller.metadata();
+    let allowed = caller.authorize::<to::Write>(Method::Produce, &topics::topic_name(arn)).await?;
+    let mut state = allowed.state();
     if topics::find(&state, arn).is_err() {
-        // The topic may be new, and the metadata on this node stale. The permission comes first, so
-        // that the error does not tell a stranger whether the topic exists.
-        topics::may_describe(caller, arn).await?;
-        state = newest(caller).await?;
+        // The topic may be new, and the metadata on this node stale.
+        state = newest(&allowed).await?;
     }
     let topic = topics::find(&state, arn)?;
     let has = |name, value| {
@@ -139,7 +140,7 @@ async fn publish_all(
     };
     let sent = store(caller, &topic.name, rules, messages).await?;
     // If the topic was deleted meanwhile, the messages can be after the end of its subscriptions.
-    topics::find(&caller.metadata(), arn)?;
+    topics::find(&allowed.state(), arn)?;
     Ok(sent)
 }
 

@@ -1,7 +1,8 @@
 //! Requests about subscriptions. The ARN of a subscription is that of its topic, followed by the id
 //! of its queue.
 
-use quipu_engine::cluster::State;
+use std::sync::Arc;
+
 use quipu_engine::group::{Group, Subscription};
 use quipu_protocol::proto::v1::{self as api, LogBoundary};
 use serde::Deserialize;
@@ -10,8 +11,8 @@ use uuid::Uuid;
 
 use super::topics::{self, topic_name};
 use super::{
-    Attributes, ListRequest, Named, PREFIX, SetAttribute, below, invalid, newest, normalize, page,
-    policy, prefixed,
+    Attributes, ListRequest, Named, PREFIX, SetAttribute, below, catch_up, invalid, newest,
+    newest_view, normalize, page, policy, prefixed,
 };
 use crate::aws::error::{Fault, FaultKind};
 use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, at, name_in_arn};
@@ -38,13 +39,11 @@ pub(super) fn attribute<'a>(subscription: &'a Subscription, name: &str) -> Optio
     subscription.config.get(&format!("{PREFIX}{name}")).map(String::as_str)
 }
 
-/// Returns the subscriptions that SNS clients have made and not ended, from the queue with the name
-/// `first` on.
+/// Returns the subscriptions that SNS clients have made and not ended for these queues.
 pub(super) fn subscribers<'a>(
-    state: &'a State,
-    first: &str,
+    queues: impl Iterator<Item = &'a Arc<Group>>,
 ) -> impl Iterator<Item = (&'a Group, &'a Subscription)> {
-    state.groups().named_from(first).flat_map(|queue| {
+    queues.flat_map(|queue| {
         let mut active: Vec<_> =
             queue.subscriptions.iter().filter(|found| is_active(found)).collect();
         active.sort_by_key(|subscription| &subscription.topic);
@@ -71,8 +70,7 @@ pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Val
     // The answers below show whether a subscription exists, and what its attributes are.
     let group = name_in_arn(&endpoint).to_owned();
     caller.check(&api::DescribeGroupRequest { group, ..Default::default() }).await?;
-    topics::may_describe(caller, &topic_arn).await?;
-    let state = newest(caller).await?;
+    let state = newest(&topics::may_describe(caller, &topic_arn).await?).await?;
     let topic = &topics::find(&state, &topic_arn)?.name;
     let queue = state
         .groups()
@@ -103,34 +101,31 @@ pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Val
 
 /// Ends a subscription. Its queue keeps the messages that were published before.
 pub(super) async fn unsubscribe(caller: &Caller, request: Named) -> Result<Nothing, Fault> {
-    if let Ok((queue, subscription)) = find(&*newest(caller).await?, &request.arn) {
-        caller
-            .call(api::UnsubscribeRequest {
-                group: queue.name.clone(),
-                topic: subscription.topic.clone(),
-                force: false,
-            })
-            .await?;
-    }
+    let (queue, subscription) = match find(caller, &request.arn).await {
+        Err(Fault { kind: FaultKind::NotFound, .. }) => return Ok(Nothing {}),
+        found => found?,
+    };
+    let group = queue.name.clone();
+    caller.call(api::UnsubscribeRequest { group, topic: subscription.topic, force: false }).await?;
     Ok(Nothing {})
 }
 
 /// Serves `ListSubscriptions` and `ListSubscriptionsByTopic`: returns one page of the subscriptions
 /// of the queues that the client may see.
 pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
+    let view = newest_view(caller).await?;
+    let mut topic = None;
     if let Some(arn) = &request.topic_arn {
-        topics::may_describe(caller, arn).await?;
+        let state = topics::may_describe(caller, arn).await?.state();
+        topic = Some(topics::find(&state, arn)?.name.clone());
     }
-    let state = newest(caller).await?;
-    let topic = request.topic_arn.map(|arn| topics::find(&state, &arn)).transpose()?;
     // The token is `QUEUE/TOPIC` of the first subscription of the page. It is empty for the first
     // page.
     let first = request.next_token.split_once('/').unwrap_or_default();
-    let view = caller.view();
-    let listed = subscribers(&state, first.0).filter(|(queue, subscription)| {
+
+    let listed = subscribers(view.groups_from(first.0)).filter(|(queue, subscription)| {
         (&*queue.name, &*subscription.topic) >= first
-            && view.has_group(queue)
-            && topic.is_none_or(|topic| topic.name == subscription.topic)
+            && topic.as_ref().is_none_or(|topic| *topic == subscription.topic)
     });
     let items = listed.map(|(queue, subscription)| {
         let mut item = shown(queue, subscription);
@@ -143,12 +138,8 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
 }
 
 pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
-    let state = newest(caller).await?;
-    let (queue, subscription) = find(&state, &request.arn)?;
-    // A filter policy can contain customer data.
-    caller
-        .check(&api::DescribeGroupRequest { group: queue.name.clone(), ..Default::default() })
-        .await?;
+    let (queue, subscription) = &find(caller, &request.arn).await?;
+
     Ok(json!({"Attributes": shown(queue, subscription)}))
 }
 
@@ -156,22 +147,25 @@ pub(super) async fn set_attribute(
     caller: &Caller,
     mut request: SetAttribute,
 ) -> Result<Nothing, Fault> {
-    let state = newest(caller).await?;
-    let (queue, subscription) = find(&state, &request.arn)?;
+    let (queue, subscription) = &find(caller, &request.arn).await?;
     check(&request.attribute_name, &mut request.attribute_value)?;
     let mut attributes = below(PREFIX, &subscription.config);
     attributes.insert(request.attribute_name, request.attribute_value);
     store(caller, queue, &subscription.topic, attributes).await
 }
 
-fn find<'a>(state: &'a State, arn: &str) -> Result<(&'a Group, &'a Subscription), Fault> {
-    let found = arn.rsplit_once(':').and_then(|(topic, id)| {
-        let queue = state.groups().get(Uuid::try_parse(id).ok()?.into())?;
-        Some((&**queue, queue.subscription(&topic_name(topic)).filter(|found| is_active(found))?))
-    });
-    found.ok_or_else(|| {
-        Fault::new(FaultKind::NotFound, format!("the subscription {arn:?} does not exist"))
-    })
+/// Returns the subscription with an ARN, if the client may describe its queue: a filter policy can
+/// contain customer data.
+async fn find(caller: &Caller, arn: &str) -> Result<(Arc<Group>, Subscription), Fault> {
+    let missing =
+        || Fault::new(FaultKind::NotFound, format!("the subscription {arn:?} does not exist"));
+    catch_up(caller).await?;
+    let (topic, id) = arn.rsplit_once(':').ok_or_else(missing)?;
+    let id = Uuid::try_parse(id).map_err(|_| missing())?;
+    let state = caller.metadata(&caller.user.group_name(id).ok_or_else(missing)?).await?;
+    let queue = state.groups().get(id.into()).ok_or_else(missing)?;
+    let subscription = queue.subscription(&topic_name(topic)).filter(|found| is_active(found));
+    Ok((queue.clone(), subscription.ok_or_else(missing)?.clone()))
 }
 
 /// Creates a subscription, or replaces all of its attributes.

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use quipu_api::group::subscribe::unsubscribe;
-use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::gate::{Authorized, to};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{RETIRED, Topic};
+use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use serde::Deserialize;
@@ -14,8 +14,8 @@ use tonic::Status;
 
 use super::subscriptions::subscribers;
 use super::{
-    Attributes, ListRequest, Named, PREFIX, SetAttribute, below, invalid, newest, normalize, page,
-    prefixed,
+    Attributes, ListRequest, Named, PREFIX, SetAttribute, below, invalid, newest, newest_view,
+    normalize, page, prefixed,
 };
 use crate::aws::error::{Fault, FaultKind};
 use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, POLICY, check_name, check_policy, name_in_arn};
@@ -66,10 +66,11 @@ pub(super) fn find<'a>(state: &'a State, arn: &str) -> Result<&'a Topic, Fault> 
 }
 
 /// Fails unless the client may know that a topic exists, and see its attributes.
-pub(super) async fn may_describe(caller: &Caller, arn: &str) -> Result<(), Fault> {
-    Ok(caller
-        .check(&api::DescribeTopicRequest { name: topic_name(arn), id: String::new() })
-        .await?)
+pub(super) async fn may_describe(
+    caller: &Caller,
+    arn: &str,
+) -> Result<Authorized<to::Describe>, Fault> {
+    Ok(caller.authorize(Method::DescribeTopic, &topic_name(arn)).await?)
 }
 
 /// Creates a topic, or takes back a deleted topic whose queues still have messages.
@@ -83,13 +84,13 @@ pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Valu
     attributes.retain(|_, value| !value.is_empty() && value != "false");
     check_tag_count(tags.len())?;
     let arn = caller.arn(&name);
-    may_describe(caller, &arn).await?;
+    let allowed = may_describe(caller, &arn).await?;
     let name = topic_name(&arn);
     let mut config: HashMap<_, _> =
         prefixed(PREFIX, attributes.clone()).chain(prefixed(TAG_PREFIX, tags)).collect();
     config.insert("retention".to_owned(), "subscribed".to_owned());
     loop {
-        let state = newest(caller).await?;
+        let state = newest(&allowed).await?;
         let created = match state.topic_named(&name) {
             Some(topic) if !topic.is_retired() => {
                 let known = shown(topic);
@@ -145,17 +146,16 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
         Err(Fault { kind: FaultKind::NotFound, .. }) => return Ok(Nothing {}),
         hidden => hidden?,
     };
-    let state = newest(caller).await?;
+    let allowed = caller.authorize::<to::Manage>(Method::AlterTopic, &topic).await?;
+    let state = newest(&allowed).await?;
     if !state.topic_named(&topic).is_some_and(Topic::is_retired) {
         // The topic is gone, or another client has created it again and needs its subscriptions.
         return Ok(Nothing {});
     }
-    // The empty name makes `subscribers` begin with the first queue.
-    let queues = subscribers(&state, "").filter(|(_, subscription)| subscription.topic == topic);
+    let queues = subscribers(state.groups().named_from(""))
+        .filter(|(_, subscription)| subscription.topic == topic);
     for group in queues.map(|(queue, _)| queue.name.clone()).collect::<Vec<_>>() {
-        let request = api::UnsubscribeRequest { group, topic: topic.clone(), force: false };
-        let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
-        let Err(error) = unsubscribe(&caller.context, request, call).await else { continue };
+        let Err(error) = allowed.end_subscription(group).await else { continue };
         // A queue that was deleted, or that has no other topic, must not keep the other queues
         // subscribed.
         if !matches!(error.reason(), Some(ErrorReason::UnknownGroup | ErrorReason::InvalidField)) {
@@ -166,12 +166,9 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
 }
 
 pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
-    let state = newest(caller).await?;
+    let view = newest_view(caller).await?;
     let first = format!("{PREFIX}{}", request.next_token);
-    let view = caller.view();
-    let topics = state
-        .topics_from(&first)
-        .filter(|topic| !topic.is_retired() && view.has_topic(&topic.name));
+    let topics = view.topics_from(&first).filter(|topic| !topic.is_retired());
     let names = topics.map_while(|topic| topic.name.strip_prefix(PREFIX));
     Ok(page("Topics", names.map(|name| (name.to_owned(), json!({"TopicArn": caller.arn(name)})))))
 }
@@ -179,11 +176,10 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
 /// Serves `GetTopicAttributes`: returns the attributes of a topic, with its number of
 /// subscriptions.
 pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
-    may_describe(caller, &request.arn).await?;
-    let state = newest(caller).await?;
+    let allowed = may_describe(caller, &request.arn).await?;
+    let state = newest(&allowed).await?;
     let topic = find(&state, &request.arn)?;
-    // The empty name makes `subscribers` begin with the first queue.
-    let count = subscribers(&state, "")
+    let count = subscribers(state.groups().named_from(""))
         .filter(|(_, subscription)| subscription.topic == topic.name)
         .count();
     let mut attributes = shown(topic);
@@ -224,10 +220,10 @@ pub(super) async fn set_attribute(
     request: SetAttribute,
 ) -> Result<Nothing, Fault> {
     let SetAttribute { arn, attribute_name, mut attribute_value } = request;
-    may_describe(caller, &arn).await?;
+    let allowed = may_describe(caller, &arn).await?;
     // A deleted topic stays until its queues have finished its messages. `alter` would change such
     // a topic, but `find` refuses it.
-    find(&*newest(caller).await?, &arn)?;
+    find(&*newest(&allowed).await?, &arn)?;
     check(&attribute_name, &mut attribute_value, arn.ends_with(FIFO))?;
     let key = format!("{PREFIX}{attribute_name}");
     if attribute_value.is_empty() {
@@ -280,8 +276,8 @@ pub(super) async fn change_tags(caller: &Caller, request: ChangeTags) -> Result<
 }
 
 async fn tags_of(caller: &Caller, arn: &str) -> Result<Attributes, Fault> {
-    may_describe(caller, arn).await?;
-    let state = newest(caller).await?;
+    let allowed = may_describe(caller, arn).await?;
+    let state = newest(&allowed).await?;
     let topic =
         find(&state, arn).map_err(|fault| Fault { kind: FaultKind::ResourceNotFound, ..fault })?;
     Ok(below(TAG_PREFIX, &topic.settings))

@@ -6,19 +6,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
-use quipu_api::topic;
+use quipu_api::topic::settings::LAST_MOVE_TASK;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::v1::{
-    AlterTopicRequest, Delivery, DescribeGroupRequest, DropRecordsRequest, FailedRecord,
-    FailedRecordFilter, ListFailedRecordsRequest, RedriveRecordsRequest,
+    Delivery, DescribeGroupRequest, DropRecordsRequest, FailedRecord, FailedRecordFilter,
+    ListFailedRecordsRequest, RedriveRecordsRequest,
 };
 use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use serde::{Deserialize, Serialize};
 
 use super::queues::{OfQueue, describe};
-use super::settings::{LAST_MOVE_TASK, Settings};
+use super::settings::Settings;
 use super::{Caller, name_in};
 use crate::aws::error::{Fault, FaultKind};
 use crate::aws::store::produce;
@@ -66,7 +66,8 @@ pub(super) struct SourceQueues {
 pub(super) async fn list_sources(caller: &Caller, request: OfQueue) -> Result<SourceQueues, Fault> {
     let name = name_in(&request.queue_url)?;
     describe(caller, name).await?;
-    let queue_urls = caller.sources_of(name).iter().map(|source| caller.url(source)).collect();
+    let sources = caller.sources_of(&*caller.metadata(name).await?, name);
+    let queue_urls = sources.iter().map(|source| caller.url(source)).collect();
     Ok(SourceQueues { queue_urls })
 }
 
@@ -90,7 +91,8 @@ pub(super) async fn move_messages(
     request: StartMoveTask,
 ) -> Result<MoveTask, Fault> {
     let name = name_in_arn(&request.source_arn);
-    let sources = caller.sources_of(name);
+    let worker = caller.authorize_worker(name).await?;
+    let sources = caller.sources_of(&worker.state(), name);
     let target = request.destination_arn.as_deref().map(name_in_arn);
     let selected: Vec<&String> =
         sources.iter().filter(|source| target.is_none_or(|target| target == *source)).collect();
@@ -115,8 +117,8 @@ pub(super) async fn move_messages(
     let mut requests: Vec<_> = selected.into_iter().map(redrive).collect();
     // If the user may use no source at all, the first call fails and says which permission is
     // missing.
-    if requests.iter().any(|request| caller.may(request)) {
-        requests.retain(|request| caller.may(request));
+    if requests.iter().any(|request| caller.user.may(request)) {
+        requests.retain(|request| caller.user.may(request));
     }
     let mut moved = 0;
     let mut expired = 0;
@@ -137,7 +139,7 @@ pub(super) async fn move_messages(
         approximate_number_of_messages_to_move: moved + expired,
         started_timestamp,
     };
-    note_task(caller, name, &task).await;
+    note_task(&worker, name, &task).await;
     Ok(MoveTask { task_handle: format!("{name}-{started_timestamp}") })
 }
 
@@ -159,15 +161,9 @@ struct FinishedTask {
 
 /// Stores a task with the attributes of its queue, for clients that wait until
 /// `ListMessageMoveTasks` shows its end.
-///
-/// The node does this in its own name: the user has moved the messages, and need not be allowed to
-/// manage the topic.
-async fn note_task(caller: &Caller, name: &str, task: &FinishedTask) {
+async fn note_task(worker: &Authorized<to::UseGroup>, name: &str, task: &FinishedTask) {
     let text = serde_json::to_string(task).expect("the keys are text");
-    let set = HashMap::from([(LAST_MOVE_TASK.to_owned(), text)]);
-    let request = AlterTopicRequest { name: name.to_owned(), set, reset: Vec::new() };
-    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
-    if let Err(error) = topic::alter(&caller.context, request, call).await {
+    if let Err(error) = worker.note_move_task(name, text).await {
         tracing::info!(%error, queue = name, "cannot store the result of a message move task");
     }
 }
@@ -192,8 +188,8 @@ pub(super) async fn list_tasks(
     let name = name_in_arn(&request.source_arn);
     describe(caller, name).await?;
     // Another node may have stored the task a moment ago.
-    caller.context.try_catch_up().await;
-    let state = caller.metadata();
+    caller.user.gate().try_catch_up().await;
+    let state = caller.metadata(name).await?;
     let settings = Settings(state.topic_named(name));
     let task = settings.get(LAST_MOVE_TASK).and_then(|text| serde_json::from_str(text).ok());
     Ok(MoveTasks { results: task.into_iter().collect() })
@@ -206,7 +202,7 @@ pub(super) async fn list_tasks(
 /// there. Each one is copied before it is dropped. If the request fails in between, its repetition
 /// copies some messages a second time.
 pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
-    let state = caller.metadata();
+    let state = caller.metadata(name).await?;
     let Some(target) = Settings(state.topic_named(name)).dead_letter_queue() else {
         return Ok(());
     };

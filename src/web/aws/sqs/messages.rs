@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use quipu_api::gate::{Authorized, to};
 use quipu_api::receipt::Receipt;
-use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
@@ -54,7 +55,7 @@ async fn enqueue(
     name: &str,
     messages: Vec<NewMessage>,
 ) -> Result<Vec<Result<Sent, Fault>>, Fault> {
-    let state = caller.metadata();
+    let state = caller.authorize::<to::Write>(Method::Produce, name).await?.state();
     let settings = Settings(state.topic_named(name));
     let rules = Rules {
         bytes_max: settings.number("MaximumMessageSize"),
@@ -91,7 +92,8 @@ pub(super) struct Received {
 /// (long polling). The attributes of the queue are the defaults for both times.
 pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<Received, Fault> {
     let name = name_in(&request.queue_url)?;
-    let state = caller.metadata();
+    let worker = caller.authorize_worker(name).await?;
+    let state = worker.state();
     let settings = Settings(state.topic_named(name));
     let count = request.max_number_of_messages.unwrap_or(1);
     let lease = request.visibility_timeout.unwrap_or_else(|| settings.number("VisibilityTimeout"));
@@ -111,7 +113,7 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
     }
     let demand =
         Demand { count, lease_ms: (lease * 1_000).max(LEASE_MS_MIN), wait_ms: wait * 1_000 };
-    let received = wait_for_messages(caller, name, demand).await?;
+    let received = wait_for_messages(caller, &worker, name, demand).await?;
     if lease == 0 && !received.is_empty() {
         // A VisibilityTimeout of 0 leaves the messages visible. A lease has a minimum length, so
         // the node returns the messages to the queue at once.
@@ -124,7 +126,7 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
         drop(caller.call(look).await);
     }
     let now_ms = now_ms();
-    let state = caller.metadata();
+    let state = worker.state();
     // `source` is set for a dead letter, and names the queue in which the message has failed.
     let message = |(source, delivery): (Option<String>, api::Delivery)| {
         let topic = state.topic_named(&delivery.topic).map(|topic| topic.id.uuid());
@@ -151,12 +153,13 @@ type Deliveries = Vec<(Option<String>, api::Delivery)>;
 /// are none.
 async fn wait_for_messages(
     caller: &Caller,
+    worker: &Authorized<to::UseGroup>,
     name: &str,
     demand: Demand,
 ) -> Result<Deliveries, Fault> {
     let until = Instant::now() + Duration::from_millis(demand.wait_ms.into());
     loop {
-        let sources = caller.sources_of(name);
+        let sources = caller.sources_of(&worker.state(), name);
         let mut letters = Deliveries::new();
         for source in sources.iter().filter(|source| *source != name) {
             let count = demand.count - letters.len() as u32;
@@ -171,7 +174,7 @@ async fn wait_for_messages(
                 wait_ms: Some(0),
                 ..api::ReceiveRequest::default()
             };
-            if !caller.may(&receive) {
+            if !caller.user.may(&receive) {
                 continue;
             }
             let found = match caller.call(receive).await {
@@ -189,7 +192,7 @@ async fn wait_for_messages(
         let left = until.saturating_duration_since(Instant::now()).as_millis() as u32;
         // A new dead letter does not wake a waiting call, so a dead-letter queue polls.
         let wait_ms = if sources.is_empty() { left } else { left.min(LETTERS_POLL_MS) };
-        let own = receive_own(caller, name, Demand { wait_ms, ..demand }).await?;
+        let own = receive_own(caller, worker, name, Demand { wait_ms, ..demand }).await?;
         if !own.is_empty() || wait_ms == left {
             return Ok(own.into_iter().map(|delivery| (None, delivery)).collect());
         }
@@ -202,12 +205,13 @@ async fn wait_for_messages(
 /// So there can be several calls, and only the first one waits.
 async fn receive_own(
     caller: &Caller,
+    worker: &Authorized<to::UseGroup>,
     name: &str,
     Demand { count, lease_ms, wait_ms }: Demand,
 ) -> Result<Vec<api::Delivery>, Fault> {
     let (call_id, repetition) = caller.attempt();
     let has_subscriptions =
-        caller.metadata().groups().named(name).is_some_and(|queue| !queue.subscriptions.is_empty());
+        worker.state().groups().named(name).is_some_and(|queue| !queue.subscriptions.is_empty());
     let mut deliveries: Vec<api::Delivery> = Vec::new();
     let mut bytes = 0;
     while deliveries.len() < count as usize && bytes < BATCH_BYTES_MAX {

@@ -18,6 +18,9 @@ mod messages;
 mod queues;
 mod settings;
 
+use quipu_api::gate::{Authorized, to};
+use quipu_engine::cluster::State;
+use quipu_protocol::proto::Method;
 use serde_json::Value;
 
 pub(super) use self::dead_letters::Sources;
@@ -50,8 +53,17 @@ pub(super) static SERVICE: Service = Service {
 impl Caller {
     /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a
     /// request leaves out the ones that its user may not use, and does not fail.
-    fn sources_of(&self, queue: &str) -> Vec<String> {
-        self.sources.of(&self.metadata(), queue)
+    fn sources_of(&self, state: &State, queue: &str) -> Vec<String> {
+        self.sources.of(state, queue)
+    }
+
+    /// Checks that the user may be a worker. The permission for any queue suffices here, because
+    /// `queue` can show the dead letters of others. Each later call checks its own queue.
+    async fn authorize_worker(&self, queue: &str) -> Result<Authorized<to::UseGroup>, Fault> {
+        match self.user.try_authorize("") {
+            Some(worker) => Ok(worker),
+            None => Ok(self.authorize(Method::Receive, queue).await?),
+        }
     }
 
     /// Returns the URL of a queue.

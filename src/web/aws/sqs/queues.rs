@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quipu_api::gate::to;
 use quipu_engine::group::subscription::reads_name;
 use quipu_protocol::proto::error::reason_of;
-use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
+use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 
@@ -99,15 +100,15 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         max_attempts,
         ..api::CreateGroupRequest::default()
     };
-    caller.check(&group).await?;
+    let allowed = caller.check(&group).await?;
     // A topic without its queue would accept messages that no worker gets.
-    if let Err(rejection) = caller.metadata().check_group_quotas(&name) {
+    if let Err(rejection) = allowed.state().check_group_quotas(&name) {
         return Err(Fault::new(FaultKind::InvalidParameterValue, rejection.to_string()));
     }
     match caller.call(topic).await {
         Ok(_) => {}
         Err(status) if reason_of(&status) == Some(ErrorReason::TopicExists) => {
-            let state = caller.metadata();
+            let state = allowed.state();
             let known = Settings(state.topic_named(&name));
             if !known.is_created_here() {
                 group.start = Some(at(LogBoundary::Latest));
@@ -260,7 +261,7 @@ pub(super) async fn attributes(
         describe(caller, name).await?;
         BTreeMap::new()
     };
-    attributes.extend(Settings(caller.metadata().topic_named(name)).shown());
+    attributes.extend(Settings(caller.metadata(name).await?.topic_named(name)).shown());
     attributes.insert("QueueArn".to_owned(), caller.arn(name));
     // The time of changes is not known.
     if let Some(created) = attributes.get("CreatedTimestamp").cloned() {
@@ -279,8 +280,11 @@ async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, 
         counts[1] += offset.delayed.unwrap_or(0);
         counts[2] += leased;
     }
-    for source in caller.sources_of(name) {
-        if caller.may(&api::FetchOffsetsRequest { group: source.clone(), ..Default::default() }) {
+    for source in caller.sources_of(&*caller.metadata(name).await?, name) {
+        if caller
+            .user
+            .may(&api::FetchOffsetsRequest { group: source.clone(), ..Default::default() })
+        {
             counts[0] += dead_letters(caller, &source).await?;
         }
     }
@@ -343,8 +347,12 @@ pub(super) async fn set_attributes(
     });
     if let Some(group) = &group {
         caller.check(group).await?;
-        let has_route =
-            caller.metadata().groups().named(name).is_some_and(|it| it.dead_letter_route.is_some());
+        let has_route = caller
+            .metadata(name)
+            .await?
+            .groups()
+            .named(name)
+            .is_some_and(|it| it.dead_letter_route.is_some());
         if has_route && dead_letter_queue.is_some() {
             let message = format!(
                 "the queue {name:?} has a dead-letter exchange, so a RedrivePolicy would have no \
@@ -354,7 +362,9 @@ pub(super) async fn set_attributes(
         }
         // `group` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is the
         // target of the new policy, or `None` if the request removes the policy.
-        if dead_letter_queue != Settings(caller.metadata().topic_named(name)).dead_letter_queue() {
+        if dead_letter_queue
+            != Settings(caller.metadata(name).await?.topic_named(name)).dead_letter_queue()
+        {
             let topic = api::AlterTopicRequest {
                 name: name.to_owned(),
                 set: set.clone(),
@@ -408,7 +418,7 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
         Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
         Err(fault) => return Err(fault),
     }
-    let state = caller.metadata();
+    let state = caller.metadata(name).await?;
     let topic = state.topic_named(name).filter(|topic| Settings(Some(topic)).is_created_here());
     let id = topic.map(|topic| topic.id.uuid().to_string()).unwrap_or_default();
     let delete_topic = api::DeleteTopicRequest { name: name.to_owned(), id };
@@ -430,7 +440,7 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
         // There is no topic of this name that a client of SQS has created.
         return Ok(Nothing {});
     }
-    let newest = caller.metadata();
+    let newest = caller.metadata(name).await?;
     if newest.groups().iter().any(|group| group.name != name && reads_name(group, name)) {
         // Another group still needs the records.
         return alter(caller, name, HashMap::new(), Settings(topic).keys()).await;
@@ -445,7 +455,8 @@ pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, 
     describe(caller, name).await?;
     // DURABILITY: users know the dead letters of the queue as the messages of another queue, so
     // these stay.
-    let has_target = Settings(caller.metadata().topic_named(name)).dead_letter_queue().is_some();
+    let has_target =
+        Settings(caller.metadata(name).await?.topic_named(name)).dead_letter_queue().is_some();
     let mut request = api::ResetOffsetsRequest {
         group: name.to_owned(),
         target: Some(at(LogBoundary::Latest)),
@@ -462,10 +473,10 @@ pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, 
         }
         request.page_token = reset.next_page_token;
     }
-    for source in caller.sources_of(name) {
+    for source in caller.sources_of(&*caller.metadata(name).await?, name) {
         let filter = api::FailedRecordFilter { group: source, ..Default::default() };
         let letters = api::DropRecordsRequest { filter: Some(filter), ..Default::default() };
-        if caller.may(&letters) {
+        if caller.user.may(&letters) {
             caller.call(letters).await?;
         }
     }
@@ -482,7 +493,7 @@ pub(super) struct Tags {
 pub(super) async fn list_tags(caller: &Caller, request: OfQueue) -> Result<Tags, Fault> {
     let name = name_in(&request.queue_url)?;
     describe(caller, name).await?;
-    Ok(Tags { tags: Settings(caller.metadata().topic_named(name)).tags() })
+    Ok(Tags { tags: Settings(caller.metadata(name).await?.topic_named(name)).tags() })
 }
 
 #[derive(Debug, Deserialize)]
@@ -497,7 +508,8 @@ pub(super) async fn tag(caller: &Caller, request: TagQueue) -> Result<Nothing, F
     if request.tags.is_empty() {
         return Err(Fault::new(FaultKind::MissingParameter, "the request has no Tags"));
     }
-    let before = Settings(caller.metadata().topic_named(name)).tags();
+    let topic = caller.authorize::<to::Manage>(Method::AlterTopic, name).await?;
+    let before = Settings(topic.state().topic_named(name)).tags();
     alter(caller, name, settings::tags(request.tags, &before)?, Vec::new()).await
 }
 

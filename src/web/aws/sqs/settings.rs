@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use quipu_api::access::dead_letter_queue_in;
-use quipu_api::topic::settings::SQS_PREFIX as PREFIX;
+use quipu_api::topic::settings::{LAST_MOVE_TASK, SQS_PREFIX as PREFIX};
 use quipu_engine::cluster::command::Topic;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use serde::Deserialize;
@@ -17,8 +17,6 @@ use crate::aws::{POLICY, check_policy, name_in_arn};
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue.
 /// Its value is the time, in seconds since 1970.
 pub(super) const CREATED: &str = "sqs.CreatedTimestamp";
-/// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
-pub(super) const LAST_MOVE_TASK: &str = "sqs.LastMessageMoveTask";
 const TAG_PREFIX: &str = "sqs.tag.";
 /// Number of failures that make a message a dead letter, in a queue without a policy for them.
 const ATTEMPTS_DEFAULT: u32 = 1_000;

@@ -13,15 +13,15 @@ use std::ops::Range;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use quipu_api::log::fetch::serve;
-use quipu_api::peer::RequestContext;
-use quipu_api::{Error, PartitionRef};
 use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 
-use super::client::Client;
+use crate::limits::read_buffer::Disconnect;
+use crate::log::fetch::serve;
+use crate::peer::RequestContext;
+use crate::{Context, Error, PartitionRef};
 
 /// Size of one read, in bytes.
 const READ_BYTES: u32 = 1 << 20;
@@ -39,7 +39,7 @@ type LogKey = (LogId, u64);
 
 /// The ranges that searches have read.
 #[derive(Debug, Default)]
-pub(super) struct TimeIndex(Mutex<Ranges>);
+struct TimeIndex(Mutex<Ranges>);
 
 #[derive(Debug, Default)]
 struct Ranges {
@@ -94,13 +94,15 @@ impl TimeIndex {
 }
 
 /// A search in some offsets of a partition.
-pub(super) struct Search<'a> {
-    pub(super) client: &'a Client,
-    pub(super) topic: &'a str,
-    pub(super) target: PartitionRef,
-    pub(super) leader_epoch: u64,
-    pub(super) offsets: Range<u64>,
-    pub(super) call: RequestContext,
+pub struct Search<'a> {
+    pub(crate) context: &'a Context,
+    /// The connection of the client, which holds the memory of the reads.
+    pub(crate) connection: &'a Disconnect,
+    pub(crate) topic: &'a str,
+    pub(crate) target: PartitionRef,
+    pub(crate) leader_epoch: u64,
+    pub(crate) offsets: Range<u64>,
+    pub(crate) call: RequestContext,
 }
 
 /// The result of reading records up to the first one with a certain timestamp.
@@ -117,7 +119,7 @@ impl Search<'_> {
     ///
     /// # Errors
     /// [`Error::Overloaded`] if the search needs more time, and those of a fetch.
-    pub(super) async fn first_from(&self, time_ms: i64) -> Result<Option<(u64, i64)>, Error> {
+    pub async fn first_from(&self, time_ms: i64) -> Result<Option<(u64, i64)>, Error> {
         Ok(match self.scan(time_ms).await? {
             Scanned::Found(offset, time_ms) => Some((offset, time_ms)),
             Scanned::Earlier(_) => None,
@@ -125,7 +127,7 @@ impl Search<'_> {
     }
 
     /// Like [`Self::first_from`], for the record with the latest timestamp.
-    pub(super) async fn latest(&self) -> Result<Option<(u64, i64)>, Error> {
+    pub async fn latest(&self) -> Result<Option<(u64, i64)>, Error> {
         loop {
             let latest_ms = match self.scan(i64::MAX).await? {
                 Scanned::Found(offset, time_ms) => return Ok(Some((offset, time_ms))),
@@ -136,7 +138,7 @@ impl Search<'_> {
                 return Ok(Some(found));
             }
             // Retention or compaction has deleted that record.
-            self.client.server.time_index.lock().by_log.remove(&self.key());
+            self.context.feature::<TimeIndex>().lock().by_log.remove(&self.key());
         }
     }
 
@@ -151,7 +153,7 @@ impl Search<'_> {
     /// `Error::Overloaded` shortly before the deadline, so that the client gets a response in time.
     /// Also those of a fetch.
     async fn scan(&self, time_ms: i64) -> Result<Scanned, Error> {
-        let index = &self.client.server.time_index;
+        let index = self.context.feature::<TimeIndex>();
         let mut latest = None;
         let mut offset = self.offsets.start;
         while offset < self.offsets.end {
@@ -181,7 +183,7 @@ impl Search<'_> {
 
     /// Reads some records from `offset` on. Also returns the offset after them.
     async fn read(&self, offset: u64, time_ms: i64) -> Result<(Scanned, u64), Error> {
-        let context = &self.client.server.context;
+        let context = self.context;
         let request = FetchRequest {
             topic: self.topic.to_owned(),
             topic_id: self.target.topic_id.to_string(),
@@ -194,19 +196,18 @@ impl Search<'_> {
             leader_only: true,
             ..FetchRequest::default()
         };
-        let fetched =
-            match serve(context, request, self.call, self.client.account.disconnect()).await {
-                Ok(fetched) => fetched,
-                Err(error) => {
-                    if let Some(log_start) = error.log_start()
-                        && log_start > offset
-                    {
-                        // Retention has overtaken the search, which continues at the log start.
-                        return Ok((Scanned::Earlier(None), log_start));
-                    }
-                    return Err(error);
+        let fetched = match serve(context, request, self.call, self.connection).await {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                if let Some(log_start) = error.log_start()
+                    && log_start > offset
+                {
+                    // Retention has overtaken the search, which continues at the log start.
+                    return Ok((Scanned::Earlier(None), log_start));
                 }
-            };
+                return Err(error);
+            }
+        };
         let FetchResponse { batches, next_offset, .. } = fetched;
         if next_offset <= offset {
             return Err(Error::Overloaded);

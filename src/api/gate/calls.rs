@@ -1,0 +1,169 @@
+//! Requests of the gRPC API that other protocols translate to, and variants of them.
+
+use futures_util::future::BoxFuture;
+use quipu_engine::cluster::command::{Placement, User};
+use quipu_engine::group::Group;
+use quipu_protocol::proto::{UnaryRequest, v1 as api};
+
+use crate::access::audit::Change;
+use crate::access::user;
+use crate::gate::{Authorized, Caller, to};
+use crate::group::{admin, offsets, subscribe};
+use crate::peer::RequestContext;
+use crate::queue::settle;
+use crate::topic::settings::LAST_MOVE_TASK;
+use crate::transaction::coordinator::own_call;
+use crate::{Context, Error, cluster, exchange, topic};
+
+type Serving<'a, R> = BoxFuture<'a, Result<R, Error>>;
+
+/// A request for [`Caller::call`].
+pub trait Call: UnaryRequest {
+    /// Executes the request without a check. A protocol lacks the `context` to call this.
+    fn serve<'a>(
+        self,
+        context: &'a Context,
+        caller: &'a Caller,
+        call: RequestContext,
+    ) -> Serving<'a, Self::Response>;
+}
+
+/// Implements [`Call`] with the function that serves each request. `with caller` passes the caller
+/// to that function, too.
+macro_rules! calls {
+    ($($request:ident => $($function:ident)::+ $(with $caller:ident)?,)*) => {$(
+        impl Call for api::$request {
+            fn serve<'a>(
+                self,
+                context: &'a Context,
+                _caller: &'a Caller,
+                call: RequestContext,
+            ) -> Serving<'a, Self::Response> {
+                $(let $caller = _caller;)?
+                Box::pin($($function)::+(context, $($caller,)? self, call))
+            }
+        }
+    )*};
+}
+
+calls! {
+    AlterTopicRequest => topic::alter,
+    DeleteTopicRequest => topic::delete,
+    DeleteRecordsRequest => topic::describe::delete_records,
+    MovePartitionRequest => cluster::move_partition,
+    TransferLeadershipRequest => cluster::transfer,
+    DeleteGroupRequest => admin::delete,
+    ResetOffsetsRequest => offsets::reset,
+    SubscribeRequest => subscribe::subscribe with caller,
+    UnsubscribeRequest => subscribe::unsubscribe,
+    AckRequest => settle::ack,
+    NackRequest => settle::nack,
+    ExtendRequest => settle::extend,
+    CreateExchangeRequest => exchange::create with caller,
+    DeleteExchangeRequest => exchange::delete,
+    BindRequest => exchange::bind with caller,
+    UnbindRequest => exchange::unbind,
+}
+
+impl Caller {
+    /// Checks the permissions for a request, executes it, and writes a change to the audit log.
+    ///
+    /// # Errors
+    /// Those of [`Self::check`], and those of the request.
+    pub async fn call<Q: Call>(
+        &self,
+        request: Q,
+        call: RequestContext,
+    ) -> Result<Q::Response, Error> {
+        self.call_for_queue(None, request, call).await
+    }
+
+    /// Like [`Self::call`], but without an audit entry if the request changes a temporary `queue`.
+    pub async fn call_for_queue<Q: Call>(
+        &self,
+        queue: Option<&Group>,
+        request: Q,
+        call: RequestContext,
+    ) -> Result<Q::Response, Error> {
+        self.check(&request).await?;
+        let change = match queue {
+            Some(queue) => self.begin_queue_change(queue, &request),
+            None => self.begin_change(&request),
+        };
+        Change::end(change, request.serve(self.context(), self, call).await)
+    }
+
+    /// Creates a topic on the `chosen` nodes, or on any nodes if the list is empty.
+    pub async fn create_topic(
+        &self,
+        request: api::CreateTopicRequest,
+        chosen: Vec<Placement>,
+        call: RequestContext,
+    ) -> Result<api::CreateTopicResponse, Error> {
+        self.check(&request).await?;
+        let change = self.begin_change(&request);
+        Change::end(change, topic::create_on(self.context(), request, chosen, call).await)
+    }
+
+    /// Adds partitions on the `chosen` nodes, or on any nodes if the list is empty.
+    pub async fn add_partitions(
+        &self,
+        request: api::AddPartitionsRequest,
+        chosen: Vec<Placement>,
+        validate_only: bool,
+        call: RequestContext,
+    ) -> Result<(), Error> {
+        self.check(&request).await?;
+        let context = self.context();
+        if validate_only {
+            return topic::place_partitions(context, &request, chosen).await.map(drop);
+        }
+        let change = self.begin_change(&request);
+        Change::end(change, topic::add_partitions_on(context, request, chosen, call).await)
+            .map(drop)
+    }
+
+    /// Checks an AlterTopic request without executing it.
+    pub async fn validate_alter_topic(
+        &self,
+        request: &api::AlterTopicRequest,
+    ) -> Result<(), Error> {
+        self.check(request).await?;
+        topic::check_alter(self.context(), request).await
+    }
+}
+
+impl Authorized<to::ChangeUsers> {
+    /// Applies `edit` to the user that `logged` names. The audit log shows `logged` as the request.
+    pub async fn edit(
+        &self,
+        logged: &api::AlterUserRequest,
+        call: RequestContext,
+        edit: impl Fn(&mut User) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // One request can change many users, among them the client itself.
+        self.caller.authorize_user_changes().await?;
+        let change = self.caller.begin_change(logged);
+        Change::end(change, user::edit(self.context(), &logged.name, call, edit).await)
+    }
+}
+
+impl Authorized<to::Manage> {
+    /// Ends the subscription of a queue to this topic, which its manager has retired. The manager
+    /// needs no permission for the queue.
+    pub async fn end_subscription(&self, group: String) -> Result<(), Error> {
+        let topic = self.name().to_owned();
+        let request = api::UnsubscribeRequest { group, topic, force: false };
+        request.serve(self.context(), &self.caller, own_call()).await.map(drop)
+    }
+}
+
+impl Authorized<to::UseGroup> {
+    /// Stores the result of an SQS move task in the settings of its dead-letter queue. The client
+    /// has moved the messages, and need not be allowed to manage that queue's topic.
+    pub async fn note_move_task(&self, queue: &str, result: String) -> Result<(), Error> {
+        let set = [(LAST_MOVE_TASK.to_owned(), result)].into();
+        let request = api::AlterTopicRequest { name: queue.to_owned(), set, reset: Vec::new() };
+        request.serve(self.context(), &self.caller, own_call()).await.map(drop)
+    }
+}

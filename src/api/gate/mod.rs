@@ -1,0 +1,193 @@
+//! The gate through which protocols reach the cluster.
+//!
+//! If every protocol checked permissions itself, each new request could forget a check. So the
+//! crates `kafka`, `amqp` and `web` never receive the [`Context`] that all other functions of this
+//! crate require. They receive a [`Gate`], which admits a client as a [`Caller`]. A caller has
+//! three ways to the cluster:
+//!
+//! * [`Caller::call`] executes a request of the gRPC API. It checks the permissions that the
+//!   `.proto` file declares, and writes changes to the audit log.
+//! * [`Caller::authorize`] checks one permission, and returns an [`Authorized`] value whose methods
+//!   are the operations that this permission allows.
+//! * [`Caller::view`] lists the topics, groups and users that the client may see.
+//!
+//! ```
+//! # use quipu_api::{Error, gate::{Caller, to}};
+//! async fn count_partitions(caller: &Caller, name: &str) -> Result<usize, Error> {
+//!     let topic = caller.authorize::<to::Describe>(name).await?;
+//!     Ok(topic.lookup().await?.topic().partitions.len())
+//! }
+//! ```
+//!
+//! Without the check, the same function does not compile:
+//!
+//! ```compile_fail,E0624
+//! # use quipu_api::{Error, gate::{Caller, to}};
+//! async fn count_partitions(caller: &Caller, name: &str) -> Result<usize, Error> {
+//!     Ok(caller.context().lookup(name, "").await?.topic().partitions.len())
+//! }
+//! ```
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `caller` | an admitted client: its permission checks, quotas and audit entries |
+//! | `authorized`, `to` | the proof of a permission check, and the actions that it can be for |
+//! | `calls` | requests of the gRPC API, and other administrative changes |
+//! | `records` | reads and writes partitions |
+//! | `groups` | consumer groups, share groups and their offsets |
+//! | `transactions` | the transactions of Kafka clients |
+//! | `queues`, `publish` | the queues and exchanges of AMQP clients |
+//! | `topology` | nodes and leaders, which every client may see |
+//!
+//! # Invariants
+//! * **No public function of this module returns a `Context`** or a handle of the engine.
+//! * **A method of [`Gate`] reveals no topic, group or user.** It changes the cluster only with an
+//!   argument that an authorized call has returned, such as the receipt of a delivery.
+//!
+//! The types prevent a missing check, but not a wrong one: [`Authorized::state`] returns the whole
+//! metadata. The tests in `tests/api/security` cover that case.
+
+mod authorized;
+mod caller;
+mod calls;
+mod groups;
+mod publish;
+mod queues;
+mod records;
+pub mod to;
+mod topology;
+mod transactions;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quipu_protocol::batch::Scratch;
+use quipu_protocol::tls::NodeTls;
+
+pub use self::authorized::Authorized;
+pub use self::caller::{Caller, NO_NEEDS, Origin, ReadTurn, WriteTurn};
+pub use self::calls::Call;
+pub use self::groups::GroupStore;
+pub use self::publish::{Destinations, Outbox};
+pub use self::queues::{HeldReceipt, Leased, QueueSource};
+pub use self::records::{PartitionReader, Replica};
+pub use self::topology::Topology;
+pub use self::transactions::{Enlisted, TransactionCoordinator};
+use crate::access::Access;
+use crate::cluster::clients::ClientEntry;
+use crate::counters::Counters;
+use crate::exchange::publisher::Publisher;
+use crate::limits::Limits;
+use crate::limits::calls::{CallPermit, Holder};
+use crate::limits::compute::Computation;
+use crate::limits::read_buffer::ReadBuffer;
+use crate::tasks::Runner;
+use crate::{Context, Error, Freshness};
+
+/// The part of a node that a protocol may use without a permission. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct Gate(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    context: Context,
+    access: Option<Access>,
+    publisher: Publisher,
+}
+
+impl Gate {
+    /// Creates the gate of a node. Without `tls`, the node has no users and allows everything.
+    pub fn new(context: Context, tls: Option<Arc<NodeTls>>) -> Self {
+        let access = tls.map(|tls| Access::new(context.clone(), tls));
+        Self(Arc::new(Inner { context, access, publisher: Publisher::default() }))
+    }
+
+    fn context(&self) -> &Context {
+        &self.0.context
+    }
+
+    /// Returns the verifier of credentials, or `None` on a node without TLS.
+    pub fn access(&self) -> Option<&Access> {
+        self.0.access.as_ref()
+    }
+
+    pub fn tls(&self) -> Option<&NodeTls> {
+        self.context().channels().tls()
+    }
+
+    pub fn topology(&self) -> Topology<'_> {
+        Topology(self.context())
+    }
+
+    pub fn limits(&self) -> &Limits {
+        self.context().limits()
+    }
+
+    pub fn counters(&self) -> &Arc<Counters> {
+        self.context().counters()
+    }
+
+    pub fn read_buffer(&self) -> &ReadBuffer {
+        self.context().read_buffer()
+    }
+
+    pub fn runner(&self) -> &Runner {
+        self.context().runner()
+    }
+
+    /// Shows a connection in the list of clients until the result is dropped.
+    pub fn add_connection(&self, address: SocketAddr) -> ClientEntry {
+        self.context().clients().connections.add(address)
+    }
+
+    /// See [`Context::compute`].
+    pub fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,
+    ) -> Computation<T> {
+        self.context().compute(bytes, computation)
+    }
+
+    /// See [`Context::admit`].
+    pub fn try_permit(&self, holder: &Holder) -> Result<CallPermit, Error> {
+        self.context().admit(holder)
+    }
+
+    /// See [`Context::wait_for_permit`].
+    pub async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
+        self.context().wait_for_permit(holder).await
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.context().is_draining()
+    }
+
+    /// Waits until the node begins to drain.
+    pub async fn draining(&self) {
+        self.context().draining().await;
+    }
+
+    /// Brings the metadata of this node up to date: see [`Context::state`].
+    pub async fn catch_up(&self, freshness: Freshness) -> Result<(), Error> {
+        self.context().state(freshness).await.map(drop)
+    }
+
+    /// See [`Context::try_catch_up`].
+    pub async fn try_catch_up(&self) {
+        self.context().try_catch_up().await;
+    }
+
+    /// See [`Context::catch_up_before_refusal`].
+    pub async fn catch_up_before_refusal(&self) -> bool {
+        self.context().catch_up_before_refusal().await
+    }
+
+    /// See [`Context::find_newest`].
+    pub async fn find_newest<T>(
+        &self,
+        find: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.context().find_newest(find).await
+    }
+}

@@ -1,0 +1,331 @@
+//! The queues of clients that declare them and stay their consumers, as AMQP clients do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::group::{
+    DeadLetterRoute, Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX, Sessions,
+};
+use quipu_engine::wait;
+use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::Id;
+use tokio::sync::watch;
+
+use super::Call;
+use super::authorized::need;
+use super::to::OnGroup;
+use crate::access::audit::Change;
+use crate::exchange::suspension;
+use crate::gate::{Authorized, Caller, to};
+use crate::group::admin::shown_route;
+use crate::group::partitions;
+use crate::peer::{CallError, RequestContext};
+use crate::queue::declared::{self, Membership};
+use crate::queue::length::{self, Length};
+use crate::queue::receive::Found;
+use crate::{Context, Error, Freshness};
+
+/// Leases the records of one queue for the consumers on this node. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct QueueSource {
+    context: Context,
+    id: Id,
+}
+
+/// A leased record. The receipt has moved out of its `delivery`.
+#[derive(Debug)]
+pub struct Leased {
+    pub delivery: api::Delivery,
+    pub receipt: HeldReceipt,
+}
+
+/// The receipt of a record that this node has leased for a client. Settling it needs no permission,
+/// because the node must return the record even after the client has lost its access.
+#[derive(Debug, Clone)]
+pub struct HeldReceipt {
+    pub(super) queue: Id,
+    pub(super) text: String,
+}
+
+impl Caller {
+    /// Creates a queue with its topics. Returns the membership of the `owner`, if there is one.
+    pub async fn create_queue(
+        &self,
+        queue: &mut Group,
+        owner: Option<Member>,
+        call: RequestContext,
+    ) -> Result<Option<Membership>, Error> {
+        self.check(&Need::new(Permission::Manage, Object::NewTopic, &queue.name)).await?;
+        if queue.name.starts_with(LINK_GROUP_PREFIX) {
+            // Another cluster can need this name for its group, and could then copy no topic.
+            self.check(&need::<to::UseGroup>(&queue.name)).await?;
+        }
+        if let Some(route) = &mut queue.dead_letter_route {
+            // The cluster reads and publishes the dead letters on behalf of this client.
+            route.user = self.route_user();
+            self.check(&need::<to::Read>(&queue.name)).await?;
+            self.check(&need::<to::Write>(&suspension::destination_of(route))).await?;
+        }
+        let logged = api::CreateGroupRequest {
+            name: queue.name.clone(),
+            mode: api::GroupMode::Queue.into(),
+            topics: queue.topics.clone(),
+            ttl_ms: queue.ttl_ms,
+            idle_expiry_ms: queue.expire_after_idle_ms,
+            max_length: queue
+                .max_length
+                .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
+            dead_letter_route: queue.dead_letter_route.as_ref().map(shown_route),
+            ..api::CreateGroupRequest::default()
+        };
+        let change = self.begin_queue_change(queue, &logged);
+        Change::end(change, declared::create(self.context(), queue, owner, call).await)
+    }
+
+    /// Returns true if a queue for direct replies exists. Its random name is the permission.
+    pub fn has_reply_queue(&self, name: &str) -> bool {
+        name.starts_with(REPLY_PREFIX)
+            && self.context().node().state().groups().named(name).is_some()
+    }
+
+    /// Removes the client from queues: see [`declared::leave`].
+    pub async fn leave(&self, members: Vec<Membership>, call: RequestContext) -> Result<(), Error> {
+        declared::leave(self.context(), members, call).await
+    }
+
+    /// Makes the Ack, Nack or Extend call that `request` builds from the texts of `receipts`.
+    pub async fn settle<Q: Settles>(
+        &self,
+        receipts: &[HeldReceipt],
+        request: impl FnOnce(Vec<String>) -> Q,
+        call: RequestContext,
+    ) -> Result<(), Error> {
+        let receipts = receipts.iter().map(|receipt| receipt.text.clone()).collect();
+        request(receipts).serve(self.context(), self, call).await.map(drop)
+    }
+}
+
+/// The requests for [`Caller::settle`].
+pub trait Settles: Call {}
+impl Settles for api::AckRequest {}
+impl Settles for api::NackRequest {}
+impl Settles for api::ExtendRequest {}
+
+impl<A: OnGroup> Authorized<A> {
+    /// Counts the messages of the queue. Fails with a transient error if it is deleted meanwhile.
+    pub async fn measure(&self, queue: &Group, call: RequestContext) -> Result<Length, Error> {
+        let context = self.context();
+        unless_deleted(context, queue, Box::pin(length::measure(context, queue, call))).await
+    }
+
+    /// Waits until [`Self::measure`] counts all records that are confirmed now, including those
+    /// behind an open transaction. Fails if such a transaction stays open.
+    pub async fn wait_for_transactions(
+        &self,
+        queue: &Group,
+        call: RequestContext,
+    ) -> Result<(), Error> {
+        let context = self.context();
+        let partitions = partitions::all(&*context.local_state()?, queue);
+        let waiting = async {
+            for end in partitions::acknowledged_ends(context, &partitions, call).await {
+                end?;
+            }
+            Ok(())
+        };
+        unless_deleted(context, queue, Box::pin(waiting)).await
+    }
+
+    /// Postpones the expiry of the queue.
+    pub async fn renew(&self, queue: &Group) -> Result<(), Error> {
+        unless_deleted(self.context(), queue, declared::renew(self.context(), queue)).await
+    }
+
+    /// Makes the client the user of the queue's dead-letter route, if that route is suspended, is
+    /// the `wanted` one, and the client could create the queue with it.
+    pub async fn take_over_route(
+        &self,
+        queue: &Group,
+        wanted: &DeadLetterRoute,
+    ) -> Result<(), Error> {
+        let Some(present) = &queue.dead_letter_route else { return Ok(()) };
+        let state = self.state();
+        if suspension::of_dead_letters(&state, queue, present).is_none() {
+            return Ok(());
+        }
+        if shown_route(wanted) != shown_route(present) {
+            // The route was changed after the first declaration, so this client does not know it.
+            return Ok(());
+        }
+        let caller = &self.caller;
+        let route = DeadLetterRoute { user: caller.route_user(), ..present.clone() };
+        let may_create = caller.has(Permission::Manage, &queue.name)
+            || caller.has(Permission::Create, &queue.name);
+        if !may_create || suspension::of_dead_letters(&state, queue, &route).is_some() {
+            return Ok(());
+        }
+        let logged = api::AlterGroupRequest {
+            group: queue.name.clone(),
+            dead_letter_route: Some(shown_route(&route)),
+            ..api::AlterGroupRequest::default()
+        };
+        let change = caller.begin_queue_change(queue, &logged);
+        Change::end(change, declared::set_route(self.context(), queue.id, route).await)
+    }
+}
+
+impl Authorized<to::UseGroup> {
+    /// Checks that the client may also read the topics of the queue, and postpones its expiry.
+    pub async fn authorize_work(&self, queue: &Group) -> Result<Authorized<to::Work>, Error> {
+        let worker = Authorized::<to::Work>::new(&self.caller, &queue.name);
+        self.caller.check(&worker).await?;
+        self.check_cluster(queue)?;
+        declared::renew(self.context(), queue).await?;
+        Ok(worker)
+    }
+}
+
+/// The permissions that a consumer must keep.
+impl Guarded for Authorized<to::Work> {
+    fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
+        visit(need::<to::UseGroup>(self.name()));
+        visit(Need::new(Permission::Read, Object::TopicsOfGroup, self.name()));
+    }
+}
+
+impl Authorized<to::Work> {
+    /// Adds a consumer to the queue: see [`declared::join`].
+    pub async fn join(
+        &self,
+        queue: &Group,
+        member: Member,
+        call: RequestContext,
+    ) -> Result<Membership, Error> {
+        declared::join(self.context(), queue.id, member, call).await
+    }
+
+    pub fn source(&self, queue: &Group) -> QueueSource {
+        QueueSource { context: self.context().clone(), id: queue.id }
+    }
+
+    /// Drops the waiting messages of the queue. Leased messages and dead letters stay.
+    pub async fn purge(&self, queue: &Group, call: RequestContext) -> Result<(), Error> {
+        let latest = api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into());
+        let request = api::ResetOffsetsRequest {
+            group: queue.name.clone(),
+            target: Some(api::OffsetSpec { spec: Some(latest), allow_future_time: false }),
+            keep_dead_letters: true,
+            keep_leased: true,
+            ..api::ResetOffsetsRequest::default()
+        };
+        let change = self.caller.begin_queue_change(queue, &request);
+        let purging = async {
+            let response = request.serve(self.context(), &self.caller, call).await?;
+            match response.resets.into_iter().find_map(|reset| reset.error) {
+                Some(error) => Err(CallError::from(error).into()),
+                None => Ok(()),
+            }
+        };
+        Change::end(change, purging.await)
+    }
+}
+
+impl Authorized<to::Manage> {
+    /// Checks that the client may delete the queue with the name of this topic. A queue that no
+    /// AMQP client has declared also needs the permission for its group.
+    pub async fn authorize_deletion(
+        &self,
+        queue: &Group,
+    ) -> Result<Authorized<to::DeleteQueue>, Error> {
+        assert_eq!(queue.name, self.name(), "another queue was authorized");
+        if queue.declaration.is_none() {
+            self.caller.check(&need::<to::UseGroup>(&queue.name)).await?;
+        }
+        Ok(Authorized::new(&self.caller, &queue.name))
+    }
+}
+
+impl Authorized<to::DeleteQueue> {
+    /// See [`declared::wait_for_dead_letters`].
+    pub async fn wait_for_dead_letters(&self, queue: &Group, call: RequestContext) {
+        declared::wait_for_dead_letters(self.context(), vec![queue.id], call).await;
+    }
+
+    /// See [`declared::delete`].
+    pub async fn delete(
+        &self,
+        queue: &Group,
+        force: bool,
+        call: RequestContext,
+    ) -> Result<(), Error> {
+        let logged = api::DeleteGroupRequest { group: queue.name.clone(), force };
+        let change = self.caller.begin_queue_change(queue, &logged);
+        Change::end(change, declared::delete(self.context(), queue, force, call).await)
+    }
+}
+
+impl QueueSource {
+    pub fn id(&self) -> Id {
+        self.id
+    }
+
+    /// Returns the queue as this node knows it now, or `None` if it was deleted.
+    pub fn queue(&self) -> Option<Arc<Group>> {
+        self.context.node().state().groups().get(self.id).cloned()
+    }
+
+    /// Returns a receiver that is notified when the queue or its members change.
+    pub fn watch(&self) -> watch::Receiver<Option<Arc<Group>>> {
+        self.context.feature::<Sessions>().watch(self.id, &self.context.node().state())
+    }
+
+    /// See [`declared::has_no_leases`].
+    pub async fn has_no_leases(&self, queue: &Group, call: RequestContext) -> bool {
+        Box::pin(declared::has_no_leases(&self.context, queue, call)).await
+    }
+
+    /// Waits up to `wait` for a record to lease: see [`Found::find`].
+    pub async fn find(&self, wait: Duration) -> Result<Option<Found>, Error> {
+        let Some(queue) = self.queue() else { return Ok(None) };
+        Found::find(&self.context, &queue, wait).await
+    }
+
+    /// Leases up to `count_max` records: see [`Found::lease`].
+    pub async fn lease(
+        &self,
+        found: &Found,
+        count_max: u32,
+        lease: Duration,
+        ready_since_ms: Option<i64>,
+    ) -> Result<Vec<Leased>, Error> {
+        let deliveries = found.lease(&self.context, count_max, lease, ready_since_ms).await?;
+        let leased = deliveries.into_iter().map(|mut delivery| {
+            let text = std::mem::take(&mut delivery.receipt);
+            Leased { delivery, receipt: HeldReceipt { queue: self.id, text } }
+        });
+        Ok(leased.collect())
+    }
+}
+
+/// Runs a step of a method. If another client deletes the queue meanwhile, returns a transient
+/// error, so that the channel repeats the method with the new metadata.
+async fn unless_deleted<T>(
+    context: &Context,
+    queue: &Group,
+    step: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let id = queue.id;
+    let states = context.node().watch_state();
+    let deleted = wait::for_value(states, move |state| state.groups().get(id).is_none());
+    let result = tokio::select! {
+        result = step => result,
+        // The step would wait for a leader of the deleted topic until the method is out of time.
+        () = deleted => return Err(Error::NoLeader),
+    };
+    // Another node can have seen the deletion first.
+    if result.is_err() && context.state(Freshness::Linearizable).await?.groups().get(id).is_none() {
+        return Err(Error::NoLeader);
+    }
+    result
+}
