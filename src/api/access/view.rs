@@ -184,8 +184,8 @@ impl View {
         }
     }
 
-    /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same
-    /// for all teams.
+    /// Returns true if the user sees an object. An unknown kind is hidden, so that a new metric or
+    /// finding cannot reveal the names of another team by accident.
     fn has(&self, kind: &str, name: &str) -> bool {
         if self.is_complete() {
             return true;
@@ -194,8 +194,10 @@ impl View {
             "topic" | "exchange" => self.has_topic(name),
             "group" => self.state.groups().named(name).is_some_and(|group| self.has_group(group)),
             "user" | "client" => self.has_user(name),
-            "link" | "backup" => false,
-            _ => true,
+            // These are the same for all teams.
+            "node" | "log" | "cause" | "le" | "limit" | "method" | "name" | "outcome"
+            | "reason" | "task" => true,
+            _ => false,
         }
     }
 }
