@@ -8,21 +8,28 @@ use quipu_protocol::proto::v1::{
 };
 
 use super::member::{Intent, Member};
-use super::partitions::{PartitionKey, PartitionState, RevocationPhase};
+use super::partitions::RevocationPhase;
 use crate::LostReason;
 
 impl Member {
     /// Returns the next request, and updates the state as if it was sent.
     pub(super) fn next_request(&mut self, now: Instant) -> Option<Message> {
-        let session =
-            self.session.as_ref().filter(|session| session.has_joined() && !session.has_left)?;
+        let session = self.session.as_ref()?;
+        if !session.has_joined() || session.has_left {
+            return None;
+        }
         let is_heartbeat_due = session.heartbeat_at().is_some_and(|at| at <= now);
-        let heartbeat = is_heartbeat_due.then_some(Message::Heartbeat(ConsumeHeartbeat::default()));
-        let request = self.next_notification(now).or(heartbeat)?;
+        let request = match self.next_notification(now) {
+            // Any request counts as a heartbeat.
+            Some(request) => request,
+            None if is_heartbeat_due => Message::Heartbeat(ConsumeHeartbeat::default()),
+            None => return None,
+        };
         self.session.as_mut()?.on_sent(now);
         Some(request)
     }
 
+    /// Returns the most urgent change that the server has not been told about.
     fn next_notification(&mut self, now: Instant) -> Option<Message> {
         if self.intent == Intent::Out {
             return self.send_leave();
@@ -32,52 +39,75 @@ impl Member {
             return Some(Message::Commit(commit));
         }
         if self.intent != Intent::Stay {
+            // A member that is leaving first waits for the responses to its commits.
             return if self.commits.is_empty() { self.send_leave() } else { None };
         }
-        self.next_released().or_else(|| self.next_pause()).or_else(|| self.next_credit())
+        if let Some(acknowledgement) = self.next_revoke_ack() {
+            return Some(acknowledgement);
+        }
+        if let Some(change) = self.next_pause_or_resume() {
+            return Some(change);
+        }
+        self.next_credit()
     }
 
+    /// Ends the session, and returns the request to leave unless the member keeps its place.
     fn send_leave(&mut self) -> Option<Message> {
         self.session.as_mut()?.has_left = true;
-        let sends_leave = self.intent != Intent::Leave { sends_leave: false };
-        sends_leave.then_some(Message::Leave(ConsumeLeave {}))
-    }
-
-    fn next_released(&mut self) -> Option<Message> {
-        let is_free = |(key, state): &(PartitionKey, &PartitionState)| {
-            matches!(state.phase, RevocationPhase::Releasing(_)) && !self.commits.has(*key)
-        };
-        let free: Vec<PartitionKey> =
-            self.partitions.iter().filter(is_free).map(|(key, _)| key).collect();
-        let mut assignments = std::mem::take(&mut self.overdue);
-        for key in free {
-            assignments.extend(self.partitions.get(key).and_then(|state| state.assignment));
-            self.remove(key, LostReason::Reassigned);
+        match self.intent {
+            Intent::Leave { sends_leave: false } => None,
+            _ => Some(Message::Leave(ConsumeLeave {})),
         }
-        let released = !assignments.is_empty();
-        released.then_some(Message::RevokeAck(ConsumeRevokeAck { assignment_ids: assignments }))
     }
 
-    fn next_pause(&mut self) -> Option<Message> {
-        let has_changed = |state: &PartitionState| {
-            state.assignment.is_some() && state.is_paused != state.is_sent_paused
-        };
-        let state = self.partitions.iter().find(|(_, state)| has_changed(state));
-        let is_paused = state.map(|(_, state)| state.is_paused)?;
-        let mut assignments = Vec::new();
-        for (_, state) in self.partitions.iter_mut() {
-            if has_changed(state) && state.is_paused == is_paused {
-                state.is_sent_paused = is_paused;
-                assignments.extend(state.assignment);
+    /// Gives back the revoked partitions that the application has released.
+    fn next_revoke_ack(&mut self) -> Option<Message> {
+        let mut assignment_ids = std::mem::take(&mut self.overdue);
+        let mut released = Vec::new();
+        for (key, state) in self.partitions.iter() {
+            // A pending commit must be stored first, or the next member would repeat its records.
+            if matches!(state.phase, RevocationPhase::Releasing(_)) && !self.commits.has(key) {
+                released.push(key);
+                assignment_ids.extend(state.assignment);
             }
         }
-        Some(if is_paused {
-            Message::Pause(ConsumePause { assignment_ids: assignments })
-        } else {
-            Message::Resume(ConsumeResume { assignment_ids: assignments })
-        })
+        for key in released {
+            self.remove(key, LostReason::Reassigned);
+        }
+        if assignment_ids.is_empty() {
+            return None;
+        }
+        Some(Message::RevokeAck(ConsumeRevokeAck { assignment_ids }))
     }
 
+    /// Reports the partitions that the application has paused or resumed. One request can do only
+    /// one of the two, so the first changed partition decides.
+    fn next_pause_or_resume(&mut self) -> Option<Message> {
+        let mut pauses = false;
+        let mut assignment_ids = Vec::new();
+        for (_, state) in self.partitions.iter_mut() {
+            let Some(assignment) = state.assignment else { continue };
+            if state.is_paused == state.is_sent_paused {
+                continue;
+            }
+            if assignment_ids.is_empty() {
+                pauses = state.is_paused;
+            }
+            if state.is_paused == pauses {
+                state.is_sent_paused = pauses;
+                assignment_ids.push(assignment);
+            }
+        }
+        if assignment_ids.is_empty() {
+            None
+        } else if pauses {
+            Some(Message::Pause(ConsumePause { assignment_ids }))
+        } else {
+            Some(Message::Resume(ConsumeResume { assignment_ids }))
+        }
+    }
+
+    /// Allows the server to send as many further bytes as the application has consumed.
     fn next_credit(&mut self) -> Option<Message> {
         let session = self.session.as_mut()?;
         let bytes = session.credit.due()?;

@@ -283,14 +283,7 @@ impl Inner {
         if !partition.accumulator.claim_sender() {
             return;
         }
-        let sender = PartitionSender::new(
-            self.config.clone(),
-            self.partitions.clone(),
-            partition,
-            self.streams.clone(),
-            (self.buffer.clone(), self.producer_id.clone()),
-        );
-        tokio::spawn(sender.run());
+        tokio::spawn(PartitionSender::new(self, partition).run());
     }
 
     fn unknown_partition(&self, partition: u32) -> Error {

@@ -2,7 +2,11 @@
 //!
 //! It runs from the partition's first record until the producer is closed. [`InFlightBatches`]
 //! decides which batches can be sent, and their sequence numbers. This module handles time, retries
-//! and the network.
+//! and the network, in a loop of three steps:
+//!
+//! 1. `has_work` waits for a batch.
+//! 2. `connect_and_send` sends batches over one stream, until that stream fails or becomes idle.
+//! 3. `recover` fails the batches that cannot be retried, and backs off for the others.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,14 +18,16 @@ use quipu_protocol::proto::v1::produce_stream_response::Outcome;
 use quipu_protocol::proto::v1::{
     InitProducerRequest, ProduceRequest, ProduceStreamRequest, ProducerSequence,
 };
-use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::{sleep_until, timeout, timeout_at};
 
 use super::accumulator::{Accumulator, Next, PendingBatch};
 use super::in_flight::{AckAction, Batch, BatchFailure, BatchRequest, Done, InFlightBatches};
 use super::partitions::{Destination, Partition, Partitions};
 use super::stream::{self, BatchResponse, NodeStreams, StreamHandle};
-use super::{ProducerConfig, RecordMetadata};
+use super::{Inner, ProducerConfig, RecordMetadata};
 use crate::call::Target;
 use crate::connection::Topology;
 use crate::current_cluster::{Choice, CurrentCluster};
@@ -47,6 +53,7 @@ pub(super) struct PartitionSender {
     accumulator: Arc<Accumulator>,
     streams: Arc<NodeStreams>,
     in_flight: InFlightBatches,
+    /// The free bytes of the buffer that all partitions of the producer share.
     buffer: Arc<Semaphore>,
     producer_id: Arc<OnceCell<u64>>,
     /// The accumulator returned [`Next::End`].
@@ -63,24 +70,19 @@ pub(super) struct PartitionSender {
 }
 
 impl PartitionSender {
-    pub(super) fn new(
-        config: Arc<ProducerConfig>,
-        partitions: Arc<Partitions>,
-        partition: &Partition,
-        streams: Arc<NodeStreams>,
-        (buffer, producer_id): (Arc<Semaphore>, Arc<OnceCell<u64>>),
-    ) -> Self {
+    pub(super) fn new(producer: &Inner, partition: &Partition) -> Self {
+        let config = producer.config.clone();
         let in_flight = InFlightBatches::new(config.batches_in_flight, config.is_idempotent);
         Self {
             cluster: partition.found_in.cluster.clone(),
             config,
             topology: partition.found_in.topology.clone(),
-            partitions,
+            partitions: producer.partitions.clone(),
             accumulator: partition.accumulator.clone(),
-            streams,
+            streams: producer.streams.clone(),
             in_flight,
-            buffer,
-            producer_id,
+            buffer: producer.buffer.clone(),
+            producer_id: producer.producer_id.clone(),
             has_ended: false,
             failures: Failures::default(),
             names_leader: false,
@@ -111,12 +113,17 @@ impl PartitionSender {
     /// Waits for a batch. Returns false if the producer is closed and there are no more batches.
     async fn has_work(&mut self) -> bool {
         while self.in_flight.is_empty() && !self.has_ended {
-            match self.accumulator.next().await {
-                Next::Batch(closed) => self.push_batch(closed),
-                Next::End => self.has_ended = true,
-            }
+            let next = self.accumulator.next().await;
+            self.accept(next);
         }
         !self.in_flight.is_empty()
+    }
+
+    fn accept(&mut self, next: Next) {
+        match next {
+            Next::Batch(closed) => self.push_batch(closed),
+            Next::End => self.has_ended = true,
+        }
     }
 
     /// Sends over one stream until it ends. Returns `Ok` if the stream is not needed any more.
@@ -150,18 +157,15 @@ impl PartitionSender {
     /// Requests the producer id, or a new producer epoch that fences earlier attempts.
     async fn init_producer_epoch(&mut self) -> Result<(), ErrorDetail> {
         let deadline = self.deadline().unwrap_or_else(Instant::now);
-        let response = tokio::time::timeout_at(deadline.into(), self.init_producer())
-            .await
-            .unwrap_or_else(|_| Err(ErrorDetail::cut("the server did not answer").into()));
-        match response {
-            Ok((identity, ended)) => {
-                self.finish_all(|in_flight| in_flight.set_identity(identity, ended));
-            }
-            Err(error) => {
-                let failure = error.failure().cloned();
-                return Err(failure.unwrap_or_else(|| ErrorDetail::cut(&error.to_string())));
-            }
-        }
+        let Ok(response) = timeout_at(deadline.into(), self.init_producer()).await else {
+            return Err(no_answer());
+        };
+        let (identity, ended) = response.map_err(|error| match error.failure() {
+            Some(failure) => failure.clone(),
+            None => ErrorDetail::cut(&error.to_string()),
+        })?;
+        let done = self.in_flight.set_identity(identity, ended);
+        self.finish_all(done);
         Ok(())
     }
 
@@ -206,28 +210,27 @@ impl PartitionSender {
         let mut has_responded = false;
         let StreamHandle { requests, mut responses } = stream;
         let accumulator = self.accumulator.clone();
-        while !(self.in_flight.needs_identity() || self.has_ended && self.in_flight.is_empty()) {
+        while self.needs_stream() {
             let is_full = self.send_all(&requests);
             let takes_more = self.in_flight.has_capacity() && !self.has_ended;
             tokio::select! {
                 response = responses.next() => {
                     let response = response.inspect_err(|end| self.in_flight.on_final_status(end))?;
                     // This closes the circuit breaker of a node that failed before.
-                    if !std::mem::replace(&mut has_responded, true) {
+                    if !has_responded {
+                        has_responded = true;
                         self.client().nodes().on_response(address);
                     }
                     self.on_response(response)?;
                 }
-                next = accumulator.next(), if takes_more => match next {
-                    Next::Batch(closed) => self.push_batch(closed),
-                    Next::End => self.has_ended = true,
-                },
+                next = accumulator.next(), if takes_more => self.accept(next),
+                // The next round uses the free place in the queue.
                 permit = requests.reserve(), if is_full => drop(permit),
-                () = tokio::time::sleep_until(self.time_left().into()) => {
+                () = sleep_until(self.next_timeout().into()) => {
                     if self.in_flight.is_empty() {
                         return Ok(());
                     }
-                    if Instant::now() < self.time_left() {
+                    if Instant::now() < self.next_timeout() {
                         // A response for another partition has extended the time limits.
                         continue;
                     }
@@ -239,26 +242,34 @@ impl PartitionSender {
         Ok(())
     }
 
-    /// Returns the time of the next timeout.
-    fn time_left(&self) -> Instant {
-        let heard_at =
-            self.streams.throttled_at().map_or(self.last_response, |at| at.max(self.last_response));
-        match self.deadline() {
-            Some(deadline) => deadline.min(heard_at + RESPONSE_TIMEOUT),
-            None => self.last_response + IDLE_TIMEOUT,
-        }
+    /// Returns false if the next batch needs a new producer epoch, or if there will be no batch.
+    fn needs_stream(&self) -> bool {
+        let is_finished = self.has_ended && self.in_flight.is_empty();
+        !is_finished && !self.in_flight.needs_identity()
+    }
+
+    /// Returns the time at which the stream counts as silent, or as idle if no batch is in flight.
+    fn next_timeout(&self) -> Instant {
+        let Some(deadline) = self.deadline() else { return self.last_response + IDLE_TIMEOUT };
+        // A throttled response for another partition also proves that the server is alive.
+        let heard_at = match self.streams.throttled_at() {
+            Some(throttled_at) => throttled_at.max(self.last_response),
+            None => self.last_response,
+        };
+        deadline.min(heard_at + RESPONSE_TIMEOUT)
     }
 
     /// Returns the time at which the oldest batch fails. A quota must only slow a producer down, so
     /// the delivery timeout starts again with each response that a quota has delayed, until this
     /// partition fails for another reason.
     fn deadline(&self) -> Option<Instant> {
-        let restart = |at: Instant| self.failing_since.map_or(at, |failed| failed.min(at));
-        let extended =
-            self.streams.throttled_at().map(|at| restart(at) + self.config.delivery_timeout);
-        self.in_flight
-            .deadline()
-            .map(|deadline| extended.map_or(deadline, |later| later.max(deadline)))
+        let deadline = self.in_flight.deadline()?;
+        let Some(throttled_at) = self.streams.throttled_at() else { return Some(deadline) };
+        let restarted_at = match self.failing_since {
+            Some(failed_at) => failed_at.min(throttled_at),
+            None => throttled_at,
+        };
+        Some(deadline.max(restarted_at + self.config.delivery_timeout))
     }
 
     /// Sends all batches that can be sent now. Returns true if the queue of the stream is full.
@@ -314,13 +325,16 @@ impl PartitionSender {
                 });
             }
             Err(error) => {
-                let outcomes = waiters.into_iter();
-                outcomes.for_each(|waiter| drop(waiter.send(Err(Error::Record(error)))));
+                for waiter in waiters {
+                    // The caller may have dropped its `DeliveryFuture`.
+                    let _ = waiter.send(Err(Error::Record(error)));
+                }
                 self.release_bytes(reserved_bytes);
             }
         }
     }
 
+    /// Completes the batch of a response. An error means that the stream must end.
     fn on_response(&mut self, response: BatchResponse) -> Result<(), ErrorDetail> {
         self.last_response = Instant::now();
         let outcome = match response.outcome {
@@ -328,14 +342,16 @@ impl PartitionSender {
             Some(Outcome::Error(error)) => Err(ErrorDetail::from(error)),
             None => return Err(ErrorDetail::cut("the server sent a response without an outcome")),
         };
-        match outcome {
-            // The stream ends, and another cluster gets the batch.
-            Err(refusal) if self.cluster.is_refusal(&refusal) => return Err(refusal),
-            outcome => match self.in_flight.on_response(response.request_id, outcome) {
-                AckAction::Done(done) => self.finish(done),
-                AckAction::Wait => {}
-                AckAction::Restart(failure) => return Err(failure),
-            },
+        if let Err(refusal) = &outcome
+            && self.cluster.is_refusal(refusal)
+        {
+            // The batch stays in flight, because another cluster may accept it.
+            return Err(refusal.clone());
+        }
+        match self.in_flight.on_response(response.request_id, outcome) {
+            AckAction::Done(done) => self.finish(done),
+            AckAction::Wait => {}
+            AckAction::Restart(failure) => return Err(failure),
         }
         Ok(())
     }
@@ -344,7 +360,7 @@ impl PartitionSender {
     /// numbers, so that no record is stored twice.
     async fn change_cluster(&mut self, next: CurrentCluster) {
         let fetched = next.client().fetch_topology(&self.config.topic, None);
-        let Ok(Ok(topology)) = tokio::time::timeout(TOPOLOGY_TIMEOUT, fetched).await else {
+        let Ok(Ok(topology)) = timeout(TOPOLOGY_TIMEOUT, fetched).await else {
             return;
         };
         // The other cluster can have another topic with the same name.
@@ -358,13 +374,15 @@ impl PartitionSender {
 
     /// Fails the batches that cannot be sent again, and waits before the retry of the others.
     async fn recover(&mut self, failure: ErrorDetail) {
-        self.finish_all(|in_flight| in_flight.on_disconnect(&failure));
+        let done = self.in_flight.on_disconnect(&failure);
+        self.finish_all(done);
         // A server may close an idle stream. That is not a failure.
         if !self.in_flight.is_empty() {
             match self.cluster.after(&failure, Instant::now()) {
                 Choice::Change(next) => self.change_cluster(next).await,
                 Choice::Stay if failure.effect() == Effect::Final => {
-                    self.finish_all(|in_flight| in_flight.fail_all(&failure));
+                    let done = self.in_flight.fail_all(&failure);
+                    self.finish_all(done);
                 }
                 Choice::Stay | Choice::Wait => {}
             }
@@ -377,42 +395,46 @@ impl PartitionSender {
         }
         self.expire();
         if let Some(deadline) = self.deadline() {
-            let _ = tokio::time::timeout_at(deadline.into(), self.pause(&failure)).await;
+            // The delivery timeout cuts the backoff short.
+            let _ = timeout_at(deadline.into(), self.back_off(&failure)).await;
             self.expire();
         }
     }
 
-    async fn pause(&mut self, failure: &ErrorDetail) {
+    /// Waits before a retry, and looks up the leader again unless the failure has named it.
+    async fn back_off(&mut self, failure: &ErrorDetail) {
         let names_leader = std::mem::take(&mut self.names_leader);
         let pause = self.failures.next_pause(failure, names_leader);
         self.client().wait_to_retry(failure, pause).await;
         if !pause.is_zero() {
             let partition = Some(self.partition());
             let fetched = self.client().fetch_topology(&self.config.topic, partition);
-            let _ = tokio::time::timeout(TOPOLOGY_TIMEOUT, fetched).await;
+            // Without an answer, the next attempt goes to a node that forwards it.
+            let _ = timeout(TOPOLOGY_TIMEOUT, fetched).await;
         }
     }
 
+    /// Fails the batches whose delivery timeout is over.
     fn expire(&mut self) {
         if self.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
             let failure = self.timed_out();
-            self.finish_all(|in_flight| in_flight.expire(Instant::now(), &failure));
+            let done = self.in_flight.expire(Instant::now(), &failure);
+            self.finish_all(done);
         }
     }
 
     /// Returns the failure of a batch whose delivery timeout is over, with the last cause.
     fn timed_out(&self) -> ErrorDetail {
-        let last = self
-            .last_failure
-            .clone()
-            .unwrap_or_else(|| ErrorDetail::cut("the server did not answer"));
+        let last = self.last_failure.clone().unwrap_or_else(no_answer);
         let timeout = humantime::format_duration(self.config.delivery_timeout);
         let message = format!("delivery timed out after {timeout}: {}", last.message);
         ErrorDetail { message, ..last }
     }
 
-    fn finish_all(&mut self, take: impl FnOnce(&mut InFlightBatches) -> Vec<Done>) {
-        take(&mut self.in_flight).into_iter().for_each(|done| self.finish(done));
+    fn finish_all(&mut self, batches: Vec<Done>) {
+        for done in batches {
+            self.finish(done);
+        }
     }
 
     /// Sends the outcome of a batch to the callers that wait for its records.
@@ -430,7 +452,9 @@ impl PartitionSender {
             }
             Err(failure) => {
                 let error = error_of(failure);
-                waiters.into_iter().for_each(|waiter| drop(waiter.send(Err(error.clone()))));
+                for waiter in waiters {
+                    let _ = waiter.send(Err(error.clone()));
+                }
             }
         }
         self.release_bytes(reserved_bytes);
@@ -458,4 +482,8 @@ fn error_of(failure: BatchFailure) -> Error {
         BatchFailure::Rejected(failure) => Error::of_read(failure),
         BatchFailure::Unknown(failure) => Error::OutcomeUnknown(Arc::new(failure)),
     }
+}
+
+fn no_answer() -> ErrorDetail {
+    ErrorDetail::cut("the server did not answer")
 }
