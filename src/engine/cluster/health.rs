@@ -10,6 +10,7 @@ use quipu_protocol::types::{NodeId, ReplicaId};
 use super::command::Partition;
 use super::reports::{Leader, ReplicaReport, leader_in};
 
+/// The leader of a partition, and the replicas that could not replace it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartitionHealth {
     /// The leader, if it can commit records. Without it, the partition is offline.
@@ -73,32 +74,34 @@ impl PartitionHealth {
         known: Option<Leader>,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Self {
-        let report_of =
-            |node: NodeId| reports.iter().find(|(from, _)| *from == node).map(|(_, r)| r);
-        let is_stopped = |node: NodeId| report_of(node).is_some_and(|report| report.is_stopped);
-        let last = known.into_iter().chain(leader_in(reports)).max_by_key(|leader| leader.term);
-        let leader = last.filter(|leader| is_up(leader.node) && !is_stopped(leader.node));
-        let behind = leader
-            .and_then(|leader| report_of(leader.node))
-            .map(|report| report.behind.as_slice())
-            .unwrap_or_default();
-        let unavailable = |replica: ReplicaId| {
+        let mut leader = None;
+        let mut behind: &[ReplicaId] = &[];
+        let newest = known.into_iter().chain(leader_in(reports)).max_by_key(|leader| leader.term);
+        if let Some(newest) = newest
+            && is_up(newest.node)
+            && !is_stopped(reports, newest.node)
+        {
+            leader = Some(newest);
+            // Only the leader knows which followers lack entries.
+            if let Some(report) = report_of(reports, newest.node) {
+                behind = &report.behind;
+            }
+        }
+
+        let mut unavailable = Vec::new();
+        for &id in &partition.replicas {
+            let replica = ReplicaId(id);
             let node = replica.node();
             // A node that lost its disk gets a new replica, which is not a member yet.
             let is_replaced = partition.replica_on(node) != Some(replica);
-            let reason = if !is_up(node) {
-                Unavailable::NodeDown
-            } else if is_stopped(node) {
-                Unavailable::Stopped
+            if !is_up(node) {
+                unavailable.push((node, Unavailable::NodeDown));
+            } else if is_stopped(reports, node) {
+                unavailable.push((node, Unavailable::Stopped));
             } else if is_replaced || behind.contains(&replica) {
-                Unavailable::Behind
-            } else {
-                return None;
-            };
-            Some((node, reason))
-        };
-        let replicas = partition.replicas.iter().copied().map(ReplicaId);
-        let unavailable = replicas.filter_map(unavailable).collect();
+                unavailable.push((node, Unavailable::Behind));
+            }
+        }
         Self { leader, unavailable, replicas: partition.replicas.len() }
     }
 
@@ -115,19 +118,40 @@ impl PartitionHealth {
 
     /// Returns true if a majority of the replicas runs, so that it can elect a leader.
     pub fn has_majority(&self) -> bool {
-        let is_lost = |reason: &Unavailable| *reason != Unavailable::Behind;
-        let lost = self.unavailable.iter().filter(|(_, reason)| is_lost(reason)).count();
-        is_majority(self.replicas - lost, self.replicas)
+        let mut running = self.replicas;
+        for &(_, reason) in &self.unavailable {
+            if reason != Unavailable::Behind {
+                running -= 1;
+            }
+        }
+        is_majority(running, self.replicas)
     }
 
     /// Returns true if the partition would stop without `node` now, but not after the replicas that
     /// are behind have caught up.
     pub fn must_wait_for_others(&self, node: NodeId) -> bool {
-        let others = || self.unavailable.iter().filter(|(of, _)| *of != node);
-        let behind = others().filter(|(_, reason)| *reason == Unavailable::Behind).count();
-        let available = (self.replicas - 1).saturating_sub(others().count());
+        let mut available = self.replicas - 1;
+        let mut behind = 0;
+        for &(other, reason) in &self.unavailable {
+            if other == node {
+                continue;
+            }
+            available = available.saturating_sub(1);
+            if reason == Unavailable::Behind {
+                behind += 1;
+            }
+        }
         !is_majority(available, self.replicas) && is_majority(available + behind, self.replicas)
     }
+}
+
+fn report_of(reports: &[(NodeId, ReplicaReport)], node: NodeId) -> Option<&ReplicaReport> {
+    let (_, report) = reports.iter().find(|(from, _)| *from == node)?;
+    Some(report)
+}
+
+fn is_stopped(reports: &[(NodeId, ReplicaReport)], node: NodeId) -> bool {
+    report_of(reports, node).is_some_and(|report| report.is_stopped)
 }
 
 fn is_majority(count: usize, replicas: usize) -> bool {
