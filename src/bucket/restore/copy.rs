@@ -38,9 +38,12 @@ pub(super) struct Target<'a> {
 /// of each partition.
 pub(super) async fn fill(job: &Job, targets: &[Target<'_>]) -> Result<Vec<u64>, Error> {
     let opening: Vec<_> = targets.iter().map(Target::open).collect();
-    let opened = join_limited(PARTITIONS_MAX, opening).await;
-    let mut readers =
-        opened.into_iter().filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
+    let mut readers = Vec::new();
+    for opened in join_limited(PARTITIONS_MAX, opening).await {
+        if let Some(reader) = opened? {
+            readers.push(reader);
+        }
+    }
     read_all(&job.history, &mut readers).await?;
     for Reader { source, sink, position, .. } in &mut readers {
         // DURABILITY: after a pause of the uploads, the first compacted records can be newer than
@@ -60,24 +63,33 @@ impl Target<'_> {
         if self.handle.role().await?.role.version > RESTORING_ROLE {
             return Ok(None);
         }
+        let source = self.open_source().await?;
+        let position = match self.handle.origin_position().await? {
+            // The partition has copied only compacted records so far, and `start` continues those.
+            Some(position) if position.tip.index == 0 => None,
+            position => position,
+        };
+        Ok(Some(Reader::new(source, self.clone(), position)))
+    }
+
+    /// Opens the log in the bucket, preferably from the row that the plan has used.
+    async fn open_source(&self) -> Result<Source, Error> {
         let Job { history, sources, .. } = self.job;
-        let mut source = sources.open(history, self.source, self.cut.is_from_newest_row).await?;
+        let is_from_newest_row = self.cut.is_from_newest_row;
+        let mut source = sources.open(history, self.source, is_from_newest_row).await?;
         if source.is_none() {
-            source = sources.open(history, self.source, !self.cut.is_from_newest_row).await?;
+            source = sources.open(history, self.source, !is_from_newest_row).await?;
+        }
+        if let Some(source) = source
+            && source.end.row.last_index >= self.cut.last_index
+        {
+            return Ok(source);
         }
         // The tails can have been lost since the plan.
-        let Some(source) = source.filter(|source| source.end.row.last_index >= self.cut.last_index)
-        else {
-            let name = sources.moment.partition_name(self.source);
-            return Err(Error::Precondition(format!(
-                "the last tail of {name} has disappeared; put it back, or start the restore again"
-            )));
-        };
-        // Until the first entry, the position can be in the compacted records, which `start`
-        // continues.
-        let position =
-            self.handle.origin_position().await?.filter(|position| position.tip.index > 0);
-        Ok(Some(Reader::new(source, self.clone(), position)))
+        let name = sources.moment.partition_name(self.source);
+        Err(Error::Precondition(format!(
+            "the last tail of {name} has disappeared; put it back, or start the restore again"
+        )))
     }
 
     /// Makes the copied state that of the partition, and ends its open transactions. Returns the
@@ -85,9 +97,8 @@ impl Target<'_> {
     async fn take_over(&self) -> Result<u64, Error> {
         let handle = &self.handle;
         if handle.role().await?.role.version <= RESTORING_ROLE {
-            handle
-                .command(Command::SetRole(SetRole { version: RESTORING_ROLE + 1, seal: None }))
-                .await?;
+            let role = SetRole { version: RESTORING_ROLE + 1, seal: None };
+            handle.command(Command::SetRole(role)).await?;
         }
         for open in handle.open_transactions().await? {
             let end = EndTransaction {
@@ -109,7 +120,8 @@ impl Target<'_> {
         let inherited_end = start.end_offset.max(source.archive.inherited_end);
         let last = n.checked_sub(1).map(|n| source.objects[n]);
         let needed = source.log_start.max(source.archive.start_offset)..inherited_end;
-        if !needed.is_empty() && last.is_none_or(|last| last.end_offset < inherited_end) {
+        let is_complete = last.is_some_and(|last| last.end_offset >= inherited_end);
+        if !needed.is_empty() && !is_complete {
             // DURABILITY: the partition will take all these records for expired.
             self.lose(Loss::Entries(needed)).await?;
         }
@@ -118,9 +130,8 @@ impl Target<'_> {
         {
             let before = self.handle.archive().await?;
             let after = Archive { last, is_inherited: true, inherited_end, ..source.archive };
-            self.handle
-                .command(Command::SetArchive(Box::new(SetArchive { before, after })))
-                .await?;
+            let set = Box::new(SetArchive { before, after });
+            self.handle.command(Command::SetArchive(set)).await?;
         }
         Ok(())
     }
@@ -134,11 +145,11 @@ impl Target<'_> {
     ) -> Result<(), Error> {
         // DURABILITY: compacted records skip offsets, so only the objects show that one of them is
         // missing.
-        let mut covered =
-            source.base.first().map_or(0, |first| first.log_start).max(source.log_start);
-        if source.base.is_empty() {
-            covered = covered.max(source.archive.start_offset);
-        }
+        let base_start = match source.base.first() {
+            Some(first) => first.log_start,
+            None => source.archive.start_offset,
+        };
+        let mut covered = base_start.max(source.log_start);
         for name in &source.base {
             let object =
                 read_object(&self.job.history.store, source.archive.directory, name).await?;
@@ -149,22 +160,27 @@ impl Target<'_> {
             covered = covered.max(name.end_offset);
             let after = match position {
                 Some(after) => after,
-                None => {
-                    let start = CopyStart::before_records(source.log, start.tip.end_offset, 0);
-                    self.handle
-                        .start_copy(CopyStart { role_version: RESTORING_ROLE, ..start.clone() })
-                        .await?;
-                    start.position
-                }
+                None => self.start_base(source, start.tip.end_offset).await?,
             };
             entries.retain(|entry| entry.header.base_offset >= after.tip.end_offset);
-            position = Some(entries.last().map_or(after, |last| after.at(&last.header)));
+            position = match entries.last() {
+                Some(last) => Some(after.at(&last.header)),
+                None => Some(after),
+            };
             self.append(after, entries).await?;
         }
         if end_offset > covered {
             self.lose(Loss::Entries(covered..end_offset)).await?;
         }
         Ok(())
+    }
+
+    /// Begins the copy of compacted records at an offset. Returns the position before them.
+    async fn start_base(&self, source: &Source, offset: u64) -> Result<OriginPosition, Error> {
+        let start = CopyStart::before_records(source.log, offset, 0);
+        let position = start.position;
+        self.handle.start_copy(CopyStart { role_version: RESTORING_ROLE, ..start }).await?;
+        Ok(position)
     }
 }
 
@@ -195,10 +211,14 @@ impl Sink for Target<'_> {
             // An earlier leader has got this far.
             return Ok(());
         }
-        // Index 0 means that the partition has copied no entry yet, but at most compacted records.
-        if position.is_none_or(|position| {
-            position.tip.index == 0 && (position.is_after_records() || source.archive.is_backup)
-        }) {
+        let lacks_earlier_records = match position {
+            None => true,
+            // Entries are copied only after the earlier records.
+            Some(position) if position.tip.index > 0 => false,
+            // The partition has copied at most some of the compacted records.
+            Some(position) => position.is_after_records() || source.archive.is_backup,
+        };
+        if lacks_earlier_records {
             if source.archive.is_backup {
                 self.copy_base(source, position, object.position.tip.end_offset).await?;
             } else {
@@ -231,8 +251,8 @@ impl Sink for Target<'_> {
             part.push(entry);
             if part_bytes >= COPY_BYTES || entries.peek().is_none() {
                 let end = part.iter().fold(after, |position, entry| position.at(&entry.header));
-                // The first `await` submits the entries, and the second waits for their commit.
-                self.handle.copy(after, std::mem::take(&mut part)).await?.await?;
+                let commit = self.handle.copy(after, std::mem::take(&mut part)).await?;
+                commit.await?;
                 after = end;
                 part_bytes = 0;
             }
