@@ -4,8 +4,8 @@
 //! everything about the partition: records, sequence numbers of producers, and committed offsets of
 //! consumer groups.
 //!
-//! To write an application, start with [`client`]. To run a node in your own process, for example
-//! in tests, start with [`server::Server`]. The manual is in `src/docs`.
+//! To write an application, start with [`client`]. To run a node in your own process, start with
+//! [`server::Server`]. The manual is in `src/docs`.
 
 #[cfg(feature = "server")]
 #[doc(inline)]

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod cli;
+mod embedded;
 mod project;
 mod security;
 mod smoke;
