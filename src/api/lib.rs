@@ -1,7 +1,8 @@
 //! The meaning of requests: validates them, executes them on this node, or forwards them to the
 //! responsible node.
 //!
-//! This module knows the messages in `proto/quipu/v1`, but not how they arrive: `grpc` serves them.
+//! This crate knows the messages in `proto/quipu/v1`, but not how they arrive.
+//! Protocols enter through [`gate`]. Start there to follow a request.
 //! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the
 //! leaders.
 //!
@@ -12,7 +13,7 @@
 //! | `log` | stores and reads records |
 //! | `consume` | streams of records for groups and single clients |
 //! | `group` | consumer groups and their offsets |
-//! | `queue` | records for single workers |
+//! | `queue` | records for single workers, and the background tasks of queues |
 //! | `exchange` | routes published records to queues |
 //! | `transaction` | changes in several partitions that become visible together |
 //! | `topic`, `cluster` | administration |
@@ -24,6 +25,9 @@
 //! |---|---|
 //! | `context` | the state that all requests share: the node, its limits, routing to leaders |
 //! | `access` | users, logins, permissions and the audit log |
+//! | `peer` | the protocol between nodes |
+//! | `tasks` | runs background work, and reports its failures |
+//! | `connection` | the properties of a client's connection |
 //! | `limits` | quotas, rates, memory and threads, with a table of all budgets |
 //! | `outbound` | requests to webhooks and to the issuer of tokens |
 //! | `freshness` | reads the metadata, as new as a decision needs it |
@@ -38,7 +42,7 @@
 //! | `clients` | the connections, memory, usage and refusals of the clients of this node |
 //! | `obstacle` | the reasons why a partition is not compacted |
 //! | `history` | the load of this node in the last hour |
-//! | `error`, `error_detail` | the errors of requests, and their messages for clients |
+//! | `error`, `error_detail`, `status` | the errors of requests, and their messages for clients |
 //! | `page` | pages of long lists |
 //! | `shared` | results that callers share |
 //! | `lifetime` | the end of streams, and its reasons |

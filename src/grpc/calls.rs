@@ -1,4 +1,4 @@
-//! The calls of the API. [`ApiService`] is the only way to the functions of [`quipu_api`]: it
+//! The calls of the API. [`ApiService`] is their only way to [`quipu_api`]: it
 //! admits each call, counts it, checks its client and creates its context. Limits for all calls
 //! belong here.
 //!

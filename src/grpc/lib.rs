@@ -1,4 +1,4 @@
-//! The gRPC services of a node. [`crate::port`] passes the calls here.
+//! The gRPC services of a node. `node/port` passes the calls here.
 //!
 //! | file | purpose |
 //! |---|---|

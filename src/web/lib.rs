@@ -9,10 +9,11 @@
 //! | `query` | the query string |
 //! | `files` | the files of the console |
 //! | `origin` | refuses requests of other websites |
+//! | `aws/` | Amazon SQS and SNS |
 //!
 //! # Invariants
 //! * **Every access to data is a gRPC call** that `call` makes for the client. So the permissions,
-//!   limits, counters and forwarding of [`crate::grpc`] apply, and this module checks none of them.
+//!   limits, counters and forwarding of gRPC apply, and this module checks none of them.
 
 #![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
 // Nothing fails in silence: a result is handled, or ignored with a stated reason.

@@ -1,4 +1,4 @@
-//! Reads the records that are only in the bucket. The module `quipu_bucket` writes the bucket, and
+//! Reads the records that are only in the bucket. The crate `bucket` writes the bucket, and
 //! restores from it.
 //!
 //! A read needs three things, each of which is loaded in the background and then cached: the

@@ -1,6 +1,6 @@
 //! The connection on which an HTTP or gRPC request has arrived.
 //!
-//! [`crate::port`] accepts a connection and adds a [`Connection`] to the extensions of each of its
+//! `node/port` accepts a connection and adds a [`Connection`] to the extensions of each of its
 //! requests. The protocols read the client's address, memory account and limits from there.
 
 pub mod unread;

@@ -7,8 +7,8 @@
 //! | Produce of Kafka clients | `submit`, `retry` |
 //! | batches for other nodes | `leader_streams` |
 //! | Fetch | `fetch`, `fit` |
-//! | ListOffsets | `offsets` |
-//! | InitProducer | `init_producer` |
+//! | ListOffsets | `offsets`, `time_search` |
+//! | InitProducer | `init_producer`, `producer_ids` |
 
 pub(crate) mod by_key;
 pub mod fetch;
