@@ -54,7 +54,7 @@ pub async fn execute_one(
 /// completes the reset, and the members start again from the new offsets.
 ///
 /// An error with a later generation means that the metadata has a later one, too.
-pub async fn execute_in_generation(
+pub(crate) async fn execute_in_generation(
     context: &Context,
     group: Id,
     commands: Vec<(LogId, Command)>,

@@ -39,8 +39,8 @@ const EXISTING_TOPICS_MAX: usize = 1_000;
 
 /// Compares this cluster with the others that share topics with it, while this node leads the
 /// metadata. Runs forever.
-pub async fn follow_clusters(context: Context) {
-    let mut tasks = TasksByKey::new();
+pub(crate) async fn follow_clusters(context: Context) {
+    let mut tasks = TasksByKey::default();
     loop {
         let is_leader = context.node().leads_metadata();
         let current = if is_leader {
@@ -135,14 +135,14 @@ async fn compare(
 
 /// Asks the other clusters after the start of this node whether they have taken over topics. Until
 /// then, the node accepts no records for topics that they can share.
-pub struct OwnerCheck {
+pub(crate) struct OwnerCheck {
     context: Context,
     /// The clusters that have answered. `None` before the first step.
     origins: Option<Vec<Origin>>,
 }
 
 impl OwnerCheck {
-    pub fn new(context: &Context) -> Self {
+    pub(crate) fn new(context: &Context) -> Self {
         Self { context: context.clone(), origins: None }
     }
 }

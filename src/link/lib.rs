@@ -25,15 +25,15 @@
 
 pub mod copy;
 pub mod describe;
-pub mod follow;
+pub(crate) mod follow;
 pub mod hand_over;
 pub mod origin;
 mod partner;
 pub mod progress;
 pub mod promote;
 pub mod reports;
-pub mod roles;
-pub mod rules;
+pub(crate) mod roles;
+pub(crate) mod rules;
 
 use std::sync::Arc;
 use std::time::Duration;

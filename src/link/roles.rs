@@ -23,7 +23,7 @@ const CHANGES_MAX: usize = 64;
 const TRIES_MAX: usize = 10;
 
 /// Changes the roles of partitions that this node leads, as the metadata specifies.
-pub struct Roles {
+pub(crate) struct Roles {
     context: Context,
     states: watch::Receiver<Arc<State>>,
     /// The term and the role version of partitions that need no change.
@@ -39,7 +39,7 @@ struct DueChange {
 }
 
 impl Roles {
-    pub fn new(context: &Context) -> Self {
+    pub(crate) fn new(context: &Context) -> Self {
         Self {
             context: context.clone(),
             states: context.node().watch_state(),

@@ -260,7 +260,7 @@ pub(crate) fn owns(topics: &[api::OriginTopic], id: Id) -> bool {
 }
 
 /// Returns true if the origin has deleted a topic that was to move.
-pub fn is_deleted(moving: &MovingTopic, origin: &[api::OriginTopic]) -> bool {
+pub(crate) fn is_deleted(moving: &MovingTopic, origin: &[api::OriginTopic]) -> bool {
     find(origin, moving.origin).is_none()
 }
 
@@ -293,7 +293,7 @@ pub(crate) fn request_of(
 }
 
 /// Returns the addresses of this cluster for clients.
-pub fn addresses(state: &State) -> Vec<String> {
+pub(crate) fn addresses(state: &State) -> Vec<String> {
     state.nodes().map(|node: &Node| node.address.clone()).collect()
 }
 
@@ -309,7 +309,7 @@ pub(crate) fn step_of(hand_over: &HandOver) -> HandOverStep {
 ///
 /// `accepted` is the answer of the origin, if there is one. `has_all_seals` is true if every
 /// partition has applied the seal of its origin, and `is_late` if the hand-over takes too long.
-pub fn next_command(
+pub(crate) fn next_command(
     link: &Link,
     hand_over: &HandOver,
     accepted: Option<bool>,
@@ -516,7 +516,7 @@ pub(crate) fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
 
 /// Returns the command with which a topic accepts records again, because the other cluster has not
 /// taken over in time.
-pub fn release(topic: Id, token: Id) -> CommandKind {
+pub(crate) fn release(topic: Id, token: Id) -> CommandKind {
     let event = Some(RoleEvent::Release(token));
     let changes = vec![RoleChange { topic, event }];
     CommandKind::ChangeRoles(ChangeRoles { changes, ..ChangeRoles::default() })

@@ -22,7 +22,7 @@ pub(crate) type Port = BoxCloneService<Request<Body>, Response<Body>, Infallible
 ///
 /// # Errors
 /// The status of the call.
-pub async fn unary<Q: UnaryRequest>(
+pub(crate) async fn unary<Q: UnaryRequest>(
     port: Port,
     head: &Parts,
     request: Q,

@@ -49,8 +49,7 @@ use quipu_protocol::proto::v1::GetMetricsRequest;
 use tonic::Status;
 use tonic::body::Body;
 
-pub(crate) use self::call::Port;
-pub use self::call::unary;
+pub(crate) use self::call::{Port, unary};
 
 /// The header that names the websites that may use a response.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
@@ -248,7 +247,7 @@ pub async fn receive(
     Ok((received.freeze(), share))
 }
 
-pub fn respond(
+pub(crate) fn respond(
     status: StatusCode,
     media_type: &'static str,
     content: impl Into<Bytes>,

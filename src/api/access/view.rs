@@ -106,7 +106,7 @@ impl View {
     }
 
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
-    pub fn has_topic(&self, name: &str) -> bool {
+    pub(crate) fn has_topic(&self, name: &str) -> bool {
         let Some(view) = &self.limited else { return true };
         may_use_topic(&view.user, name)
             || view.topics.contains(name)
@@ -115,7 +115,7 @@ impl View {
 
     /// Returns true if the user may use a group, or manages one of the group's topics: deleting the
     /// topic affects the group.
-    pub fn has_group(&self, group: &Group) -> bool {
+    pub(crate) fn has_group(&self, group: &Group) -> bool {
         let Some(view) = &self.limited else { return true };
         if view.user.may(Permission::Group, &group.name)
             || view.user.has_describe(KafkaAcl::GROUP, &group.name)
@@ -130,7 +130,7 @@ impl View {
     }
 
     /// Returns true if the client sees a user. With a limited view, a user sees only itself.
-    pub fn has_user(&self, name: &str) -> bool {
+    pub(crate) fn has_user(&self, name: &str) -> bool {
         self.limited.as_ref().is_none_or(|view| view.user.name == name)
     }
 

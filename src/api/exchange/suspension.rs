@@ -139,7 +139,7 @@ pub(crate) fn has_suspended_route(state: &State, user: &str) -> bool {
 }
 
 /// Returns the name or the pattern for which a dead-letter route needs the permission to write.
-pub fn destination_of(route: &DeadLetterRoute) -> String {
+pub(crate) fn destination_of(route: &DeadLetterRoute) -> String {
     let shown = shown_route(route);
     if !shown.exchange.is_empty() {
         return shown.exchange;

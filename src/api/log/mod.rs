@@ -20,6 +20,6 @@ mod oversized;
 pub mod produce;
 pub mod produce_stream;
 mod producer_ids;
-pub mod retry;
+pub(crate) mod retry;
 pub mod submit;
-pub mod time_search;
+pub(crate) mod time_search;

@@ -92,7 +92,7 @@ async fn read_local(
 
 /// Returns the time at which the leader has appended the batch with an offset, if this node has
 /// that batch.
-pub async fn append_time_ms(context: &Context, log: LogId, offset: u64) -> Option<i64> {
+pub(crate) async fn append_time_ms(context: &Context, log: LogId, offset: u64) -> Option<i64> {
     let handle = context.node().replica(log)?;
     let stored = context.read_cold(move || read_batch(&handle, offset)).await.ok()?.ok()??;
     Some(stored.header.append_time_ms)

@@ -156,7 +156,11 @@ pub async fn delete(
 }
 
 /// Replaces the dead-letter route of a queue.
-pub async fn set_route(context: &Context, id: Id, route: DeadLetterRoute) -> Result<(), Error> {
+pub(crate) async fn set_route(
+    context: &Context,
+    id: Id,
+    route: DeadLetterRoute,
+) -> Result<(), Error> {
     let alter = AlterGroup { id, dead_letter_route: Some(route), ..AlterGroup::default() };
     context.propose(CommandKind::AlterGroup(alter)).await.map(drop)
 }

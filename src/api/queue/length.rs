@@ -152,7 +152,7 @@ fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
 
 /// Returns the number of records that a partition accepts now, which is `u64::MAX` unless a queue
 /// limits it.
-pub async fn room(
+pub(crate) async fn room(
     context: &Context,
     topic: Id,
     partition: u32,

@@ -352,7 +352,7 @@ fn last_start_of_lease(call: RequestContext) -> Instant {
 
 /// Returns the partitions for which this cluster filters or pushes the records of a queue, in their
 /// order. There are none if the queue is in another cluster.
-pub fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
+pub(crate) fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
     let mut partitions = own_partitions(state, group);
     partitions.retain(|partition| {
         state.topic_named(&partition.topic).is_some_and(|topic| !is_elsewhere(state, group, topic))

@@ -11,10 +11,10 @@ use quipu_protocol::types::{Id, LogId};
 
 /// Offsets without a match, by partition and queue. Only for statistics.
 #[derive(Debug, Default)]
-pub struct Scanned(Mutex<HashMap<(LogId, Id), Range<u64>>>);
+pub(crate) struct Scanned(Mutex<HashMap<(LogId, Id), Range<u64>>>);
 
 impl Scanned {
-    pub fn set(&self, log: LogId, queue: Id, offsets: Range<u64>) {
+    pub(crate) fn set(&self, log: LogId, queue: Id, offsets: Range<u64>) {
         if offsets.is_empty() {
             self.lock().remove(&(log, queue));
         } else {
@@ -23,7 +23,7 @@ impl Scanned {
     }
 
     /// Returns the number of offsets from the cursor of a queue on that have no match.
-    pub fn after(&self, log: LogId, queue: Id, cursor: u64) -> u64 {
+    pub(crate) fn after(&self, log: LogId, queue: Id, cursor: u64) -> u64 {
         let known = self.lock().get(&(log, queue)).cloned();
         known.filter(|known| known.contains(&cursor)).map_or(0, |known| known.end - cursor)
     }

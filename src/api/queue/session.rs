@@ -46,7 +46,7 @@ impl Session {
     }
 
     /// Lets the next calls lease records only in these partitions.
-    pub fn limit_to(&self, logs: BTreeSet<LogId>) {
+    pub(crate) fn limit_to(&self, logs: BTreeSet<LogId>) {
         *self.logs.lock().expect("no thread panics with the lock") = Some(logs);
     }
 

@@ -41,11 +41,13 @@ pub struct TasksByKey<K> {
     tasks: JoinSet<()>,
 }
 
-impl<K: Clone + Eq + Hash> TasksByKey<K> {
-    pub fn new() -> Self {
+impl<K> Default for TasksByKey<K> {
+    fn default() -> Self {
         Self { running: HashMap::new(), tasks: JoinSet::new() }
     }
+}
 
+impl<K: Clone + Eq + Hash> TasksByKey<K> {
     /// Starts a task for each new key, and cancels the token of each task whose key is gone.
     /// The futures must come from a [`Runner`](super::Runner), which ends the node after a panic.
     pub fn update<F>(&mut self, keys: HashSet<K>, mut start: impl FnMut(K, CancellationToken) -> F)

@@ -60,7 +60,7 @@ pub async fn create(
 
 /// Like [`create`], with the nodes of each partition in `chosen`. If `chosen` is empty, the cluster
 /// chooses.
-pub async fn create_on(
+pub(crate) async fn create_on(
     context: &Context,
     request: api::CreateTopicRequest,
     chosen: Vec<Placement>,
@@ -351,7 +351,10 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
 ///
 /// # Errors
 /// Those of [`alter`].
-pub async fn check_alter(context: &Context, request: &api::AlterTopicRequest) -> Result<(), Error> {
+pub(crate) async fn check_alter(
+    context: &Context,
+    request: &api::AlterTopicRequest,
+) -> Result<(), Error> {
     altered(context, request).await.map(drop)
 }
 
@@ -365,7 +368,7 @@ pub async fn add_partitions(
 
 /// Like [`add_partitions`], with the nodes of each new partition in `chosen`. If `chosen` is empty,
 /// the cluster chooses.
-pub async fn add_partitions_on(
+pub(crate) async fn add_partitions_on(
     context: &Context,
     request: api::AddPartitionsRequest,
     chosen: Vec<Placement>,
@@ -418,7 +421,7 @@ async fn additions(
 ///
 /// # Errors
 /// Those of [`add_partitions`].
-pub async fn place_partitions(
+pub(crate) async fn place_partitions(
     context: &Context,
     request: &api::AddPartitionsRequest,
     chosen: Vec<Placement>,

@@ -36,7 +36,7 @@ const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Those of a call that creates a topic.
-pub async fn coordinator_of(
+pub(crate) async fn coordinator_of(
     context: &Context,
     id: &str,
     call: RequestContext,
@@ -175,7 +175,7 @@ pub async fn deliver_soon(context: &Context, coordinator: LogId, end: Transactio
 }
 
 /// Returns the context of a call that the node makes itself.
-pub fn own_call() -> RequestContext {
+pub(crate) fn own_call() -> RequestContext {
     RequestContext::with_default_timeout(CallSource::INTERNAL)
 }
 

@@ -42,7 +42,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Runs a scan for each filtered queue in each replica of this node. Runs forever.
 pub(crate) async fn scan_queues(context: Context) {
     let mut states = context.node().watch_state();
-    let mut scans = TasksByKey::new();
+    let mut scans = TasksByKey::default();
     loop {
         let state = states.borrow_and_update().clone();
         scans.update(needed(&state, context.node().id()), |key, stop| {

@@ -49,7 +49,7 @@ const OVERDUE_SLEEP_MAX: Duration = Duration::from_secs(3);
 pub(crate) async fn keep_up_queues(context: Context) {
     let publisher = Publisher::default();
     let mut states = context.node().watch_state();
-    let mut tasks = TasksByKey::new();
+    let mut tasks = TasksByKey::default();
     loop {
         let state = states.borrow_and_update().clone();
         tasks.update(needed(&state, context.node().id()), |key, stop| {

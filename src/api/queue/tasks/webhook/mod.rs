@@ -66,7 +66,7 @@ pub async fn wait_for_webhooks(context: &Context) {
 pub(crate) async fn send_queues(context: Context, connector: Connector) {
     let connector = Arc::new(connector);
     let mut states = context.node().watch_state();
-    let mut senders = TasksByKey::new();
+    let mut senders = TasksByKey::default();
     // An old sender completes its requests, so its successor gets the same slots. Otherwise each
     // pause and resumption would add requests to an endpoint that hangs.
     let mut slots: HashMap<(Id, usize), Slot> = HashMap::new();
