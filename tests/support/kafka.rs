@@ -46,17 +46,24 @@ pub struct Client {
     number: i32,
     /// The length of the next message, if it was received already.
     length: Option<u32>,
+    /// The last response, as it was received.
+    pub last_response: Bytes,
 }
 
 impl Client {
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self { stream: Box::new(TcpStream::connect(address).await?), number: 0, length: None })
+        Ok(Self {
+            stream: Box::new(TcpStream::connect(address).await?),
+            number: 0,
+            length: None,
+            last_response: Bytes::new(),
+        })
     }
 
     /// Connects with TLS. `files` are those of the cluster.
     pub async fn connect_with_tls(address: SocketAddr, files: &TlsConfig) -> Self {
         let stream = crate::tls::connect_stream(address, files).await.unwrap();
-        Self { stream: Box::new(stream), number: 0, length: None }
+        Self { stream: Box::new(stream), number: 0, length: None, last_response: Bytes::new() }
     }
 
     /// Requests a login. Returns the error code and the mechanisms.
@@ -123,7 +130,8 @@ impl Client {
             };
             let mut message = vec![0; length as usize];
             self.stream.read_exact(&mut message).await?;
-            Ok(message.into())
+            self.last_response = message.into();
+            Ok(self.last_response.clone())
         };
         timeout(TIMEOUT, received).await.expect("the server answers")
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use Permission::{Admin, Group, Manage, Monitor, Read, Write};
 use bytes::{Buf as _, BufMut as _};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use prost::Message;
 use quipu::client::{
     Client, ClientConfig, ConsumerConfig, Error, NewTopic, OffsetSpec, ProducerConfig,
@@ -27,9 +27,8 @@ use quipu::server::Server;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy};
 use quipu_testing::stubs::PeerServiceClient;
 use quipu_testing::tls::{authorities, files, token};
-use quipu_testing::users::{add_user, call_sqs, create_user, end_of};
+use quipu_testing::users::{add_user, create_user, end_of};
 use quipu_testing::{Servers, free_address, kafka, temp_dir, wait_for};
-use serde_json::json;
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -46,9 +45,9 @@ type Rows = Vec<(Vec<Permission>, Vec<u8>)>;
 const DESCRIBE: Permission = Permission::Unspecified;
 
 /// The ids that some requests need.
-struct Ids {
-    topic: String,
-    receipt: String,
+pub(super) struct Ids {
+    pub topic: String,
+    pub receipt: String,
 }
 
 fn one(needs: &[Permission], request: &impl Message) -> Rows {
@@ -57,7 +56,7 @@ fn one(needs: &[Permission], request: &impl Message) -> Rows {
 
 /// Returns the requests of a method. They change nothing that others need. A new method needs a row
 /// here.
-fn rows(method: Method, ids: &Ids) -> Rows {
+pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
     let t = || "t".to_owned();
     let g = || "g".to_owned();
     let no_id = || uuid::Uuid::nil().to_string();
@@ -452,7 +451,7 @@ async fn call(
     tokens: &[&str],
 ) -> Option<ErrorReason> {
     let over_http = call_http(channel, method, request.clone(), tokens).await;
-    let reason = call_grpc(channel, method, request, tokens).await;
+    let reason = call_grpc(channel, method, request, tokens).await.0;
     let expected = match reason {
         Some(ErrorReason::InvalidToken) => 401,
         Some(ErrorReason::PermissionDenied) => 403,
@@ -476,12 +475,13 @@ async fn call_http(channel: &Channel, method: Method, request: Vec<u8>, tokens: 
     channel.call(request).await.unwrap().status().as_u16()
 }
 
-async fn call_grpc(
+/// Makes a call. Returns the reason of its error, and the first response or the error as text.
+pub(super) async fn call_grpc(
     channel: &Channel,
     method: Method,
     request: Vec<u8>,
     tokens: &[&str],
-) -> Option<ErrorReason> {
+) -> (Option<ErrorReason>, String) {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.unwrap();
     let mut request = Request::new(tokio_stream::once(request));
@@ -493,7 +493,11 @@ async fn call_grpc(
         Ok(responses) => responses.into_inner().message().await,
         Err(status) => Err(status),
     };
-    match response {
+    let text = match &response {
+        Ok(response) => String::from_utf8_lossy(response.as_deref().unwrap_or_default()).into(),
+        Err(status) => format!("{status:?}"),
+    };
+    let reason = match response {
         Ok(response) if method == Method::ProduceStream => {
             let response = api::ProduceStreamResponse::decode(&*response.unwrap()).unwrap();
             match response.outcome.unwrap() {
@@ -503,10 +507,11 @@ async fn call_grpc(
         }
         Ok(_) => None,
         Err(status) => Some(reason_of(&status).unwrap_or_else(|| panic!("{method:?}: {status}"))),
-    }
+    };
+    (reason, text)
 }
 
-fn channel(cluster: &Servers, node: usize, tls: &TlsConfig) -> Channel {
+pub(super) fn channel(cluster: &Servers, node: usize, tls: &TlsConfig) -> Channel {
     let address = cluster.server(node).addresses().clients;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     connect_lazy(&endpoint, Some(&authorities(tls)))
@@ -546,7 +551,7 @@ fn is_refused(reason: Option<ErrorReason>) -> bool {
 }
 
 /// Returns a token for each way of losing access, with the error that its calls must get.
-async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorReason)> {
+pub(super) async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorReason)> {
     let [revoked, without_token, deleted] = ["revoked", "without-token", "deleted"].map(token);
     for token in [&revoked, &without_token, &deleted] {
         add_user(admin, token, &[(Admin, "")]).await;
@@ -705,111 +710,6 @@ async fn open_streams_end_when_their_user_loses_a_permission_or_the_token() {
     cluster.settle().await;
     let refused = producer.send(&record).await.unwrap().await.unwrap_err();
     assert!(matches!(refused, Error::FailedPrecondition(_)), "{refused:?}");
-}
-
-/// Makes a request of SNS, and returns its status and its body.
-async fn call_sns(channel: &Channel, token: &str, operation: &str, fields: &str) -> (u16, String) {
-    let signature =
-        format!("AWS4-HMAC-SHA256 Credential={token}/20261223/eu-1/sns/aws4_request, Signature=00");
-    let http = http::Request::post("/").header("authorization", signature);
-    let http = http.header("content-type", "application/x-www-form-urlencoded");
-    let mut channel = channel.clone();
-    poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-    let response = channel
-        .call(http.body(Body::new(format!("Action={operation}&{fields}"))).unwrap())
-        .await
-        .unwrap();
-    let status = response.status().as_u16();
-    (
-        status,
-        String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().into()).unwrap(),
-    )
-}
-
-/// Returns the operations in the function `execute` of a service. So a new operation is tested,
-/// too.
-fn operations_in(source: &str) -> Vec<&str> {
-    let table = source.split("async fn execute").nth(1).unwrap().split("_ =>").next().unwrap();
-    let mut names: Vec<_> = table.split('"').skip(1).step_by(2).collect();
-    // The first is a field. The second makes one ChangeMessageVisibility for each entry, and has
-    // the errors in its body.
-    names.retain(|name| !["QueueUrl", "ChangeMessageVisibilityBatch"].contains(name));
-    assert!(names.len() > 10, "{names:?}");
-    names
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn no_operation_of_sqs_or_sns_works_for_another_team_or_after_the_loss_of_access() {
-    let root = temp_dir();
-    let tls = files(root.path(), "tls");
-    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
-    let admin = client(&cluster, Some(&tls));
-    let channel = channel(&cluster, 0, &tls);
-    let owner = quipu_testing::tls::admin_token(&tls);
-    let owner = owner.reveal();
-    assert_eq!(
-        call_sqs(&channel, owner, true, "CreateQueue", &json!({"QueueName": "t"})).await,
-        200
-    );
-    let (queue, topic) = ("arn:aws:sqs:eu-1:0:t", "arn:aws:sns:eu-1:0:news");
-    call_sns(&channel, owner, "CreateTopic", "Name=news").await;
-    let (_, subscribed) = call_sns(
-        &channel,
-        owner,
-        "Subscribe",
-        &format!("TopicArn={topic}&Protocol=sqs&Endpoint={queue}"),
-    )
-    .await;
-    let subscription = subscribed.split("SubscriptionArn>").nth(1).unwrap().trim_end_matches("</");
-    let receipt = format!("{}.0.1.0.1.1000.t", admin.describe_group("t").await.unwrap().id);
-    let entry =
-        json!({"Id": "a", "MessageBody": "x", "ReceiptHandle": receipt, "VisibilityTimeout": 1});
-    let mut sqs_fields = json!({
-        "QueueName": "t", "QueueUrl": "/t", "SourceArn": queue, "Entries": [entry],
-        "Attributes": {"DelaySeconds": "1"}, "Tags": {"a": "b"}, "TagKeys": ["a"],
-    });
-    sqs_fields.as_object_mut().unwrap().extend(entry.as_object().unwrap().clone());
-
-    let other_team =
-        create_user(&admin, "other", &[Read, Write, Manage, Group].map(|may| (may, "x*"))).await;
-    let mut strangers = former_administrators(&admin).await;
-    strangers.push((other_team, ErrorReason::PermissionDenied));
-    let mut allowed = Vec::new();
-    for (token, reason) in strangers {
-        // `lists_show_a_team_only_its_own_objects` tests the contents of lists.
-        let may_list = |operation| {
-            ["ListQueues", "ListTopics", "ListSubscriptions"].contains(&operation)
-                && reason == ErrorReason::PermissionDenied
-        };
-        for operation in operations_in(include_str!("../../../src/web/aws/sqs/mod.rs")) {
-            let status = call_sqs(&channel, token.reveal(), true, operation, &sqs_fields).await;
-            allowed.extend(
-                (status != 403 && !may_list(operation))
-                    .then(|| format!("{}: {operation} {status}", token.user())),
-            );
-        }
-        for operation in operations_in(include_str!("../../../src/web/aws/sns/mod.rs")) {
-            let named = match operation {
-                "ListTopics" | "ListSubscriptions" => String::new(),
-                "Unsubscribe" | "GetSubscriptionAttributes" | "SetSubscriptionAttributes" => {
-                    format!("SubscriptionArn={subscription}")
-                }
-                "TagResource" | "UntagResource" | "ListTagsForResource" => {
-                    format!("ResourceArn={topic}")
-                }
-                _ => format!("TopicArn={topic}"),
-            };
-            let fields = format!(
-                "{named}&Name=news&Protocol=sqs&Endpoint={queue}&Message=x&\
-                 AttributeName=RawMessageDelivery&AttributeValue=true&PublishBatchRequestEntries.\
-                 member.1.Id=a&PublishBatchRequestEntries.member.1.Message=x"
-            );
-            let (status, body) = call_sns(&channel, token.reveal(), operation, &fields).await;
-            let is_right = status == 403 || (may_list(operation) && !body.contains("news"));
-            allowed.extend((!is_right).then(|| format!("{}: {operation} {status}", token.user())));
-        }
-    }
-    assert_eq!(allowed, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,14 +22,14 @@ use quipu_testing::{Servers, kafka, queues, temp_dir, wait_for};
 
 use super::tls::client;
 
-const ACCESS_REFUSED: u16 = 403;
+pub(super) const ACCESS_REFUSED: u16 = 403;
 
 /// The frames of a method, and the permissions that it needs.
 type Row = (Vec<Frame>, Vec<(Permission, &'static str)>);
 
 /// Returns a row for each method that names a queue or an exchange. The queue `q` and the exchanges
 /// `x` and `y` exist.
-fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     let row = |method: Method, needs: &[_]| (vec![Frame::Method(method)], needs.to_vec());
     let queue = || "q".to_owned();
     let [source, destination] = ["x", "y"].map(str::to_owned);
@@ -111,7 +111,7 @@ impl Site {
     }
 }
 
-async fn execute(mut client: Client, frames: &[Frame]) -> Result<()> {
+pub(super) async fn execute(mut client: Client, frames: &[Frame]) -> Result<()> {
     client.send(frames).await?;
     if frames.len() > 1 {
         client.confirm().await.map(drop)

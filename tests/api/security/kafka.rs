@@ -62,7 +62,7 @@ use super::tls::{admin_token, client, files};
 const TOPIC: &str = "t";
 const GROUP: &str = "g";
 /// The codes for missing permissions.
-const REFUSED: [i16; 4] = [29, 30, 31, 53];
+pub(super) const REFUSED: [i16; 4] = [29, 30, 31, 53];
 /// Any permission for the topic is enough to describe the topic.
 const DESCRIBE: &[Permission] = &[Permission::Unspecified];
 const ADMIN: &[Permission] = &[Permission::Admin];
@@ -94,7 +94,7 @@ fn fetch_of(max_wait_ms: i32) -> FetchRequest {
 
 /// Sends a request of a kind. Returns the error code of its response, and the permissions that it
 /// needs. A new kind needs a row here.
-async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permission]) {
+pub(super) async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permission]) {
     let topic = || TOPIC.to_owned();
     let group_id = GROUP.to_owned();
     match api {
@@ -286,7 +286,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             let done: DescribeAclsResponse = call(client, api, 2, &request).await;
             let acls = done.resources.iter().flat_map(|shown| &shown.acls);
             let users: BTreeSet<_> = acls.clone().map(|acl| &acl.principal).collect();
-            assert_eq!(users.len(), 1, "a user sees only its own permissions");
+            assert!(users.len() <= 1, "a user sees only its own permissions");
             if users.contains(&"User:without-3".to_owned()) {
                 assert_eq!(acls.map(|acl| acl.operation).collect::<Vec<_>>(), [3, 4, 3, 6]);
             }
@@ -547,6 +547,9 @@ async fn every_request_needs_the_permissions_of_the_grpc_call_that_does_the_same
         }
         for (missing, client) in &mut clients {
             let (code, needs) = try_request(client, api).await;
+            if api == Api::DescribeAcls {
+                assert!(format!("{:?}", client.last_response).contains("User:without"));
+            }
             let is_refused = REFUSED.contains(&code);
             let expected =
                 needs == ADMIN || missing.is_some_and(|missing| needs.contains(&missing));

@@ -4,5 +4,6 @@ mod access;
 mod amqp;
 mod certificates;
 mod kafka;
+mod stranger;
 mod tls;
 mod tls_changes;
