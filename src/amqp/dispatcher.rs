@@ -163,7 +163,7 @@ impl Running {
             lead: Lead::default(),
             ready_since_ms: now_ms(),
         };
-        tokio::spawn(server.gate.runner().guard("amqp_dispatcher", task.run()));
+        server.gate.spawn("amqp_dispatcher", task.run());
         Arc::new(Self { dispatcher, _stop: stop.drop_guard() })
     }
 }

@@ -16,11 +16,11 @@ use super::client::Client;
 /// Returns the header with the signature for a message that has a `user_id`. The caller must have
 /// compared that property with the name of the client.
 pub(super) fn sign(client: &Client, message: &Message) -> Option<Header> {
-    let tls = client.gate().tls()?;
+    let keys = client.gate().user_id_keys()?;
     let content = signed_content(message)?;
     // While TLS is optional, a client that has not logged in can claim any name.
     client.caller().user()?;
-    let signature = hmac::sign(&tls.user_id_keys()[0], &content);
+    let signature = hmac::sign(&keys[0], &content);
     let value = Some(Bytes::copy_from_slice(signature.as_ref()));
     Some(Header { name: SIGNATURE.to_owned(), value })
 }
@@ -29,9 +29,8 @@ pub(super) fn sign(client: &Client, message: &Message) -> Option<Header> {
 pub(super) fn checked_message(client: &Client, record: LogRecord, queue: &str) -> Message {
     let signature = signature_of(&record).unwrap_or_default();
     let mut message = Message::of(record, queue);
-    let Some(tls) = client.gate().tls() else { return message };
+    let Some(keys) = client.gate().user_id_keys() else { return message };
     let Some(content) = signed_content(&message) else { return message };
-    let keys = tls.user_id_keys();
     if keys.iter().any(|key| hmac::verify(key, &content, signature.value()).is_ok()) {
         return message;
     }

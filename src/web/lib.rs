@@ -12,8 +12,9 @@
 //! | `aws/` | Amazon SQS and SNS |
 //!
 //! # Invariants
-//! * **Every access to data is a gRPC call** that `call` makes for the client. So the permissions,
-//!   limits, counters and forwarding of gRPC apply, and this module checks none of them.
+//! * **Every change and every read of records is a gRPC call** that `call` makes for the client. So
+//!   the permissions, limits, counters and forwarding of gRPC apply. SQS and SNS also read
+//!   metadata, through the gate.
 
 #![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
 // Nothing fails in silence: a result is handled, or ignored with a stated reason.

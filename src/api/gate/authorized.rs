@@ -4,8 +4,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use quipu_engine::cluster::State;
-use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::access::Need;
+use quipu_protocol::proto::{UnaryRequest, v1 as api};
 use uuid::Uuid;
 
 use super::to::{self, Action};
@@ -23,6 +23,20 @@ pub struct Authorized<A> {
     name: String,
     action: PhantomData<A>,
 }
+
+/// The requests for [`Caller::authorize_call`]. Each needs a permission for an object, whereas a
+/// list is open to every user and would prove nothing.
+pub trait NamesObject: UnaryRequest {}
+impl NamesObject for api::CreateTopicRequest {}
+impl NamesObject for api::AlterTopicRequest {}
+impl NamesObject for api::DeleteTopicRequest {}
+impl NamesObject for api::CreateGroupRequest {}
+impl NamesObject for api::DescribeGroupRequest {}
+impl NamesObject for api::AlterGroupRequest {}
+impl NamesObject for api::DeleteGroupRequest {}
+impl NamesObject for api::DeleteExchangeRequest {}
+impl NamesObject for api::BindRequest {}
+impl NamesObject for api::UnbindRequest {}
 
 impl Caller {
     /// Checks that the client may perform an action on the object `name`. The empty name stands for
@@ -47,7 +61,7 @@ impl Caller {
     /// Those of [`Self::check`].
     pub async fn authorize_call(
         &self,
-        request: &impl UnaryRequest,
+        request: &impl NamesObject,
     ) -> Result<Authorized<to::Call>, Error> {
         self.check(request).await?;
         Ok(Authorized::new(self, ""))

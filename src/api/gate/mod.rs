@@ -3,7 +3,7 @@
 //! If every protocol checked permissions itself, each new request could forget a check. So the
 //! crates `kafka`, `amqp` and `web` never receive the [`Context`] that all other functions of this
 //! crate require. They receive a [`Gate`], which admits a client as a [`Caller`]. A caller has
-//! three ways to the cluster:
+//! three main ways to the cluster:
 //!
 //! * [`Caller::call`] executes a request of the gRPC API. It checks the permissions that the
 //!   `.proto` file declares, and writes changes to the audit log.
@@ -44,8 +44,15 @@
 //! * **A method of [`Gate`] reveals no topic, group or user.** It changes the cluster only with an
 //!   argument that an authorized call has returned, such as the receipt of a delivery.
 //!
-//! The types prevent a missing check, but not a wrong one: [`Authorized::state`] returns the whole
-//! metadata. The tests in `tests/api/security` cover that case.
+//! # Limits
+//! The types prevent a missing check, but neither a wrong one nor a deliberate bypass. The tests in
+//! `tests/api/security` cover these cases:
+//!
+//! * [`Authorized::state`] returns the whole metadata, and an operation trusts that its arguments
+//!   belong to the authorized object.
+//! * [`Caller::topic_name`] and [`Caller::group_name`] resolve any id. Authorize the name next.
+//! * The coordinators of Kafka's groups act on timers, for no client. Their [`GroupStore`]
+//!   therefore checks nothing.
 
 mod authorized;
 mod caller;
@@ -61,10 +68,11 @@ mod transactions;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use aws_lc_rs::hmac;
 use quipu_protocol::batch::Scratch;
 use quipu_protocol::tls::NodeTls;
 
-pub use self::authorized::Authorized;
+pub use self::authorized::{Authorized, NamesObject};
 pub use self::caller::{Caller, NO_NEEDS, Origin, ReadTurn, WriteTurn};
 pub use self::calls::Call;
 pub use self::groups::GroupStore;
@@ -81,7 +89,6 @@ use crate::limits::Limits;
 use crate::limits::calls::{CallPermit, Holder};
 use crate::limits::compute::Computation;
 use crate::limits::read_buffer::ReadBuffer;
-use crate::tasks::Runner;
 use crate::{Context, Error, Freshness};
 
 /// The part of a node that a protocol may use without a permission. A cheap clone.
@@ -111,8 +118,9 @@ impl Gate {
         self.0.access.as_ref()
     }
 
-    pub fn tls(&self) -> Option<&NodeTls> {
-        self.context().channels().tls()
+    /// See [`NodeTls::user_id_keys`]. A node without TLS has none.
+    pub fn user_id_keys(&self) -> Option<Arc<[hmac::Key]>> {
+        self.context().channels().tls().map(NodeTls::user_id_keys)
     }
 
     pub fn topology(&self) -> Topology<'_> {
@@ -131,8 +139,9 @@ impl Gate {
         self.context().read_buffer()
     }
 
-    pub fn runner(&self) -> &Runner {
-        self.context().runner()
+    /// Spawns a task whose panic ends the node.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.context().runner().guard(name, task));
     }
 
     /// Shows a connection in the list of clients until the result is dropped.

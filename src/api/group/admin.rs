@@ -45,7 +45,6 @@ pub async fn create(
     context: &Context,
     caller: &Caller,
     request: api::CreateGroupRequest,
-
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
     let user = caller.route_user();

@@ -30,7 +30,7 @@ use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use quipu_api::gate;
-use quipu_api::gate::{Authorized, to};
+use quipu_api::gate::{Authorized, NamesObject, to};
 use quipu_api::limits::calls::CallPermit;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::stream::Client;
@@ -203,7 +203,7 @@ impl Caller {
 
     /// Fails unless the user may make a call. A request that makes several changes checks the later
     /// calls before the first one, so that a refused request changes nothing.
-    async fn check<Q: UnaryRequest>(&self, request: &Q) -> Result<Authorized<to::Call>, Status> {
+    async fn check<Q: NamesObject>(&self, request: &Q) -> Result<Authorized<to::Call>, Status> {
         Ok(self.user.for_method(Q::METHOD.name()).authorize_call(request).await?)
     }
 
