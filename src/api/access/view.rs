@@ -196,7 +196,7 @@ impl View {
             "user" | "client" => self.has_user(name),
             // These are the same for all teams.
             "node" | "log" | "cause" | "le" | "limit" | "method" | "name" | "outcome"
-            | "reason" | "task" => true,
+            | "reason" | "task" | "version" => true,
             _ => false,
         }
     }

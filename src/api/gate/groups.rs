@@ -181,6 +181,7 @@ impl Authorized<to::UseGroup> {
         };
         let mode = api::GroupMode::Queue.into();
         let logged = api::CreateGroupRequest { name, mode, max_attempts, ..Default::default() };
+        self.caller.check(&logged).await?;
         let change = self.caller.begin_change(&logged);
         let create = CommandKind::CreateGroup(CreateGroup { group });
         Change::end(change, self.context().propose(create).await).map(drop)

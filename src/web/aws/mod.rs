@@ -204,7 +204,8 @@ impl Caller {
     /// Fails unless the user may make a call. A request that makes several changes checks the later
     /// calls before the first one, so that a refused request changes nothing.
     async fn check<Q: NamesObject>(&self, request: &Q) -> Result<Authorized<to::Call>, Status> {
-        Ok(self.user.for_method(Q::METHOD.name()).authorize_call(request).await?)
+        let checked = self.user.for_method(Q::METHOD.name()).authorize_call(request).await;
+        checked.map_err(|error| self.refuse(Q::METHOD, error))
     }
 
     /// Checks one permission before a call of `method`, in order to read the metadata for it.
@@ -213,7 +214,14 @@ impl Caller {
         method: Method,
         name: &str,
     ) -> Result<Authorized<A>, Status> {
-        Ok(self.user.for_method(method.name()).authorize(name).await?)
+        let checked = self.user.for_method(method.name()).authorize(name).await;
+        checked.map_err(|error| self.refuse(method, error))
+    }
+
+    /// Counts a failed check in the metrics, as if the call had been made.
+    fn refuse(&self, method: Method, error: quipu_api::Error) -> Status {
+        self.user.gate().counters().count(method, Some(&error));
+        error.into()
     }
 
     /// Returns the metadata, if the user may describe a queue.
