@@ -100,8 +100,11 @@ pub fn encoded_bytes(batch: &api::StoredBatch) -> usize {
 pub enum OffsetSpec {
     /// The first record that still exists.
     Earliest,
-    /// The position after the last record.
-    Latest,
+    /// The end of the records that consumers can read: the high watermark, which stops at the
+    /// first record of an open transaction. Kafka calls it the last stable offset.
+    Readable,
+    /// The end of all acknowledged records, including those behind an open transaction.
+    Acknowledged,
     /// The record with this offset.
     Offset(u64),
     /// The first record appended at this time or later.
@@ -115,7 +118,10 @@ impl From<OffsetSpec> for api::OffsetSpec {
         use api::offset_spec::Spec;
         let spec = match spec {
             OffsetSpec::Earliest => Spec::Boundary(LogBoundary::Earliest.into()),
-            OffsetSpec::Latest => Spec::Boundary(LogBoundary::Latest.into()),
+            // A response has both ends.
+            OffsetSpec::Readable | OffsetSpec::Acknowledged => {
+                Spec::Boundary(LogBoundary::Latest.into())
+            }
             OffsetSpec::Offset(offset) => Spec::Offset(offset),
             OffsetSpec::Time(time_ms) => Spec::TimeMs(time_ms),
         };
@@ -156,7 +162,7 @@ pub fn parse_offset_spec(
     match given.spec.ok_or_else(expected)? {
         Spec::Boundary(boundary) => match LogBoundary::try_from(boundary) {
             Ok(LogBoundary::Earliest) => Ok(OffsetSpec::Earliest),
-            Ok(LogBoundary::Latest) => Ok(OffsetSpec::Latest),
+            Ok(LogBoundary::Latest) => Ok(OffsetSpec::Readable),
             Ok(LogBoundary::Unspecified) | Err(_) => Err(expected()),
         },
         Spec::Offset(offset) => Ok(OffsetSpec::Offset(offset)),

@@ -78,7 +78,7 @@ async fn delete_before(
     }
     let target = topic.target(request.partition).await?;
     request.topic_id = target.topic_id.to_string();
-    let end = topic.find_offset(target, OffsetSpec::Latest, client.call(timeout_ms)).await?;
+    let end = topic.find_offset(target, OffsetSpec::Acknowledged, client.call(timeout_ms)).await?;
     request.before_offset = match u64::try_from(offset) {
         // The offset is after the end of the log. The leader refuses it, unless the log has grown.
         Ok(offset) if offset > end.acknowledged_end => offset,

@@ -63,7 +63,7 @@ pub(super) async fn offset_for_leader_epoch(
     let of_topic = async |OffsetForLeaderTopic { topic, partitions }| {
         let one = async |OffsetForLeaderPartition { partition, leader_epoch, .. }| {
             let number = partition_of(partition);
-            match find_offset(&client, &topic, number, OffsetSpec::Latest, LATEST).await {
+            match find_offset(&client, &topic, number, OffsetSpec::Acknowledged, LATEST).await {
                 // The high watermark stops at an open transaction, but ListOffsets can have given
                 // the consumer an offset after it. That offset must not look truncated.
                 Ok(Found { acknowledged_end, .. }) => {
@@ -104,7 +104,7 @@ async fn find(
     let ListOffsetsPartition { partition_index, timestamp, .. } = partition;
     let response = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
     let spec = match timestamp {
-        LATEST | LATEST_TIMESTAMP => OffsetSpec::Latest,
+        LATEST | LATEST_TIMESTAMP => OffsetSpec::Readable,
         EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
         // The log has an index only for the time of storing. That time gives the offset at which
         // `find_offset` begins to search the timestamps of the producers.

@@ -493,7 +493,7 @@ async fn aborted_in(
     GroupPartition { topic, target }: GroupPartition,
     call: RequestContext,
 ) -> Option<api::AbortedRecords> {
-    let found = look_up(context, &topic, vec![(OffsetSpec::Latest, target)], call).await;
+    let found = look_up(context, &topic, vec![(OffsetSpec::Readable, target)], call).await;
     let first_offset = match found.as_deref() {
         Ok([ends]) if ends.high_watermark >= ends.acknowledged_end => return None,
         Ok([ends]) => Some(ends.high_watermark),

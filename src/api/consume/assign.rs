@@ -193,7 +193,11 @@ fn parse_end(
 ) -> Result<Option<OffsetSpec>, Error> {
     let Some(end) = end else { return Ok(None) };
     // An end in the future skips no record, unlike a start.
-    parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end })).map(Some)
+    match parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end }))? {
+        // A client that has stored a record must find it in its replay.
+        OffsetSpec::Readable => Ok(Some(OffsetSpec::Acknowledged)),
+        end => Ok(Some(end)),
+    }
 }
 
 /// Returns the end offset of each partition that has an end.
@@ -208,7 +212,9 @@ async fn ends(
         match wanted.end {
             None => {}
             // The offset need not exist.
-            Some(OffsetSpec::Offset(_)) => questions.push((OffsetSpec::Latest, wanted.target)),
+            Some(OffsetSpec::Offset(_)) => {
+                questions.push((OffsetSpec::Acknowledged, wanted.target))
+            }
             Some(end) => questions.push((end, wanted.target)),
         }
     }
@@ -220,12 +226,9 @@ async fn ends(
             continue;
         };
         let found = answers.next().expect("each question has an answer");
-        // Acknowledged records can wait behind an open transaction, above the high watermark. A
-        // client that has stored a record must find the record in its replay.
         ends.push(Some(match end {
-            OffsetSpec::Latest => found.acknowledged_end,
-            OffsetSpec::Offset(offset) => offset.min(found.acknowledged_end),
-            OffsetSpec::Earliest | OffsetSpec::Time(_) => found.offset,
+            OffsetSpec::Offset(offset) => offset.min(found.offset),
+            _ => found.offset,
         }));
     }
     Ok(ends)

@@ -114,7 +114,7 @@ pub(crate) fn parse_start_offset(
     let spec = convert::parse_offset_spec(field, given)?;
     Ok(match spec {
         OffsetSpec::Earliest => StartOffset::Earliest(true),
-        OffsetSpec::Latest => StartOffset::Latest(true),
+        OffsetSpec::Readable | OffsetSpec::Acknowledged => StartOffset::Latest(true),
         OffsetSpec::Offset(offset) => StartOffset::Offset(offset),
         OffsetSpec::Time(time_ms) => StartOffset::TimeMs(time_ms),
     })
@@ -133,7 +133,7 @@ pub async fn offsets(
 ) -> Result<Vec<Result<u64, Error>>, Error> {
     let spec = match start {
         StartOffset::Earliest(_) => OffsetSpec::Earliest,
-        StartOffset::Latest(_) => OffsetSpec::Latest,
+        StartOffset::Latest(_) => OffsetSpec::Readable,
         StartOffset::Offset(offset) => OffsetSpec::Offset(*offset),
         StartOffset::TimeMs(time_ms) => OffsetSpec::Time(*time_ms),
         StartOffset::Group(name) => return positions(context, name, partitions, call).await,

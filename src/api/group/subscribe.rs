@@ -207,11 +207,11 @@ async fn log_ends(
     call: RequestContext,
 ) -> Result<LogEnds, Error> {
     let latest =
-        partitions.iter().map(|partition| (OffsetSpec::Latest, partition.target)).collect();
+        partitions.iter().map(|partition| (OffsetSpec::Acknowledged, partition.target)).collect();
     let found = look_up(context, topic, latest, call).await?;
     // DURABILITY: the high watermark would leave out acknowledged records behind an open
     // transaction.
-    Ok(LogEnds { offsets: found.iter().map(|end| end.acknowledged_end).collect() })
+    Ok(LogEnds { offsets: found.iter().map(|end| end.offset).collect() })
 }
 
 /// Removes the topic of an ending subscription from its queue, if all records before the end are

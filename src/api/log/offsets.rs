@@ -84,10 +84,11 @@ pub async fn wait_for_transactions(
     deadline: Instant,
     call: RequestContext,
 ) -> Result<Vec<PartitionOffset>, Error> {
-    let targets: Vec<_> = targets.into_iter().map(|target| (OffsetSpec::Latest, target)).collect();
+    let targets: Vec<_> =
+        targets.into_iter().map(|target| (OffsetSpec::Acknowledged, target)).collect();
     let ends = look_up(context, topic, targets.clone(), call).await?;
     let mut latest = ends.clone();
-    while zip(&latest, &ends).any(|(at, end)| at.high_watermark < end.acknowledged_end) {
+    while zip(&latest, &ends).any(|(at, end)| at.high_watermark < end.offset) {
         if Instant::now() >= deadline {
             return Err(RequestError::Rejected(Rejection::TransactionOpen).into());
         }
@@ -196,7 +197,11 @@ async fn attempt(
             };
             let response = context.forward(node, request, call).await?;
             let first = response.offsets.into_iter().next();
-            first.ok_or(Error::Unexpected("a response has no offset"))
+            let mut found = first.ok_or(Error::Unexpected("a response has no offset"))?;
+            if spec == OffsetSpec::Acknowledged {
+                found.offset = found.acknowledged_end;
+            }
+            Ok(found)
         }
         Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
     }
@@ -221,7 +226,8 @@ async fn look_up_local(
     let acknowledged_end = status.committed_end.max(high_watermark);
     let offset = match spec {
         OffsetSpec::Earliest => log_start,
-        OffsetSpec::Latest => high_watermark,
+        OffsetSpec::Readable => high_watermark,
+        OffsetSpec::Acknowledged => acknowledged_end,
         OffsetSpec::Offset(requested) if requested < log_start || requested > acknowledged_end => {
             return Err(FetchError::OutOfRange { requested, log_start, high_watermark }.into());
         }

@@ -122,8 +122,8 @@ pub(super) async fn check_redrive(
     let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
     let mut found = found.expect("the partition has a result")?;
     // The records in and behind an open transaction take their room as soon as it commits.
-    let end = look_up(context, topic, vec![(OffsetSpec::Latest, *target)], call).await?.pop();
-    found.high_watermark = end.expect("the partition has a result").acknowledged_end;
+    let end = look_up(context, topic, vec![(OffsetSpec::Acknowledged, *target)], call).await?.pop();
+    found.high_watermark = end.expect("the partition has a result").offset;
     let room = records.saturating_sub(waiting_in(&found));
     if letters > room {
         return Err(Error::Precondition(format!(

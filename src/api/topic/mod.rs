@@ -401,12 +401,12 @@ async fn additions(
 ) -> Result<Vec<PartitionAddition>, Error> {
     let found = context.lookup(name, &id.uuid().to_string()).await?;
     let targets = (0..count).map(|partition| {
-        (convert::OffsetSpec::Latest, group::partitions::target(found.topic(), partition))
+        (convert::OffsetSpec::Acknowledged, group::partitions::target(found.topic(), partition))
     });
     let offsets = look_up(context, name, targets.collect(), call).await?;
     let mut additions = found.topic().additions.clone();
     // Records in and behind an open transaction were also placed by the former partitions.
-    let log_ends = offsets.iter().map(|found| found.acknowledged_end).collect();
+    let log_ends = offsets.iter().map(|found| found.offset).collect();
     additions.push(PartitionAddition { log_ends });
     additions.retain(|addition| {
         let mut logs = offsets.iter().zip(&addition.log_ends);

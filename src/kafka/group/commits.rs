@@ -305,7 +305,7 @@ async fn resolve(client: &Client, request: &mut OffsetCommitRequest) {
     for topic in &mut request.topics {
         for partition in &mut topic.partitions {
             let spec = match partition.committed_offset {
-                LATEST => OffsetSpec::Latest,
+                LATEST => OffsetSpec::Readable,
                 EARLIEST => OffsetSpec::Earliest,
                 _ => continue,
             };
