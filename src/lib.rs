@@ -38,7 +38,7 @@ pub use quipu_protocol::filter;
 #[doc(hidden)]
 pub use quipu_protocol::tls;
 #[doc(inline)]
-pub use quipu_protocol::{batch, proto, types};
+pub use quipu_protocol::{batch, proto, skips, types};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use {quipu_amqp as amqp, quipu_api as api, quipu_api::peer, quipu_kafka as kafka};

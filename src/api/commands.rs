@@ -153,7 +153,8 @@ async fn apply_local(
         Reply::ProducerInitialized { .. }
         | Reply::RoleSet { .. }
         | Reply::Compacting
-        | Reply::Archived => {
+        | Reply::Archived
+        | Reply::Skipped => {
             return Err(Error::Unexpected("a group command returned another response"));
         }
     })

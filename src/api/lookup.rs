@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quipu_engine::cluster::command::{Id, RoleState, Topic, TopicConfig};
 use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use uuid::Uuid;
@@ -173,6 +174,17 @@ impl Context {
         let is_checked = state.clusters().len() == 0
             || self.feature::<OwnersChecked>().0.load(Ordering::Relaxed);
         topic.accepts_records() && is_checked
+    }
+
+    /// Fails with a transient error while a partition still has to skip offsets after a loss.
+    ///
+    /// DURABILITY: a record would reuse the offset of a lost one, and a consumer that has read lost
+    /// records would be told to give up its offset.
+    pub(crate) fn check_has_skipped(&self, handle: &Handle) -> Result<(), Error> {
+        match self.node().state().due_skips(handle.log()) {
+            Some(due) if handle.status().skipped.count < due.count => Err(Error::NoLeader),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the reason why a topic does not accept records.

@@ -10,6 +10,7 @@ use quipu_protocol::proto::v1::{
     CreateGroupRequest, Group, GroupMode, GroupOffset, GroupSummary, OffsetReset, SubscribeRequest,
     TopicPartitions,
 };
+use quipu_protocol::skips;
 use serde_json::json;
 
 use super::confirmation::Confirmation;
@@ -355,9 +356,9 @@ fn check_offsets_exist(plan: &[OffsetReset]) -> anyhow::Result<()> {
 fn loss_of_reset(group: &str, resets: &[OffsetReset]) -> Option<String> {
     let changed = || resets.iter().filter(|reset| reset.error.is_none());
     let skipped: u64 =
-        changed().map(|reset| reset.new_offset.saturating_sub(reset.old_offset)).sum();
+        changed().map(|reset| skips::count(&reset.skips, reset.old_offset..reset.new_offset)).sum();
     let repeated: u64 =
-        changed().map(|reset| reset.old_offset.saturating_sub(reset.new_offset)).sum();
+        changed().map(|reset| skips::count(&reset.skips, reset.new_offset..reset.old_offset)).sum();
     let unfinished: u64 = changed().filter_map(|reset| reset.unfinished).sum();
     (skipped + repeated + unfinished > 0).then(|| {
         let skipped = count(skipped, "record");

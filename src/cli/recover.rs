@@ -46,7 +46,7 @@ const AFTER_HELP: &str = "\
 A recovery can lose records. If the missing nodes or disks can come back, bring them back instead.
 `quipu doctor` tells you which of these cases applies:
 
-Most nodes have lost their disks, or were restored from snapshots of different times, and the
+Most nodes have lost their disks, or one node was restored from its snapshot, and the
 metadata has no leader. The node starts again, and the other nodes copy its topics, groups and
 users. Changes that only other nodes have are lost. Then recover the partitions.
   quipu recover --metadata --node 1
@@ -58,7 +58,7 @@ Damaged records stay errors, and block the copying until `quipu topic delete-rec
   quipu recover --all
   quipu recover orders --partition 3 --node 2
 
-A partition has lost all of its copies, and you have no backup. It starts again at offset 0.
+A partition has lost all of its copies, and you have no backup. It continues without records.
   quipu recover --all --allow-empty
 
 A topic is read-only, because it belongs to another cluster that is gone for good.

@@ -66,7 +66,8 @@ pub fn expires_at(time: SystemTime) -> (&'static str, String) {
     (EXPIRES_AT, unix_ms(time).to_string())
 }
 
-/// A range of records that were removed before the consumer read them.
+/// Offsets whose records were deleted before the consumer read them, or that the partition has
+/// skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
     /// The topic.
@@ -77,4 +78,7 @@ pub struct Gap {
     pub from_offset: u64,
     /// The offset at which reading continues.
     pub to_offset: u64,
+    /// True if the partition has skipped these offsets after a recovery, a forced move or a
+    /// restore. Records that had some of them may be lost.
+    pub is_skip: bool,
 }

@@ -20,6 +20,7 @@ use quipu_engine::partition::{
     compacted_before, is_compaction_due,
 };
 use quipu_engine::storage::{self, LogReader};
+use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -280,7 +281,9 @@ impl Compaction {
         let before = end_of_older(lag_ms).await.map_err(unreadable)?;
         // Tombstones from `last_record` on stay. The last record of a log stays, so that Kafka
         // clients reach its end. So do the tombstones that a linked cluster has not copied.
-        let mut last_record = handle.status().high_watermark.saturating_sub(1).min(copied_before);
+        let Ok(skips) = handle.skips().await else { return Ok(()) };
+        let mut last_record =
+            skips::rewind(&skips, handle.status().high_watermark, 1).min(copied_before);
         if self.context.bucket().keeps_tombstones(handle.log()) {
             // An upload is running. If it missed a tombstone, a restore would bring the key back.
             last_record = 0;

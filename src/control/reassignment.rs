@@ -520,6 +520,7 @@ mod tests {
     fn only_voters_that_know_no_later_leader_confirm_a_membership() {
         let voter = ReplicaId::new(NodeId(2), 1);
         let current = ReplicaStatus {
+            skips: Vec::new(),
             replica: voter,
             term: 3,
             membership_index: 10,
@@ -529,13 +530,13 @@ mod tests {
             waits_for_repair: false,
         };
         for (status, expected) in [
-            (current, true),
-            (ReplicaStatus { term: 2, ..current }, true),
-            (ReplicaStatus { term: 4, ..current }, false),
-            (ReplicaStatus { term: 4, membership_index: 14, ..current }, false),
-            (ReplicaStatus { membership_index: 9, ..current }, false),
-            (ReplicaStatus { replica: ReplicaId::new(NodeId(2), 2), ..current }, false),
-            (ReplicaStatus { waits_for_repair: true, ..current }, false),
+            (current.clone(), true),
+            (ReplicaStatus { term: 2, ..current.clone() }, true),
+            (ReplicaStatus { term: 4, ..current.clone() }, false),
+            (ReplicaStatus { term: 4, membership_index: 14, ..current.clone() }, false),
+            (ReplicaStatus { membership_index: 9, ..current.clone() }, false),
+            (ReplicaStatus { replica: ReplicaId::new(NodeId(2), 2), ..current.clone() }, false),
+            (ReplicaStatus { waits_for_repair: true, ..current.clone() }, false),
         ] {
             assert_eq!(confirms(&status, voter, 3, 10), expected, "{status:?}");
         }

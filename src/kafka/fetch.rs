@@ -289,6 +289,7 @@ async fn read_one(
         next_offset: offset,
         high_watermark: status.high_watermark,
         log_start: status.log_start,
+        is_skip: false,
     };
     if (bytes_left == 0 || wanted.preferred.is_some())
         && (status.log_start..=status.high_watermark).contains(&offset)
@@ -300,8 +301,13 @@ async fn read_one(
         // records, so a quorum must first confirm that this replica still leads.
         replica.confirm_leadership().await?;
     }
-    let found =
-        replica.read(offset..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO).await;
+    let read =
+        |from| replica.read(from..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO);
+    let found = match read(offset).await {
+        // Kafka's protocol cannot report a skip, and kafkajs passes one only if records follow.
+        Ok(skip) if skip.is_skip => read(skip.next_offset).await,
+        found => found,
+    };
     if found.as_ref().is_err_and(waits_for_bucket) {
         // The other partitions of the request must not wait, and the client must keep its offset.
         return Ok(nothing);
@@ -431,7 +437,7 @@ impl Conversion<'_> {
         wanted: &WantedPartition,
         fetched: Fetched,
     ) -> Result<PartitionData, i16> {
-        let Fetched { batches, next_offset, high_watermark, log_start } = fetched;
+        let Fetched { batches, next_offset, high_watermark, log_start, .. } = fetched;
         let high_watermark = high_watermark as i64;
         let has_none = next_offset <= wanted.offset.unsigned_abs();
         let records = if has_none || (self.bytes_left == 0 && !self.is_empty) {

@@ -10,7 +10,7 @@ use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Link, topic_of};
 use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{Handle, Position};
-use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
+use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, OffsetRange};
 use tokio::time::timeout;
 
 use super::follow::{existing_topics, other_topics};
@@ -245,19 +245,24 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
             skipped,
         });
-        response.groups.extend(groups(&handle, positions));
+        let skips = handle.skips().await.unwrap_or_default();
+        response.groups.extend(groups(&handle, positions, &skips));
     }
     response
 }
 
 /// Returns the progress of the origin's groups in a partition.
-fn groups(handle: &Handle, positions: Vec<Position>) -> impl Iterator<Item = api::OriginGroup> {
+fn groups(
+    handle: &Handle,
+    positions: Vec<Position>,
+    skips: &[OffsetRange],
+) -> impl Iterator<Item = api::OriginGroup> {
     let high_watermark = handle.status().high_watermark;
     let group = move |position: Position| {
         Some(api::OriginGroup {
             id: position.group.uuid().to_string(),
             name: String::new(),
-            lag_records: position.lag(position.offset?, 0, 0..high_watermark).1,
+            lag_records: position.lag(position.offset?, 0, 0..high_watermark, skips).1,
         })
     };
     positions.into_iter().filter_map(group)

@@ -279,7 +279,7 @@ pub(super) async fn follow_partners(context: &Context, origin: &Origin) -> Resul
 async fn change_role(context: &Context, change: RoleChange, origin: &Origin) -> Result<(), Error> {
     let id = Id::from(origin.cluster);
     let cluster = Some(RemoteCluster { id, servers: origin.servers.clone() });
-    let change = ChangeRoles { changes: vec![change], cluster, reopened: Vec::new() };
+    let change = ChangeRoles { changes: vec![change], cluster, ..ChangeRoles::default() };
     context.propose(CommandKind::ChangeRoles(change)).await.map(drop)
 }
 

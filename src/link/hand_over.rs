@@ -32,7 +32,6 @@ use uuid::Uuid;
 
 use super::follow::{follow_groups, follow_topic};
 use super::partner::{Origin, client_config, connect, is_refusal, unreachable};
-use super::promote::high_watermarks;
 use super::rules::{
     self, command_for, has_all_partitions, lost_by_move, next_command, release, request_of,
     sealed_topics, step_of,
@@ -292,9 +291,8 @@ pub async fn respond(
     if request.step() == api::HandOverStep::Reopen
         && let Some(CommandKind::ChangeRoles(roles)) = &mut command
     {
-        // As in a forced move, the topics can lack the last records of their lost owner.
-        let ids: Vec<Id> = roles.changes.iter().map(|change| change.topic).collect();
-        roles.reopened = high_watermarks(context, &ids).await?;
+        // DURABILITY: the lost owner may have skipped once itself, without telling this cluster.
+        roles.skips = 2;
     }
     let accepted = match command {
         None => true,

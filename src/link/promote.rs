@@ -20,6 +20,7 @@ use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
 use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, StartOffset, TopicStartOffsets};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
+use quipu_protocol::skips;
 use quipu_protocol::tls::token_id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -112,7 +113,7 @@ pub async fn promote(
                         "a forced move may abort transactions that the other cluster has committed"
                     );
                 }
-                open(context, &link, hand_over).await?;
+                open(context, &link, hand_over, &copies).await?;
             }
             response.aborted.truncate(NAMED_PARTITIONS_MAX);
         }
@@ -174,7 +175,8 @@ impl Planned<'_> {
         }
         if !deleted.is_empty() {
             // No other cluster accepts their records.
-            open(context, link, HandOver { topics: deleted, ..(*hand_over).clone() }).await?;
+            open(context, link, HandOver { topics: deleted, ..(*hand_over).clone() }, copies)
+                .await?;
         }
         if topics.is_empty() {
             return Ok(true);
@@ -422,54 +424,32 @@ fn in_progress() -> Error {
 }
 
 /// Makes copies accept records without the origin.
-async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(), Error> {
-    let ids: Vec<Id> = hand_over.topics.iter().map(|moving| moving.id).collect();
-    let latest_starts = high_watermarks(context, &ids).await?;
+async fn open(
+    context: &Context,
+    link: &Link,
+    hand_over: HandOver,
+    copies: &[MirroredPartition],
+) -> Result<(), Error> {
+    let skips = skips_for(&*context.local_state()?, &hand_over, copies);
     let open = OpenMirrors {
         link: link.name.clone(),
         hand_over,
         is_forced: true,
-        latest_starts,
+        latest_starts: Vec::new(),
+        skips,
         updates_returned_groups: true,
     };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
 }
 
-/// Returns the high watermarks of copies. A partition without a leader gets the largest offset,
-/// because that partition must not prevent the fail-over of all other partitions.
-pub(super) async fn high_watermarks(
-    context: &Context,
-    ids: &[Id],
-) -> Result<Vec<TopicStartOffsets>, Error> {
-    let state = context.local_state()?;
-    let mut partitions = Vec::new();
-    for id in ids {
-        if let Some(topic) = state.topic(*id) {
-            partitions.extend(partitions_of(topic));
-        }
-    }
-    let deadline = Instant::now() + LOOK_UP_TIMEOUT;
-    let call =
-        RequestContext { deadline, ..RequestContext::with_default_timeout(CallSource::INTERNAL) };
-    let found = offsets(context, &StartOffset::Latest(true), &partitions, call).await?;
-    let mut topics: Vec<TopicStartOffsets> = Vec::new();
-    for (copy, offset) in partitions.iter().zip(found) {
-        let offset = offset.unwrap_or_else(|error| {
-            tracing::warn!(
-                topic = copy.topic,
-                partition = copy.target.partition,
-                %error,
-                "the end of a copy is unknown, so new groups of the origin may start after it"
-            );
-            u64::MAX
-        });
-        if copy.target.partition == 0 {
-            let topic = copy.target.topic_id.into();
-            topics.push(TopicStartOffsets { topic, offsets: Vec::new() });
-        }
-        topics.last_mut().expect("a topic begins with partition 0").offsets.push(offset);
-    }
-    Ok(topics)
+/// Returns the number of skips that pass all offsets which the origin may have assigned.
+fn skips_for(state: &State, hand_over: &HandOver, copies: &[MirroredPartition]) -> u64 {
+    let lag = copies.iter().map(lag_records).max().unwrap_or(0);
+    // DURABILITY: the origin may have taken the topic from this cluster by force, and its skip may
+    // never have been copied.
+    let mut topics = hand_over.topics.iter().filter_map(|moving| state.topic(moving.id));
+    let returns = topics.any(|topic| topic.successor().is_some());
+    skips::needed_for(lag).max(1 + u64::from(returns))
 }
 
 /// Returns the partitions whose copies have records of open transactions, or do not answer.

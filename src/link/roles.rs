@@ -1,4 +1,4 @@
-//! Writes the roles of topics to the logs of their partitions.
+//! Writes the roles of topics, and the skips that are due after a loss, to their partitions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use quipu_api::tasks::{Failures, Task, join_limited};
 use quipu_api::transaction::coordinator::ask_outcome;
 use quipu_api::{Context, Error};
 use quipu_engine::cluster::State;
-use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
+use quipu_engine::partition::{Command, DueSkips, Handle, Rejection, RequestError, SetRole};
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
@@ -26,15 +26,15 @@ const TRIES_MAX: usize = 10;
 pub(crate) struct Roles {
     context: Context,
     states: watch::Receiver<Arc<State>>,
-    /// The term and the role version of partitions that need no change.
-    done: HashMap<LogId, (u64, u64)>,
+    /// The term, the role version and the skips of partitions that need no change.
+    done: HashMap<LogId, (u64, u64, Option<DueSkips>)>,
 }
 
 /// A partition that may not have its role yet.
 struct DueChange {
     handle: Handle,
-    /// The term and the role version, for [`Roles::done`].
-    key: (u64, u64),
+    /// The value for [`Roles::done`].
+    key: (u64, u64, Option<DueSkips>),
     set: SetRole,
 }
 
@@ -50,7 +50,7 @@ impl Roles {
 
 impl Task for Roles {
     const NAME: &'static str = "link_roles";
-    const EFFECT: &'static str = "a topic that moves between clusters accepts no records";
+    const EFFECT: &'static str = "a topic that was moved, recovered or restored accepts no records";
 
     /// Writes the role of each linked topic to its partitions that this node leads. Skips the
     /// partitions that are known to have this version of the role in the current term.
@@ -61,14 +61,15 @@ impl Task for Roles {
         let mut due = Vec::new();
         for topic in state.linked_topics() {
             for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
-                let key = (handle.status().term, topic.role.version);
+                let key = (handle.status().term, topic.role.version, state.due_skips(handle.log()));
                 if handle.is_leader() && self.done.get(&handle.log()) != Some(&key) {
                     due.push(DueChange { handle, key, set: role_of(topic) });
                 }
             }
         }
         let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
-            (handle.log(), key, set_role(context, &handle, set).await)
+            let (.., skips) = key;
+            (handle.log(), key, update(context, &handle, set, skips).await)
         });
         let mut failures = Failures::default();
         for (log, key, changed) in join_limited(CHANGES_MAX, changes).await {
@@ -83,6 +84,28 @@ impl Task for Roles {
     async fn wait(&mut self) {
         wait_for_change(&mut self.states).await;
     }
+}
+
+/// Gives a partition its role and its skips. Only an open partition can skip.
+async fn update(
+    context: &Context,
+    handle: &Handle,
+    set: SetRole,
+    skips: Option<DueSkips>,
+) -> Result<(), Error> {
+    if set.seal.is_none() {
+        set_role(context, handle, set).await?;
+    }
+    if let Some(due) = skips
+        && handle.status().skipped.count < due.count
+    {
+        match handle.skip(due).await {
+            // A log that ends with its seal has lost no record.
+            Ok(()) | Err(RequestError::Rejected(Rejection::Sealed)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    set_role(context, handle, set).await
 }
 
 /// Changes the role of a partition, unless it has that role already. Aborts its open transactions

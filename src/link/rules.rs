@@ -325,6 +325,7 @@ pub(crate) fn next_command(
         hand_over: hand_over.clone(),
         is_forced: false,
         latest_starts: Vec::new(),
+        skips: 0,
         updates_returned_groups: true,
     };
     match (hand_over.phase(), accepted) {
@@ -470,7 +471,7 @@ pub(crate) fn command_for(
         return Ok(None);
     }
     let cluster = Some(RemoteCluster { id: cluster, servers: request.addresses.clone() });
-    Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster, reopened: Vec::new() })))
+    Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster, ..ChangeRoles::default() })))
 }
 
 /// Parses the id in a field of a request.

@@ -4,6 +4,7 @@ pub mod batch;
 #[cfg(feature = "server")]
 pub mod filter;
 pub mod proto;
+pub mod skips;
 pub mod tls;
 pub mod types;
 

@@ -233,7 +233,7 @@ impl Reader {
             reader.put_held_back(partition, next_offset.max(high_watermark));
             let from_offset = reader.selection.from.0.get(&partition).copied();
             if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
-                reader.put_gap(partition, from_offset, next_offset);
+                reader.put_gap(partition, from_offset, next_offset, false);
             }
         }
         reader.check_ends();
@@ -297,11 +297,11 @@ impl Reader {
                 let records = data.records.into_iter();
                 self.unwritten = Some(Unwritten { partition, records, bytes, next_offset });
             }
-            Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset })) => {
+            Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset, is_skip })) => {
                 // The stream has no group, so the id of an assignment is the number of its
                 // partition.
                 let partition = assignment_id as u32;
-                self.put_gap(partition, from_offset, to_offset);
+                self.put_gap(partition, from_offset, to_offset, is_skip);
                 self.advance(partition, to_offset);
                 self.check_ends();
             }
@@ -384,13 +384,14 @@ impl Reader {
         Ok(())
     }
 
-    /// Names records that were deleted. Those before the newest ones do not matter.
-    fn put_gap(&mut self, partition: u32, from_offset: u64, to_offset: u64) {
+    /// Names deleted records or skipped offsets. Those before the newest ones do not matter.
+    fn put_gap(&mut self, partition: u32, from_offset: u64, to_offset: u64, is_skip: bool) {
         if self.newest.is_none() {
             let gap = json!({
                 "partition": partition,
                 "from_offset": from_offset,
                 "to_offset": to_offset,
+                "is_skip": is_skip,
             });
             self.out.extend(self.selection.format.event("gap", &gap));
         }

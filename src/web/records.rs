@@ -14,7 +14,6 @@ use quipu_api::Error;
 use quipu_api::convert::parse_filter;
 use quipu_api::limits::RECORD_BYTES_MAX;
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu_protocol::proto;
 use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
@@ -22,6 +21,7 @@ use quipu_protocol::proto::v1::{
     ProduceRequest, ProduceResponse,
 };
 use quipu_protocol::types::parse_time;
+use quipu_protocol::{proto, skips};
 use serde::Serialize;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -307,7 +307,7 @@ async fn assign(
         Start::Newest(count) => {
             let ends = look_up(partitions, LogBoundary::Latest).await?;
             let first = |end: &PartitionOffset| {
-                let first = end.offset.saturating_sub(count as u64);
+                let first = skips::rewind(&end.skips, end.offset, count as u64);
                 from((end.partition, first.max(end.log_start_offset)))
             };
             (ends.iter().map(first).collect(), None)

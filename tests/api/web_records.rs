@@ -176,8 +176,8 @@ async fn deleted_records_are_named_and_a_deleted_topic_ends_the_response() {
         DeleteRecordsRequest { name: "t".to_owned(), before_offset: 2, ..Default::default() };
     topics.delete_records(delete).await.unwrap();
     let mut following = Following::start(node.address, "t?from=0:0", "").await;
-    let gap = json!({ "gap": { "partition": 0, "from_offset": 0, "to_offset": 2 } });
-    assert_eq!(following.event().await.unwrap(), gap);
+    let gap = json!({ "partition": 0, "from_offset": 0, "to_offset": 2, "is_skip": false });
+    assert_eq!(following.event().await.unwrap(), json!({ "gap": gap }));
     assert_eq!(following.event().await.unwrap()["value"], "c");
     topics
         .delete_topic(DeleteTopicRequest { name: "t".to_owned(), ..Default::default() })

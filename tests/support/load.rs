@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use quipu::batch;
 use quipu::client::{
     Client, ConsumerConfig, DeliveryFuture, Event, OffsetSpec, Producer, ProducerConfig, Record,
 };
+use quipu::{batch, skips};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -155,15 +155,23 @@ pub async fn read_all(client: &Client) -> BTreeMap<u32, Vec<Record>> {
 
 pub async fn read_topic(client: &Client, topic: &str) -> BTreeMap<u32, Vec<Record>> {
     let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap();
-    let ends: BTreeMap<_, _> = ends.into_iter().map(|end| (end.partition, end.offset)).collect();
+    let ends: BTreeMap<_, _> = ends.into_iter().map(|end| (end.partition, end)).collect();
     let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     let starts: Vec<_> = consumer.start().await.unwrap().collect();
-    let mut left: u64 = starts.iter().map(|(partition, from)| ends[partition] - from).sum();
+    let mut left: u64 = starts
+        .iter()
+        .map(|(partition, from)| {
+            skips::count(&ends[partition].skips, *from..ends[partition].offset)
+        })
+        .sum();
     let mut by_partition: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
     while left > 0 {
         let event = timeout(TIMEOUT, consumer.next()).await.expect("a record arrives").unwrap();
+        if matches!(&event, Event::Gap(gap) if gap.is_skip) {
+            continue;
+        }
         let Event::Record(record) = event else { panic!("records are missing: {event:?}") };
-        left -= u64::from(record.offset < ends[&record.partition]);
+        left -= u64::from(record.offset < ends[&record.partition].offset);
         by_partition.entry(record.partition).or_default().push(record);
     }
     by_partition

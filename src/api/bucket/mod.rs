@@ -516,6 +516,7 @@ impl Context {
             self.bucket().read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
         let high_watermark = handle.status().high_watermark;
         let mut fetched = Fetched {
+            is_skip: false,
             batches: Vec::new(),
             next_offset: block_end,
             high_watermark,

@@ -4,7 +4,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
 use super::multi_fetch::Position;
-use super::recovered;
 use crate::Freshness;
 use crate::context::Context;
 use crate::convert::{OffsetSpec, parse_offset_spec};
@@ -22,8 +21,6 @@ struct Wanted {
     target: PartitionRef,
     start: OffsetSpec,
     end: Option<OffsetSpec>,
-    /// See [`PartitionStart::leader_epoch`].
-    leader_epoch: u64,
 }
 
 /// Looks up the partitions of a request, and the offsets at which reading begins and ends.
@@ -41,21 +38,12 @@ pub(super) async fn assign(
     let ends = ends(context, &request.topic, &wanted, call).await?;
     let mut assigned = Vec::with_capacity(wanted.len());
     for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
-        let mut position = Position {
+        let position = Position {
             next_offset: start.offset,
             high_watermark: start.high_watermark,
             log_start_offset: start.log_start_offset,
             end_offset,
-            leader_epoch: wanted.leader_epoch,
         };
-        if wanted.leader_epoch > 0
-            && recovered::is_unknown(context, &wanted.target, start.leader_epoch)
-        {
-            context.try_catch_up().await;
-        }
-        recovered::check(context, &wanted.target, position)?;
-        position.leader_epoch =
-            recovered::next_leader_epoch(context, &wanted.target, start.leader_epoch, None);
         assigned.push((wanted.target, position));
     }
     Ok(assigned)
@@ -138,7 +126,7 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
         high_watermark: position.high_watermark,
         log_start_offset: position.log_start_offset,
         end_offset: position.end_offset,
-        leader_epoch: position.leader_epoch,
+
         ..Assignment::default()
     }
 }
@@ -182,7 +170,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         if all.iter().any(|other| other.target.partition == target.partition) {
             return Err(Error::field("partitions", "different from each other"));
         }
-        all.push(Wanted { target, start, end, leader_epoch: named.leader_epoch });
+        all.push(Wanted { target, start, end });
     }
     Ok(all)
 }
@@ -213,7 +201,7 @@ async fn ends(
             None => {}
             // The offset need not exist.
             Some(OffsetSpec::Offset(_)) => {
-                questions.push((OffsetSpec::Acknowledged, wanted.target))
+                questions.push((OffsetSpec::Acknowledged, wanted.target));
             }
             Some(end) => questions.push((end, wanted.target)),
         }

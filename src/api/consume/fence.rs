@@ -12,7 +12,6 @@ use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1::{ErrorReason, ResumePosition};
 use tokio::time::sleep;
 
-use super::recovered::recovered_end;
 use crate::Error;
 use crate::commands::{execute_in_generation, fence};
 use crate::context::Context;
@@ -54,10 +53,7 @@ pub(super) async fn fence_and_load(
 ) -> Result<FencedPartition, Error> {
     let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
     let GroupOffset { offset, high_watermark, .. } = progress;
-    let is_replaced = |next_offset: u64| {
-        // The position of a member has no leader epoch, so any recovery counts.
-        recovered_end(&context, &target, 0).is_some_and(|end| (offset..next_offset).contains(&end))
-    };
+
     let resumed = match resume {
         None => None,
         // Another member has had the partition since, or the offsets were reset.
@@ -66,8 +62,7 @@ pub(super) async fn fence_and_load(
         Some(resume) if resume.next_offset < offset => None,
         // The member cannot have read records that the log does not have.
         Some(resume) if resume.next_offset > high_watermark.max(offset) => None,
-        // DURABILITY: the member may have read lost records, whose offsets new records have now.
-        Some(resume) if is_replaced(resume.next_offset) => None,
+
         Some(resume) => Some(resume.next_offset),
     };
     let next_offset = resumed.unwrap_or(offset);

@@ -464,7 +464,6 @@ impl Member {
             high_watermark: progress.high_watermark,
             log_start_offset: progress.log_start_offset,
             end_offset: None,
-            leader_epoch: 0,
         };
         let assignment = api::Assignment {
             assignment_id,
@@ -478,7 +477,6 @@ impl Member {
             high_watermark: position.high_watermark,
             log_start_offset: position.log_start_offset,
             end_offset: None,
-            leader_epoch: 0,
         };
         let topic = assignment.topic.clone();
         let target = activated.target;

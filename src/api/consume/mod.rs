@@ -13,7 +13,6 @@
 //! | `assignments` | the state of the assignments; pure |
 //! | `pace` | limits the uncommitted records of a member without credit; pure |
 //! | `fence` | fences the former owner of a partition |
-//! | `recovered` | notices positions after records that a recovery has lost |
 //!
 //! # How a partition moves to another member
 //! 1. The metadata names the next member.
@@ -31,7 +30,6 @@ mod member;
 mod multi_fetch;
 mod pace;
 pub mod records;
-mod recovered;
 mod stream;
 mod unsent;
 

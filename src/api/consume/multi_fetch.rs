@@ -19,7 +19,6 @@ use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::recovered;
 use crate::context::Context;
 use crate::convert::parse_filter;
 use crate::counters::add;
@@ -58,8 +57,6 @@ pub(super) struct Position {
     pub(super) log_start_offset: u64,
     /// The offset at which reading ends. `None` to wait for new records forever.
     pub(super) end_offset: Option<u64>,
-    /// A leader epoch in which `next_offset` was valid, or 0: see [`recovered`].
-    pub(super) leader_epoch: u64,
 }
 
 impl Position {
@@ -91,12 +88,13 @@ pub(super) enum FetchEvent {
         /// The position after these batches.
         position: Position,
     },
-    /// Records were deleted before they were read.
+    /// Records were deleted before they were read, or the partition has skipped offsets.
     Gap {
         /// The first missing offset.
         from_offset: u64,
         /// The offset at which reading continues.
         to_offset: u64,
+        is_skip: bool,
     },
     /// The partition cannot be read, permanently or for too long. It is not read again.
     Failed(Error),
@@ -346,17 +344,6 @@ impl MultiFetcher {
     /// Processes the result of a read. Returns `None` if there is nothing to report.
     fn complete(&mut self, key: u64, found: Result<Found, Error>) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
-        if let Err(error) = recovered::check(&self.context, &part.target, part.position) {
-            part.at = ReadState::Failed;
-            return Some(FetchEvent::Failed(error));
-        }
-        // A recovery restarts the members of groups, so their positions need no leader epoch.
-        if self.group.is_none() {
-            let last = found.as_ref().ok().and_then(|(found, _)| found.batches.last());
-            let former = part.position.leader_epoch;
-            part.position.leader_epoch =
-                recovered::next_leader_epoch(&self.context, &part.target, former, last);
-        }
         match found {
             Ok(found) => self.deliver(key, found),
             Err(error) => {
@@ -373,7 +360,7 @@ impl MultiFetcher {
                         self.remove(key);
                     }
                     self.enqueue(key);
-                    return Some(FetchEvent::Gap { from_offset, to_offset });
+                    return Some(FetchEvent::Gap { from_offset, to_offset, is_skip: false });
                 }
                 self.back_off(key, error)
             }
@@ -408,6 +395,10 @@ impl MultiFetcher {
             self.wait_for_more(key);
         } else {
             self.enqueue(key);
+        }
+        if found.is_skip {
+            let to_offset = position.next_offset;
+            return Some(FetchEvent::Gap { from_offset, to_offset, is_skip: true });
         }
         let batches = found.batches;
         let filter = filter.map(Arc::new);

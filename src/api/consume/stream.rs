@@ -413,7 +413,6 @@ impl Running {
                     high_watermark: position.high_watermark,
                     topic,
                     partition,
-                    leader_epoch: position.leader_epoch,
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
@@ -421,11 +420,13 @@ impl Running {
                 self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
                 self.read_at = Instant::now();
             }
-            FetchEvent::Gap { from_offset, to_offset } => {
-                if let Some(group) = self.feed.group {
+            FetchEvent::Gap { from_offset, to_offset, is_skip } => {
+                if let Some(group) = self.feed.group
+                    && !is_skip
+                {
                     self.stream.context.counters().count_missed(group, to_offset - from_offset);
                 }
-                let gap = api::ConsumeGap { assignment_id, from_offset, to_offset };
+                let gap = api::ConsumeGap { assignment_id, from_offset, to_offset, is_skip };
                 self.outbox.push_back(Response::Gap(gap));
             }
             FetchEvent::Failed(error) => return Err(error),

@@ -6,6 +6,7 @@ use quipu_protocol::proto::internal::{
     GetGroupOffsetsRequest, GetGroupOffsetsResponse, GroupOffset, GroupOffsetOutcome,
     GroupPartition,
 };
+use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId};
 
 use crate::commands::{decode_error, encode_error};
@@ -63,6 +64,12 @@ async fn inspect_with(
     leaders::send_to_leaders(context, Kind::Query, logs, call, local, remote).await
 }
 
+/// Returns the number of records after the offset of a group that it still has to read.
+pub fn unread(group: &GroupOffset) -> u64 {
+    let next = (group.offset + group.without_match).max(group.log_start_offset);
+    skips::count(&group.skips, next..group.high_watermark)
+}
+
 /// Returns the number of records before the offset of a queue that are not finished.
 pub fn unfinished(queue: &GroupOffset) -> u64 {
     let GroupOffset { leased, retrying, dead_letters, blocked, delayed, .. } = queue;
@@ -78,6 +85,7 @@ async fn inspect_local(
     start: u64,
     confirmation: Confirmation,
 ) -> Result<GroupOffset, Error> {
+    context.check_has_skipped(handle)?;
     // `read_index` lets a majority confirm that this replica still leads.
     let high_watermark = match confirmation {
         Confirmation::Majority => handle.read_index().await?,
@@ -101,7 +109,9 @@ async fn inspect_local(
     // The offsets after the cursor in which the filter of a queue has found no match. The queue
     // will never deliver them, so they must not count as lag.
     let without_match = context.feature::<Scanned>().after(handle.log(), group, queue.cursor);
-    let oldest = queue.after(without_match).first_pending.max(log_start_offset);
+    let skips = handle.skips().await?;
+    let oldest =
+        skips::pass(&skips, queue.after(without_match).first_pending.max(log_start_offset));
     let oldest_ms =
         if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };
     Ok(GroupOffset {
@@ -123,6 +133,7 @@ async fn inspect_local(
         is_full: queue.full_partitions > 0,
         is_breaker_open: queue.is_breaker_open,
         without_match,
+        skips,
         held_generation: held.map_or(0, |(_, generation)| generation),
         held_by: held.map(|(transaction, _)| transaction),
     })

@@ -10,6 +10,7 @@ use quipu_engine::partition::{
 };
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
@@ -208,13 +209,6 @@ fn checked(
             return Err(Error::field("generation", expected));
         }
         (Some(member), given) => {
-            let is_current = assigned.is_some_and(|assigned| assigned.generation <= given);
-            // DURABILITY: the member may have read lost records, whose offsets new records have
-            // now. The log accepts the former generation until a member fences the partition.
-            if !is_current && is_after_recovery(state, target, offset.next_offset) {
-                let current = assigned.map_or(group.generation, |assigned| assigned.generation);
-                return Err(RequestError::Rejected(Rejection::IllegalGeneration { current }).into());
-            }
             // DURABILITY: a deleted group of the same name had the same generations, so the log
             // could accept the commit of its member, and this group would skip records.
             let is_outdated = assigned.is_some_and(|assigned| given < assigned.generation);
@@ -235,12 +229,6 @@ fn checked(
         leader_epoch: offset.leader_epoch,
         metadata: offset.metadata.clone(),
     })
-}
-
-/// Returns true if a partition was recovered from a copy that ended before `offset`.
-fn is_after_recovery(state: &State, target: PartitionRef, offset: u64) -> bool {
-    let Some(topic) = state.topic(target.topic_id.into()) else { return false };
-    topic.recovered_end(target.partition, 0).is_some_and(|end| end < offset)
 }
 
 /// Returns the partition that an offset commit names. Fails if the group does not read the topic,
@@ -383,7 +371,7 @@ fn shown(
     let next_offset = progress.offset + progress.without_match;
     // Records that retention has deleted count as `skipped_records`, not as lag.
     let next_readable = next_offset.max(progress.log_start_offset);
-    let unread = progress.high_watermark.saturating_sub(next_readable);
+    let unread = lag::unread(&progress);
     let is_queue = group.mode().is_queue();
     let age_ms = progress.oldest_unread_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
     api::GroupOffset {
@@ -398,7 +386,8 @@ fn shown(
         // Dead letters and delayed records are no lag.
         lag: unread + progress.blocked + progress.leased + progress.retrying,
         lag_ms: u64::try_from(age_ms).unwrap_or(0),
-        skipped_records: next_readable - next_offset,
+        skipped_records: skips::count(&progress.skips, next_offset..next_readable),
+        skips: progress.skips,
         leased: is_queue.then_some(progress.leased),
         retrying: is_queue.then_some(progress.retrying),
         dead_letters: is_queue.then_some(progress.dead_letters),
@@ -462,6 +451,7 @@ pub async fn reset(
                 reset.old_offset = before.offset;
                 reset.new_offset = after;
                 unfinished = lag::unfinished(&before);
+                reset.skips = before.skips;
             }
             Err(error) => reset.error = Some(error.detail()),
         }

@@ -61,6 +61,7 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
         if readers.is_empty() {
             continue;
         }
+        let skips = handle.skips().await.unwrap_or_default();
         let positions = handle.group_positions().await.unwrap_or_default();
         let offsets =
             readers.iter().filter_map(|group| offset_of(group, topic, partition, &positions));
@@ -71,7 +72,7 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
             let cursor = position.queue.map_or(offset, |queue| queue.cursor);
             let without_match = context.feature::<Scanned>().after(log, group.id, cursor);
             let (first, records) =
-                position.lag(offset, without_match, log_start..status.high_watermark);
+                position.lag(offset, without_match, log_start..status.high_watermark, &skips);
             if records > 0 {
                 lag.records += records;
                 lag.seconds = lag.seconds.max(age_seconds(context, &handle, first).await);

@@ -14,6 +14,7 @@ use quipu_engine::partition::{FetchError, Fetched, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ErrorReason, FetchRequest, FetchResponse, StoredBatch};
+use quipu_protocol::skips;
 use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
@@ -270,7 +271,41 @@ async fn wait_for_more(handle: &Handle, offset: u64) {
 
 /// Reads from the disk or from the bucket. Records from the bucket that take longer than
 /// `bucket_wait` continue to load.
+///
+/// A read ends before a skip, so that the next one reports the skip.
 pub async fn read(
+    context: &Context,
+    handle: &Handle,
+    offsets: Range<u64>,
+    bytes_max: usize,
+    bucket_wait: Duration,
+) -> Result<Fetched, Error> {
+    let offset = offsets.start;
+    if offset > handle.status().high_watermark {
+        context.check_has_skipped(handle)?;
+    }
+    let mut fetched = read_stored(context, handle, offsets, bytes_max, bucket_wait).await?;
+    if offset < handle.status().skipped.end
+        && let Some(skip) = skips::next(&handle.skips().await?, offset)
+        && fetched.next_offset > skip.start.max(offset)
+    {
+        if offset >= skip.start {
+            return Ok(Fetched {
+                batches: Vec::new(),
+                next_offset: skip.end,
+                is_skip: true,
+                ..fetched
+            });
+        }
+        fetched.batches.retain(|batch| batch.header.base_offset < skip.start);
+        // Compaction can have merged records from both sides into one batch.
+        let last_end = fetched.batches.last().map_or(0, |last| last.header.end_offset());
+        fetched.next_offset = last_end.max(skip.start);
+    }
+    Ok(fetched)
+}
+
+async fn read_stored(
     context: &Context,
     handle: &Handle,
     offsets: Range<u64>,
@@ -348,6 +383,7 @@ fn respond(context: &Context, params: &ReadParams, fetched: &Fetched) -> FetchRe
         next_offset,
         high_watermark: fetched.high_watermark,
         log_start_offset: fetched.log_start,
+        is_skip: fetched.is_skip,
     }
 }
 
@@ -393,7 +429,7 @@ mod tests {
         let batches: Vec<Entry> =
             lens.iter().enumerate().map(|(n, len)| entry(n as u64, *len)).collect();
         let next_offset = lens.len() as u64;
-        Fetched { batches, next_offset, high_watermark: next_offset, log_start: 0 }
+        Fetched { batches, next_offset, high_watermark: next_offset, ..Fetched::default() }
     }
 
     #[test]

@@ -157,6 +157,7 @@ async fn earliest_from_any_replica(
             high_watermark: found.high_watermark,
             leader_epoch: 0,
             acknowledged_end: found.high_watermark,
+            skips: Vec::new(),
         });
     }
 }
@@ -215,6 +216,7 @@ async fn look_up_local(
     target: PartitionRef,
     spec: OffsetSpec,
 ) -> Result<PartitionOffset, Error> {
+    context.check_has_skipped(handle)?;
     let high_watermark = handle.read_index().await.map_err(|error| match error {
         RequestError::NotLeader { .. } => context.not_leader(target.log),
         error => error.into(),
@@ -249,6 +251,7 @@ async fn look_up_local(
         high_watermark,
         leader_epoch: status.term,
         acknowledged_end,
+        skips: handle.skips().await?,
     })
 }
 

@@ -88,17 +88,19 @@ async fn append(
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<ProduceResponse, Error> {
-    let appending = submit_to(handle, checked, call).await?;
+    let appending = submit_to(context, handle, checked, call).await?;
     let outcome = checked.outcome(context, appending);
     timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
 }
 
 /// Submits a batch to the local replica. Waits for space in its queue, but not for the outcome.
 pub(super) async fn submit_to(
+    context: &Context,
     handle: &Handle,
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<PendingAppend, Error> {
+    context.check_has_skipped(handle)?;
     let batch = checked.batch.clone();
     let submitted = async {
         match checked.transaction {

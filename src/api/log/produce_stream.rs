@@ -331,6 +331,9 @@ impl ProduceStream {
     fn send(&mut self, info: RequestInfo, checked: ValidatedRequest) {
         let log = checked.target.log;
         let state = match self.leaders.route(&self.context, log) {
+            Route::Local(handle) if let Err(error) = self.context.check_has_skipped(&handle) => {
+                State::Failed(Some(error))
+            }
             Route::Local(handle) => match handle.try_submit(checked.batch.clone(), checked.acks) {
                 Ok(submitted) => State::Local(submitted, Box::new(checked)),
                 Err(RequestError::Overloaded(SubmitError::Overloaded)) => {

@@ -94,7 +94,9 @@ impl Leaders {
         let log = checked.target.log;
         let route = self.lock().route(context, log);
         match route {
-            Route::Local(handle) => submit_to(&handle, checked, call).await.map(Appending::Here),
+            Route::Local(handle) => {
+                submit_to(context, &handle, checked, call).await.map(Appending::Here)
+            }
             Route::Remote(node) if call.may_forward => {
                 let sending =
                     self.lock().stream(context, node, call.trace)?.send(checked.to_forward());

@@ -13,7 +13,7 @@ use quipu_protocol::proto::internal::{
 };
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{self, BytesList};
-use quipu_protocol::proto::v1::Silence;
+use quipu_protocol::proto::v1::{OffsetRange, Silence};
 use quipu_protocol::proto::{PeerRequest, internal};
 use quipu_protocol::types::{ClusterId, Level, LogId, NodeId, ReplicaId, now_ms};
 use tonic::transport::Channel;
@@ -68,7 +68,7 @@ pub struct NodeIdentity {
 }
 
 /// The state of a replica on another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaStatus {
     /// The replica's id.
     pub replica: ReplicaId,
@@ -82,6 +82,8 @@ pub struct ReplicaStatus {
     pub log_start: u64,
     /// The replica has compacted its log up to this offset.
     pub compacted_before: u64,
+    /// The offsets that the log has skipped.
+    pub skips: Vec<OffsetRange>,
     /// True if the replica lost entries and does not run before they are restored. All fields but
     /// its id are then 0.
     pub waits_for_repair: bool,
@@ -264,6 +266,7 @@ pub async fn inspect_replica(
         high_watermark: found.high_watermark,
         log_start: found.log_start_offset,
         compacted_before: found.compacted_before,
+        skips: found.skips,
         waits_for_repair: found.awaiting_repair,
     }))
 }

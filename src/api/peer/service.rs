@@ -477,6 +477,10 @@ impl PeerServer {
         let membership_index = synced.map_err(|error| Status::unavailable(error.to_string()))?;
         let handle = node.replica(log);
         let status = handle.as_ref().map(Handle::status);
+        let skips = match &handle {
+            Some(handle) => handle.skips().await.unwrap_or_default(),
+            None => Vec::new(),
+        };
         Ok(DescribeReplicaResponse {
             exists: true,
             replica: found.replica.0,
@@ -489,6 +493,7 @@ impl PeerServer {
             high_watermark: status.map_or(0, |status| status.high_watermark),
             log_start_offset: status.map_or(0, |status| status.log_start),
             awaiting_repair: false,
+            skips,
             compacted_before: handle.map_or(0, |handle| compacted_before(handle.reader())),
         })
     }

@@ -76,8 +76,7 @@ pub async fn measure(
 }
 
 fn waiting_in(found: &GroupOffset) -> u64 {
-    let next = (found.offset + found.without_match).max(found.log_start_offset);
-    found.high_watermark.saturating_sub(next) + found.blocked + found.retrying
+    lag::unread(found) + found.blocked + found.retrying
 }
 
 /// Drops some of the oldest records of a partition, if more than the maximum length wait. `new` is

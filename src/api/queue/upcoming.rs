@@ -116,11 +116,16 @@ pub(super) async fn read_timed(
         counters: context.counters().clone(),
         slice: TimeSlice::default(),
     };
+    let wanted_end = end;
     let (filter, end) = match listing {
         Listing::Matches(Some(filter)) => (Some(filter), end),
         Listing::Matches(None) | Listing::UntilDue => (None, end.min(start + UPCOMING_MAX as u64)),
     };
     let response = match fetch_from(context, topic, target, start..end, call).await {
+        Ok(response) if response.is_skip => {
+            let end = response.next_offset.min(wanted_end);
+            return Ok((Upcoming { end, ..reader.upcoming }, None));
+        }
         Ok(response) => response,
         Err(error) => match error.log_start() {
             // Retention has deleted the records before.

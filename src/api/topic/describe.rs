@@ -6,6 +6,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::cluster::command::{Id, Partition, Topic};
 use quipu_engine::cluster::{PartitionHealth, Unavailable};
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant, timeout_at};
 
@@ -40,7 +41,7 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
         join_limited(CONCURRENT_REQUESTS, statuses).await.into_iter().collect();
     let mut partitions = Vec::with_capacity(logs.len());
     for (n, partition) in topic.partitions.iter().enumerate() {
-        let status = statuses_by_log.get(&logs[n]).copied().flatten();
+        let status = statuses_by_log.get(&logs[n]).cloned().flatten();
         partitions.push(describe_partition(context, topic, (n as u32, partition), status));
     }
     Ok(api::Topic {
@@ -68,12 +69,13 @@ pub fn describe_partition(
         leader_epoch: leader.map_or(0, |leader| leader.term),
         replicas: nodes(&partition.replicas),
         target_replicas: nodes(&partition.target_replicas),
-        log_start_offset: status.map(|status| status.log_start),
-        high_watermark: status.map(|status| status.high_watermark),
+        log_start_offset: status.as_ref().map(|status| status.log_start),
+        high_watermark: status.as_ref().map(|status| status.high_watermark),
         log_id: log.to_string(),
         unavailable_replicas: unavailable.into_iter().map(unavailable_replica).collect(),
         size_bytes: None,
         all_replicas_bytes: None,
+        skips: status.map(|status| status.skips).unwrap_or_default(),
     }
 }
 
@@ -101,6 +103,7 @@ async fn status_of(context: &Context, log: LogId) -> Option<ReplicaStatus> {
                 high_watermark,
                 log_start,
                 compacted_before: handle.reader().compacted().compared_before,
+                skips: handle.skips().await.ok()?,
                 waits_for_repair: false,
             })
         }
@@ -143,7 +146,7 @@ pub async fn delete_all_records(
         };
         async move {
             delete_records(context, request, call).await?;
-            Ok::<_, Error>(end.acknowledged_end.saturating_sub(end.log_start_offset))
+            Ok::<_, Error>(skips::count(&end.skips, end.log_start_offset..end.acknowledged_end))
         }
     });
     let deleted: Vec<u64> =

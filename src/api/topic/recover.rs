@@ -7,6 +7,7 @@ use quipu_engine::cluster::placement;
 use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
 use quipu_engine::storage;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
+use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -25,7 +26,7 @@ const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Number of leader epochs that a partition skips, because its lost replicas may have used them.
 /// Kafka clients ignore a leader with a lower leader epoch than they have seen. The number is far
 /// below Raft's `term_jump_max`, above which a new replica ignores the heartbeats of its leader.
-pub(crate) const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
+const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
 
 /// Describes the copy of a partition on this node. The search for missing records ends after half
 /// of the call's time.
@@ -141,6 +142,7 @@ pub async fn recover(
     let former = partition.recovery.map_or(0, |recovery| recovery.leader_epoch);
     let epochs = response.copies.iter().map(|copy| copy.leader_epoch.max(copy.end_leader_epoch));
     let leader_epoch = epochs.chain([current, former]).max().unwrap_or(0) + LEADER_EPOCHS_SKIPPED;
+    let longest = response.copies.iter().map(|copy| copy.log_end_offset).max().unwrap_or(0);
     let recover = RecoverPartition {
         id: target.topic_id.into(),
         partition: target.partition,
@@ -148,7 +150,8 @@ pub async fn recover(
         nodes: response.replicas.clone(),
         leader_epoch,
         log_end_offset,
-        limits_offsets: true,
+        limits_offsets: false,
+        skips: skips::needed_for(longest - log_end_offset),
         is_empty,
         restarts_members: true,
     };

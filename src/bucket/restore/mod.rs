@@ -35,7 +35,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{State, placement};
 use quipu_engine::partition::archive::Cut;
-use quipu_engine::partition::{Handle, TRANSACTIONS_TOPIC};
+use quipu_engine::partition::{DueSkips, Handle, TRANSACTIONS_TOPIC};
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{Id, LogId};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -264,6 +264,7 @@ impl Job {
             })
             .await;
         }
+        let last = self.history.before(i64::MAX).await?;
         for target in &self.restore.topics {
             let source =
                 self.sources.moment.metadata.topic(target.source).expect("`load` has checked it");
@@ -271,7 +272,8 @@ impl Job {
             for (partition, (log, _)) in (0..).zip(source.logs()) {
                 cuts.extend(plan.cuts.remove(&log).map(|cut| (partition, cut)));
             }
-            self.create_hidden(source, target, cuts).await?;
+            let skips = self.outcome(&newest).skips(source, &target.name, last.as_ref());
+            self.create_hidden(source, target, cuts, skips).await?;
         }
         self.note_progress(true).await
     }
@@ -284,6 +286,7 @@ impl Job {
         source: &Topic,
         target: &RestoredName,
         cuts: BTreeMap<u32, Cut>,
+        skips: Vec<DueSkips>,
     ) -> Result<(), Error> {
         // Without the lock, topics that are created at the same time would get the same nodes.
         let _placing = lock_placement(&self.context).await;
@@ -308,6 +311,7 @@ impl Job {
         let restore = TopicRestore {
             target: target.clone(),
             cuts,
+            skips,
             ends: BTreeMap::new(),
             downtime_start_ms: Some(outcome::downtime_start_ms(&self.sources.moment, source)),
         };

@@ -15,12 +15,13 @@ use quipu_engine::cluster::bucket::{GroupPlace, Restore};
 use quipu_engine::cluster::command::{Binding, Topic, TopicConfig, Topology};
 use quipu_engine::group::subscription::{self, reads};
 use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, TopicStartOffsets};
-use quipu_engine::partition::TRANSACTIONS_TOPIC;
+use quipu_engine::partition::{DueSkips, TRANSACTIONS_TOPIC};
+use quipu_protocol::skips;
 use quipu_protocol::types::text::{duration, time};
 use quipu_protocol::types::{Id, LogId};
 
 use super::source::Loss;
-use crate::history::Moment;
+use crate::history::{Before, Moment, Rows};
 use crate::is_uploaded;
 
 /// The maximum number of names in one note.
@@ -113,15 +114,11 @@ impl Outcome<'_> {
 
     /// Returns the groups for the command that ends the restore. The hidden topics must be
     /// complete.
-    ///
-    /// DURABILITY: a log can end before an offset in the metadata, after a loss or because the
-    /// clocks of two nodes differ. A group that began at such an offset would skip new records. So
-    /// no offset is after the end of its log.
     pub(super) fn final_groups(&self) -> Vec<Group> {
         let mut hidden = BTreeMap::new();
         for topic in self.state.topics() {
             if let Some(restore) = &topic.restore {
-                hidden.insert(restore.target.source, (topic.id, restore));
+                hidden.insert(restore.target.source, topic.id);
             }
         }
         let mut groups = Vec::new();
@@ -132,23 +129,38 @@ impl Outcome<'_> {
             let is_deleted = self.state.groups().get(former.id).is_none();
             group.starts.retain(|start| is_deleted && self.state.topic(start.topic).is_some());
             for start in &former.starts {
-                let Some((id, restore)) = hidden.get(&start.topic) else { continue };
-                let mut offsets = start.offsets.clone();
-                restore.limit(&mut offsets);
-                group.starts.push(TopicStartOffsets { topic: *id, offsets });
-            }
-            for subscription in &mut group.subscriptions {
-                let found =
-                    hidden.values().find(|(_, restore)| restore.target.name == subscription.topic);
-                let Some((_, restore)) = found else { continue };
-                let former_ends = subscription.former.iter_mut().map(|former| &mut former.ends);
-                for ends in subscription.ends.iter_mut().chain(former_ends) {
-                    restore.limit(&mut ends.offsets);
-                }
+                let Some(id) = hidden.get(&start.topic) else { continue };
+                group.starts.push(TopicStartOffsets { topic: *id, ..start.clone() });
             }
             groups.push(group);
         }
         groups
+    }
+
+    /// Returns the skips for each partition of a topic that is restored as `name`. `last` is the
+    /// newest state of the bucket.
+    ///
+    /// DURABILITY: an earlier restore may have continued the same records, and its topic may be
+    /// gone again. So a restore passes the skips of every partition that either cluster has had.
+    pub(super) fn skips(&self, source: &Topic, name: &str, last: Option<&Before>) -> Vec<DueSkips> {
+        if name != source.name {
+            // Nobody holds offsets of a topic with a new name.
+            return Vec::new();
+        }
+        let in_bucket = last.map_or(0, |last| last.metadata.state.skips_max());
+        let earlier = in_bucket.max(self.state.skips_max());
+        let mut all = Vec::new();
+        for (log, partition) in source.logs() {
+            let archived_end = |rows: &Rows| Some(rows.get(&log)?.row.archive?.last.end_offset);
+            let last_end = last.and_then(|last| archived_end(&last.rows)).unwrap_or(0);
+            let dropped = last_end.saturating_sub(archived_end(&self.moment.rows).unwrap_or(0));
+            let inherited = partition.skips.map_or(0, |due| due.count);
+            all.push(DueSkips {
+                count: (inherited + skips::needed_for(dropped)).max(earlier + 1),
+                inherited,
+            });
+        }
+        all
     }
 
     /// Returns the exchanges and bindings of the moment that come back.

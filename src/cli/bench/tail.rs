@@ -8,6 +8,7 @@ use quipu_client::{
     Client, Consumer, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, OffsetSpec,
 };
 use quipu_protocol::proto::v1::CreateGroupRequest;
+use quipu_protocol::skips;
 use tokio::task::JoinHandle;
 
 use super::Plan;
@@ -55,7 +56,8 @@ pub(super) async fn read_all_as_member(client: &Client, topic: &str) -> anyhow::
 
 async fn read_as_member(client: &Client, topic: &str, group: &str) -> anyhow::Result<Report> {
     let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await?;
-    let expected: u64 = ends.iter().map(|end| end.offset - end.log_start_offset).sum();
+    let expected: u64 =
+        ends.iter().map(|end| skips::count(&end.skips, end.log_start_offset..end.offset)).sum();
     let mut consumer = client.group_consumer(GroupConsumerConfig::new(group));
     let mut records = 0;
     let mut bytes = 0;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::proto::v1::PartitionOffset;
+use quipu_protocol::skips;
 
 use super::{Args, Filter, Printer, Reader, announce_held_back};
 use crate::connection::with_topic_hint;
@@ -22,7 +23,7 @@ pub(super) async fn print(
     let ends = with_topic_hint(client, topic, call).await?;
     announce_held_back(topic, &ends);
     let first = |end: &PartitionOffset| {
-        let first = end.offset.saturating_sub(count.into()).max(end.log_start_offset);
+        let first = skips::rewind(&end.skips, end.offset, count.into()).max(end.log_start_offset);
         (end.partition, OffsetSpec::Offset(first))
     };
     let is_filled = |end: &&PartitionOffset| end.log_start_offset < end.offset;

@@ -308,7 +308,14 @@ fn announce(topic: &str, started: &[(u32, u64)]) {
 }
 
 pub(super) fn announce_gap(gap: &Gap) {
-    let Gap { topic, partition, from_offset, to_offset } = gap;
+    let Gap { topic, partition, from_offset, to_offset, is_skip } = gap;
+    if *is_skip {
+        eprintln!(
+            "warning: {topic}/{partition} continues at offset {to_offset} after a recovery, a \
+             forced move or a restore; its last records before that may be lost"
+        );
+        return;
+    }
     let missed = to_offset.saturating_sub(*from_offset);
     eprintln!(
         "warning: {missed} records of {topic}/{partition} were deleted: offsets {from_offset} to \

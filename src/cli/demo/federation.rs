@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::proto::v1::{CreateLinkRequest, MirrorState, PromoteLinkRequest};
+use quipu_protocol::skips;
 use serde::Serialize;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -116,6 +117,7 @@ impl Reader {
             loop {
                 match consumer.next().await? {
                     Event::Record(record) => read.lock().expect("no panic").push(record),
+                    Event::Gap(gap) if gap.is_skip => {}
                     Event::Gap(gap) => {
                         bail!("records {}..{} are gone", gap.from_offset, gap.to_offset)
                     }
@@ -175,7 +177,8 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     west.take_over(&east, true).await?;
     let mut missing = 0;
     for end in west.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
-        missing += ledger.remove_from(end.partition, end.offset);
+        let copied_end = end.skips.first().map_or(end.offset, |skip| skip.start);
+        missing += ledger.remove_from(end.partition, copied_end);
     }
     announce(&format!("west has taken over by force; {missing} records were not copied"));
     let senders = Senders::start(&west.client, &ledger, lines).await?;
@@ -184,7 +187,8 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
 
     let ends = west.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
     let [in_east, in_west] = readers;
-    let read = in_west.read(ends.iter().map(|end| end.offset).sum()).await?;
+    let read =
+        in_west.read(ends.iter().map(|end| skips::count(&end.skips, 0..end.offset)).sum()).await?;
     announce(&format!("{} records read in west and compared", read.len()));
     west.nodes.stop().await;
     Ok(Summary {

@@ -251,6 +251,7 @@ fn kind_word(kind: Kind) -> &'static str {
         Kind::NoOp => "no-op",
         Kind::Membership => "membership",
         Kind::Control => "control",
+        Kind::Skip => "skip",
         Kind::LogStart => "log-start",
         Kind::Copied => "copied",
         Kind::ClockCorrected => "clock-corrected",

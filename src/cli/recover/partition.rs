@@ -13,7 +13,7 @@ use crate::output::{Format, Output, Table, or_dash, time};
 use crate::topic::node_list;
 
 /// The plan for a partition that continues with an empty log.
-pub(super) const NO_COPY: &str = "no copy is left; continues without its records, at offset 0";
+pub(super) const NO_COPY: &str = "no copy is left; continues without its records";
 
 pub(super) async fn run(
     args: &Args,
@@ -85,8 +85,8 @@ fn print_plan(
     let chosen = plan.copies.iter().find(|copy| copy.node == *node);
     let end = chosen.map_or(0, |copy| copy.log_end_offset);
     output.line(&format!(
-        "{name}/{partition} continues from the copy on node {node}, at offset {end}; then it gets \
-         replicas on nodes {}",
+        "{name}/{partition} continues from the copy on node {node}, which ends at offset {end}; \
+         it skips the offsets that lost records may have had, and gets replicas on nodes {}",
         node_list(&plan.replicas)
     ))
 }

@@ -5,6 +5,7 @@ use quipu_client::{Client, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
 use quipu_protocol::proto::v1::Partition;
+use quipu_protocol::skips;
 use quipu_protocol::types::{Unit, now_ms};
 
 use crate::connection::with_topic_hint;
@@ -135,5 +136,5 @@ pub(super) async fn of_retention(
 /// Returns the number of records before an offset that readers can still see.
 fn records_before(partition: &Partition, offset: u64) -> u64 {
     let end = partition.high_watermark.unwrap_or(0).min(offset);
-    end.saturating_sub(partition.log_start_offset.unwrap_or(0))
+    skips::count(&partition.skips, partition.log_start_offset.unwrap_or(0)..end)
 }

@@ -87,8 +87,6 @@ struct Position {
     next_offset: u64,
     high_watermark: u64,
     log_start_offset: u64,
-    /// See [`PartitionStart::leader_epoch`].
-    leader_epoch: u64,
 }
 
 /// A reader of one topic. It connects at the first call.
@@ -228,12 +226,12 @@ impl Consumer {
                 let partition = gap.assignment_id as u32;
                 let position = self.position_mut(partition);
                 position.next_offset = gap.to_offset;
-                position.leader_epoch = 0;
                 self.events.push_back(Event::Gap(Gap {
                     topic: self.topic.clone(),
                     partition,
                     from_offset: gap.from_offset,
                     to_offset: gap.to_offset,
+                    is_skip: gap.is_skip,
                 }));
                 Ok(())
             }
@@ -270,7 +268,6 @@ impl Consumer {
             next_offset: assignment.next_offset,
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
-            leader_epoch: assignment.leader_epoch,
         };
         self.positions.extend(assignments.iter().map(|a| (a.partition, position(a))));
         if let Some(first) = assignments.into_iter().next() {
@@ -293,7 +290,6 @@ impl Consumer {
         let position = self.position_mut(partition);
         position.next_offset = data.next_offset.max(from);
         position.high_watermark = data.high_watermark;
-        position.leader_epoch = data.leader_epoch;
         self.message_bytes = data.credit_used_bytes;
         Ok(())
     }
@@ -305,16 +301,16 @@ impl Consumer {
     /// Returns the first request of a subscription: the configured start offsets, or the current
     /// offsets after a reconnect.
     fn assign(&self) -> ConsumeAssign {
-        let at = |partition, start, leader_epoch| PartitionStart {
+        let at = |partition, start| PartitionStart {
             partition,
             start: Some(api::OffsetSpec::from(start)),
             end: None,
-            leader_epoch,
         };
-        let resumed = self.positions.iter().map(|(partition, p)| {
-            at(*partition, OffsetSpec::Offset(p.next_offset), p.leader_epoch)
-        });
-        let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s, 0));
+        let resumed = self
+            .positions
+            .iter()
+            .map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
+        let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s));
         let partitions =
             if self.positions.is_empty() { configured.collect() } else { resumed.collect() };
         ConsumeAssign {

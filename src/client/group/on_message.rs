@@ -124,11 +124,11 @@ impl Member {
     }
 
     fn on_gap(&mut self, gap: ConsumeGap) {
-        let ConsumeGap { assignment_id: assignment, from_offset, to_offset } = gap;
+        let ConsumeGap { assignment_id: assignment, from_offset, to_offset, is_skip } = gap;
         let Some(FetchSource { key, topic, partition, .. }) = self.source(assignment) else {
             return;
         };
-        let gap = Gap { topic, partition, from_offset, to_offset };
+        let gap = Gap { topic, partition, from_offset, to_offset, is_skip };
         let events = VecDeque::from([Event::Gap(gap)]);
         self.on_chunk(FetchedRecords { key, events, next_offset: to_offset, cost_bytes: 0 });
     }

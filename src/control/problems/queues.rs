@@ -8,6 +8,7 @@ use quipu_api::group::admin::{dead_end_of, ends_in_origin};
 use quipu_engine::cluster::State;
 use quipu_engine::group::Group;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
+use quipu_protocol::skips;
 use quipu_protocol::types::text::count;
 
 /// The offsets of a queue in its partitions.
@@ -103,7 +104,7 @@ fn largest<'a>(queues: &'a [Queue], full: &GroupOffset) -> (&'a str, Unfinished,
 
 fn unfinished(offset: &GroupOffset) -> [(Unfinished, u64); 5] {
     let next = offset.next_offset.max(offset.log_start_offset);
-    let new = offset.high_watermark.saturating_sub(next);
+    let new = skips::count(&offset.skips, next..offset.high_watermark);
     let blocked = offset.lag.saturating_sub(new + offset.leased() + offset.retrying());
     [
         (Unfinished::Dead, offset.dead_letters()),

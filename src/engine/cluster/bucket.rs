@@ -15,6 +15,7 @@ use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
 use crate::group::subscription::reads;
 use crate::group::{GROUPS_MAX, Group};
+use crate::partition::DueSkips;
 use crate::partition::archive::Cut;
 
 /// The version of a restored partition's role while it copies its source. The next version opens
@@ -171,6 +172,9 @@ pub struct TopicRestore {
     /// The start of [`Topic::downtime`](super::command::Topic::downtime).
     #[prost(int64, optional, tag = "4")]
     pub downtime_start_ms: Option<i64>,
+    /// The skips that become due in each partition. Empty for a topic with a new name.
+    #[prost(message, repeated, tag = "5")]
+    pub skips: Vec<DueSkips>,
 }
 
 /// Changes the bucket, if it is still in the expected state. Deletes the hidden topics if their
@@ -251,7 +255,7 @@ impl Bucket {
 
 impl TopicRestore {
     /// Lowers the offset of each partition to the end of its restored log.
-    pub fn limit(&self, offsets: &mut [u64]) {
+    fn limit(&self, offsets: &mut [u64]) {
         for (partition, offset) in (0..).zip(offsets) {
             *offset = self.ends.get(&partition).map_or(0, |end| *end.min(offset));
         }
@@ -433,6 +437,10 @@ impl State {
         topic.name.clone_from(&hidden.target.name);
         topic.restore = None;
         topic.role.version = RESTORING_ROLE + 1;
+        for (partition, due) in topic.partitions.iter_mut().zip(&hidden.skips) {
+            partition.skips = Some(*due);
+            self.skips_max = self.skips_max.max(due.count);
+        }
         // The first format of a restore knows neither the downtime nor the ends of the logs.
         if let Some(from_ms) = hidden.downtime_start_ms {
             topic.downtime =

@@ -331,8 +331,8 @@ pub struct RecoverPartition {
     /// See [`Recovery::log_end_offset`].
     #[prost(uint64, tag = "6")]
     pub log_end_offset: u64,
-    /// Lowers the offsets in the metadata to `log_end_offset`. False only in old logs, whose replay
-    /// must give the results of their time.
+    /// Lowers the offsets in the metadata to `log_end_offset`. True only in logs from before
+    /// `skips`, whose replay must give the results of their time.
     #[prost(bool, tag = "7")]
     pub limits_offsets: bool,
     /// See [`Recovery::is_empty`].
@@ -342,6 +342,9 @@ pub struct RecoverPartition {
     /// logs.
     #[prost(bool, tag = "9")]
     pub restarts_members: bool,
+    /// The number of skips that become due, unless a link copies the lost records again.
+    #[prost(uint64, tag = "10")]
+    pub skips: u64,
 }
 
 /// Allocates producer ids to a node.
@@ -438,13 +441,16 @@ pub struct OpenMirrors {
     /// True to continue without the origin.
     #[prost(bool, tag = "3")]
     pub is_forced: bool,
-    /// In a forced move, the high watermarks of the copies. No group starts after these offsets.
+    /// Only in logs from before `skips`: no group starts after these offsets.
     #[prost(message, repeated, tag = "4")]
     pub latest_starts: Vec<TopicStartOffsets>,
     /// True to restart the idle time of groups that come back, and to adopt all their changes.
     /// False only in older logs, whose replay must give the same state as before.
     #[prost(bool, tag = "5")]
     pub updates_returned_groups: bool,
+    /// In a forced move, the number of skips that become due in each partition.
+    #[prost(uint64, tag = "6")]
+    pub skips: u64,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.
@@ -455,10 +461,12 @@ pub struct ChangeRoles {
     /// The other cluster, with its current addresses.
     #[prost(message, optional, tag = "2")]
     pub cluster: Option<RemoteCluster>,
-    /// The high watermarks of the topics that an operator reopens. No group starts after these
-    /// offsets, and the idle time of the groups begins again. Empty in older logs.
+    /// Only in logs from before `skips`: the reopened topics, with the latest starts of groups.
     #[prost(message, repeated, tag = "3")]
     pub reopened: Vec<TopicStartOffsets>,
+    /// If an operator reopens the topics, the number of skips that become due in each partition.
+    #[prost(uint64, tag = "4")]
+    pub skips: u64,
 }
 
 /// An event for the role of a topic.
@@ -677,6 +685,9 @@ pub struct Checkpoint {
     /// Missing if there is no exchange.
     #[prost(message, optional, tag = "20")]
     pub topology: Option<Topology>,
+    /// See [`State::skips_max`](super::State::skips_max).
+    #[prost(uint64, tag = "21")]
+    pub skips_max: u64,
 }
 
 /// Incarnations of nodes and replicas.

@@ -268,6 +268,13 @@ impl State {
         self.move_groups(&moved);
         let opened: Vec<_> = opened.iter().filter_map(|id| self.topics.get(id)).collect();
         self.groups.reopen(&opened);
+        if change.skips > 0 {
+            for reopened in &change.changes {
+                self.add_skips(reopened.topic, None, change.skips);
+                let topic = self.topics.get(&reopened.topic).expect("the topic was just found");
+                self.groups.restart_idle_time(topic, time_ms);
+            }
+        }
         for latest in &change.reopened {
             self.limit_offsets(latest);
             if let Some(topic) = self.topics.get(&latest.topic) {
@@ -509,8 +516,14 @@ impl State {
         open: &OpenMirrors,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        let OpenMirrors { link, hand_over, is_forced, latest_starts, updates_returned_groups } =
-            open;
+        let OpenMirrors {
+            link,
+            hand_over,
+            is_forced,
+            latest_starts,
+            updates_returned_groups,
+            skips,
+        } = open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
@@ -549,6 +562,7 @@ impl State {
         }
         if *is_forced {
             for id in &ids {
+                self.add_skips(*id, None, *skips);
                 self.on_lost_records(*id);
             }
         }
@@ -573,9 +587,8 @@ impl State {
 
     /// Lowers the offsets in the metadata that lie after the end of a copy.
     ///
-    /// DURABILITY: the metadata can be newer than the copy. After a forced move or a recovery, new
-    /// records get the offsets of the lost records. A group with a later start would skip the new
-    /// records, and a keyed queue would wait for the lost records.
+    /// DURABILITY: only commands that predate skips do this. Their partitions have reused offsets,
+    /// so a replay without the limit would make groups miss records.
     pub(super) fn limit_offsets(&mut self, latest: &TopicStartOffsets) {
         self.groups.limit_starts(latest);
         let Some(topic) = self.topics.get_mut(&latest.topic) else { return };

@@ -22,8 +22,10 @@ use super::exchanges::Exchanges;
 use super::timeline::Timeline;
 use super::topics::Topics;
 use super::users::Users;
+use crate::cluster::command::topic_of;
 use crate::group::subscription::is_abandoned;
 use crate::group::{DeleteGroup, Group, Groups, TopicStartOffsets};
+use crate::partition::DueSkips;
 
 /// Incarnation of the first nodes of a cluster.
 pub const INITIAL_INCARNATION: u64 = 1;
@@ -71,6 +73,7 @@ pub struct State {
     rebalance: Option<Rebalance>,
     pub(super) users: Users,
     pub(super) bucket: Option<Arc<Bucket>>,
+    pub(super) skips_max: u64,
 }
 
 /// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
@@ -98,6 +101,7 @@ impl State {
             rebalance: None,
             users: Users::default(),
             bucket: None,
+            skips_max: 0,
         }
     }
 
@@ -720,9 +724,13 @@ impl State {
         let partition = self.partition_mut(recover.id, recover.partition)?;
         partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset, is_empty });
         partition.assign(vec![replica], if target.len() > 1 { target } else { Vec::new() });
-        self.on_lost_records(recover.id);
+
         // A link copies the lost records again, with their former offsets.
         let is_copied = self.topic(recover.id).is_some_and(|topic| topic.origin().is_some());
+        if !is_copied {
+            self.add_skips(recover.id, Some(recover.partition), recover.skips);
+        }
+        self.on_lost_records(recover.id);
         if recover.limits_offsets && !is_copied {
             // The other partitions get no limit.
             let mut offsets = vec![u64::MAX; recover.partition as usize];
@@ -735,9 +743,37 @@ impl State {
         Ok(replica)
     }
 
-    /// Updates the groups of a topic that continues from a copy, which may lack the last records.
+    /// Makes `count` further skips due in one partition of a topic, or in all.
+    pub(super) fn add_skips(&mut self, topic: Id, only: Option<u32>, count: u64) {
+        let Some(topic) = self.topics.get_mut(&topic) else { return };
+        for (number, partition) in (0..).zip(&mut topic.partitions) {
+            if count > 0 && only.is_none_or(|only| only == number) {
+                let due = partition.skips.get_or_insert_default();
+                due.count += count;
+                self.skips_max = self.skips_max.max(due.count);
+            }
+        }
+    }
+
+    /// Returns the most skips that were ever due in one partition, even of a deleted topic.
+    pub fn skips_max(&self) -> u64 {
+        self.skips_max
+    }
+
+    /// Returns the skips that a partition must have made before it accepts a record.
+    pub fn due_skips(&self, log: LogId) -> Option<DueSkips> {
+        let (topic, partition) = topic_of(log)?;
+        let topic = self
+            .topic(topic)
+            .filter(|topic| topic.remote_owner().is_none() && topic.restore.is_none())?;
+        topic.partitions.get(partition as usize)?.skips
+    }
+
+    /// Replays a loss from a log that predates skips, after which offsets were reused.
     pub(super) fn on_lost_records(&mut self, topic: Id) {
-        if let Some(topic) = self.topics.get(&topic) {
+        if let Some(topic) = self.topics.get(&topic)
+            && !topic.has_skips()
+        {
             self.groups.on_lost_records(&topic.name);
         }
     }
@@ -763,6 +799,7 @@ impl State {
             users: self.users.values().cloned().collect(),
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
+            skips_max: self.skips_max,
             topology: self.exchanges.topology().unless_empty(),
         };
         checkpoint.encode_to_vec().into()
@@ -805,6 +842,7 @@ impl State {
             users: Users::new(users.collect()),
             lost_incarnations: checkpoint.lost_incarnations,
             bucket: checkpoint.bucket.map(Arc::new),
+            skips_max: checkpoint.skips_max,
         })
     }
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::timeline::{ClockJump, Timeline};
 use prost::Message;
 use quipu_protocol::types::{Id, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
 use super::bucket::TopicRestore;
 use super::role::{OriginTopic, RemoteTopic, RoleState, TopicRole};
+use super::timeline::{ClockJump, Timeline};
+use crate::partition::DueSkips;
 
 /// Configuration of a topic. Missing values have defaults.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -63,6 +64,9 @@ pub struct Partition {
     /// Number of changes of the replicas and their target.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
+    /// Present if the partition may have lost records.
+    #[prost(message, optional, tag = "6")]
+    pub skips: Option<DueSkips>,
 }
 
 /// Recovery of a partition from the copy of its log on one node, without its former replicas.
@@ -231,6 +235,11 @@ impl Topic {
         self.role.state.is_none()
     }
 
+    /// Returns true if a partition of the topic has had to skip offsets.
+    pub fn has_skips(&self) -> bool {
+        self.partitions.iter().any(|partition| partition.skips.is_some())
+    }
+
     /// Returns true if the cluster deletes the topic as soon as no group reads it.
     pub fn is_retired(&self) -> bool {
         self.settings.get(RETIRED).is_some_and(|value| value == "true")
@@ -244,8 +253,8 @@ impl Topic {
         }
     }
 
-    /// Returns the offset from which new records have replaced lost ones, if the partition was
-    /// recovered after `leader_epoch`.
+    /// Returns the offset from which records may be lost, if the partition was recovered after
+    /// `leader_epoch`.
     pub fn recovered_end(&self, partition: u32, leader_epoch: u64) -> Option<u64> {
         if self.origin().is_some() {
             // A link copies the lost records again, with their former offsets.

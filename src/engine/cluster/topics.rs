@@ -35,7 +35,7 @@ pub(super) struct Topics {
 struct Totals {
     partitions: usize,
     replicas: Counts,
-    /// The topics that have or had a role in a link.
+    /// The topics that have or had a role in a link, or skips.
     linked: RedBlackTreeSetSync<Id>,
 }
 
@@ -71,7 +71,7 @@ impl Totals {
     fn add(&mut self, topic: &Topic) {
         self.partitions += topic.partitions.len();
         topic.partitions.iter().for_each(|partition| self.replicas.add(&desired_nodes(partition)));
-        if topic.role.version > 0 {
+        if topic.role.version > 0 || topic.has_skips() {
             self.linked.insert_mut(topic.id);
         }
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut as _, Bytes};
 use prost::Message;
+use quipu_protocol::proto::v1::OffsetRange;
 use quipu_protocol::types::Id;
 
 use super::archive::Archive;
@@ -48,6 +49,10 @@ struct Checkpoint {
     transactional_ids: Vec<TransactionalId>,
     #[prost(message, optional, tag = "13")]
     archive: Option<Archive>,
+    #[prost(message, repeated, tag = "14")]
+    skips: Vec<OffsetRange>,
+    #[prost(uint64, tag = "15")]
+    skip_count: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -79,6 +84,8 @@ impl From<&State> for Checkpoint {
             message_ids: state.producers.messages().encode(),
             transactional_ids: state.coordinator.entries(),
             archive: state.archive(),
+            skips: state.skips.clone(),
+            skip_count: state.skip_count,
         }
     }
 }
@@ -118,6 +125,8 @@ impl TryFrom<Checkpoint> for State {
             compaction: checkpoint.compaction.unwrap_or_default(),
             coordinator: Coordinator::from_entries(checkpoint.transactional_ids),
             archive: checkpoint.archive.map(Box::new),
+            skips: checkpoint.skips,
+            skip_count: checkpoint.skip_count,
         })
     }
 }

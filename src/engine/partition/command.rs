@@ -263,6 +263,8 @@ pub enum Reply {
     TransactionChanged,
     /// The coordinator of a transaction has executed a command.
     Coordinated(Box<Coordinated>),
+    /// The partition has made the skips that were due.
+    Skipped,
     /// The partition has a new role.
     RoleSet {
         /// The version of the role.

@@ -7,7 +7,7 @@ use crate::raft::ReplicaStatus;
 use crate::storage::{self, Access, Entry, Kind, LogReader};
 
 /// Result of a fetch.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fetched {
     /// Record batches, in order. The first may start below the requested offset.
     pub batches: Vec<Entry>,
@@ -17,6 +17,8 @@ pub struct Fetched {
     pub high_watermark: u64,
     /// First readable offset.
     pub log_start: u64,
+    /// True if the requested offset is in a skip, which ends at `next_offset`.
+    pub is_skip: bool,
 }
 
 /// Reason why a fetch failed.
@@ -134,8 +136,13 @@ impl CommittedLog<'_> {
         if offset < self.local_start() {
             return Err(FetchError::Archived(offset));
         }
-        let mut fetched =
-            Fetched { batches: Vec::new(), next_offset: offset, high_watermark, log_start };
+        let mut fetched = Fetched {
+            batches: Vec::new(),
+            next_offset: offset,
+            high_watermark,
+            log_start,
+            is_skip: false,
+        };
         // If its disk is full, a leader knows of committed entries that it has not written yet.
         let mut last_index = committed_index.min(reader.last_index());
         let log_end = reader.log_end_offset().max(compacted_end);

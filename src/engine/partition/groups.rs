@@ -20,6 +20,8 @@ use std::ops::Range;
 
 use prost::Message;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord};
+use quipu_protocol::proto::v1::OffsetRange;
+use quipu_protocol::skips;
 use quipu_protocol::types::Id;
 
 use super::command::{
@@ -118,12 +120,18 @@ impl Position {
     /// such records. `start` is the offset of a group that has none yet. Dead letters and records
     /// before their delivery time do not count, and neither do the first `without_match` new
     /// records.
-    pub fn lag(&self, start: u64, without_match: u64, log: Range<u64>) -> (u64, u64) {
+    pub fn lag(
+        &self,
+        start: u64,
+        without_match: u64,
+        log: Range<u64>,
+        skips: &[OffsetRange],
+    ) -> (u64, u64) {
         let offset = self.offset.unwrap_or(start);
         let stream =
             QueueCounts { cursor: offset, first_pending: offset, ..QueueCounts::default() };
         let counts = self.queue.unwrap_or(stream).after(without_match);
-        (counts.first_pending.max(log.start), counts.lag(log.end, log.start))
+        (skips::pass(skips, counts.first_pending.max(log.start)), counts.lag(log, skips))
     }
 }
 
@@ -176,6 +184,7 @@ pub(super) struct ApplyContext<'a> {
     /// Log time of the entry.
     pub(super) now_ms: i64,
     pub(super) leader_epoch: u64,
+    pub(super) skips: &'a [OffsetRange],
     /// The groups of the origin, if the partition is a mirror.
     pub(super) origin: Option<&'a Groups>,
 }
@@ -653,15 +662,17 @@ impl Groups {
         let group = self.find(&id, context)?.unwrap_or_default();
         let start = start.min(context.log_end);
         let cursor = group.position.as_ref().map_or(start, |position| position.offset);
-        let new = cursor.max(context.log_start)..context.readable_end;
+        let new = context.pass_skip(cursor.max(context.log_start))..context.readable_end;
+        let next_skip = skips::next(context.skips, new.start).map_or(u64::MAX, |skip| skip.start);
         if self.queues.get(&id).is_none() {
             self.queues.insert(id, Queue::new(context.now_ms));
         }
         let leased = self.queues.change(&id, |queue, limit| {
-            take(queue, new.clone(), QueueContext { limit, log_time_ms: context.now_ms })
+            take(queue, new.clone(), QueueContext { limit, log_time_ms: context.now_ms, next_skip })
         });
         let mut leased = leased.expect("the queue exists");
-        leased.skipped += new.start - cursor;
+        leased.cursor = context.pass_skip(leased.cursor);
+        leased.skipped += skips::count(context.skips, cursor..new.start);
         leased.expired =
             upcoming.map_or(0, |upcoming| upcoming.expired_in(new.start..leased.cursor));
         let generation = group.generation.max(generation);
@@ -683,7 +694,7 @@ impl Groups {
         let cursor = group.map_or(0, |position| position.offset);
         let settled = self.queues.change(&settle.group, |queue, limit| {
             queue.advance(context.leader_time(settle.leader_ms, 0));
-            let context = QueueContext { limit, log_time_ms: context.now_ms };
+            let context = QueueContext { limit, log_time_ms: context.now_ms, next_skip: u64::MAX };
             queue.settle(settle, settlement, cursor, context)
         });
         settled.map(Reply::Settled).ok_or(Rejection::UnknownGroup)
@@ -741,6 +752,10 @@ impl Groups {
 }
 
 impl ApplyContext<'_> {
+    fn pass_skip(&self, offset: u64) -> u64 {
+        skips::pass(self.skips, offset)
+    }
+
     fn leader_time(&self, monotonic_ms: u64, wall_ms: i64) -> LeaderTime {
         LeaderTime { epoch: self.leader_epoch, monotonic_ms, wall_ms }
     }

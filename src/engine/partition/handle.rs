@@ -13,6 +13,7 @@ use std::time::Duration;
 use quipu_protocol::proto::internal::{
     ListOpenRequest, OpenRecord, TransactionRef, TransactionalId,
 };
+use quipu_protocol::proto::v1::OffsetRange;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use uuid::Uuid;
@@ -29,6 +30,7 @@ use super::replica::{Acks, Replica, Request, Response};
 use super::state::State;
 use super::transaction::OpenTransaction;
 use super::transaction::outcomes::Outcomes;
+use crate::partition::DueSkips;
 use crate::raft::{
     Durability, ReplicaHandle, ReplicaStatus, Reply, Role, Shard, ShardPool, SubmitError,
 };
@@ -322,6 +324,29 @@ impl Handle {
             Response::LogStart(offset) => Ok(offset),
             other => Err(error_of(&other)),
         }
+    }
+
+    /// Makes the skips that are missing. Repeating the call has no effect.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn skip(&self, due: DueSkips) -> Result<(), RequestError> {
+        let permit = self.budget.appends.take(1).await;
+        match self.request(Request::Skip(due), permit).await? {
+            Response::Applied(_) => Ok(()),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Returns the skipped offsets. Answers at once if there are none.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn skips(&self) -> Result<Vec<OffsetRange>, RequestError> {
+        if self.status().skipped.end == 0 {
+            return Ok(Vec::new());
+        }
+        self.read(|state| state.skips().to_vec()).await
     }
 
     /// As [`Self::delete_records`], but deletes nothing if a group of the partition needs one of

@@ -52,6 +52,7 @@ mod mirror;
 mod producers;
 mod queue;
 mod replica;
+mod skip;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -84,10 +85,10 @@ pub use self::mirror::{
     CopyError, CopyStart, Mirror, OriginPosition, command_in, decode_entry, encode_header,
 };
 pub use self::producers::{
-    AppendResult, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX, ProducerBatchId, Producers,
-    RECENT_BATCHES_MAX, RETRY_WINDOW_MS, SequenceCheck,
+    AppendResult, CONTINUES, MAY_REPEAT_CHANGED, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX,
+    ProducerBatchId, ProducerSummary, Producers, RECENT_BATCHES_MAX, RETRY_WINDOW_MS,
+    SequenceCheck,
 };
-pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED, ProducerSummary};
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
     AddRecords, Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return,
@@ -98,6 +99,7 @@ pub use self::queue::{
     EXPIRED, FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts, TOO_LONG,
 };
 pub use self::replica::{Acks, Replica, Request, Response};
+pub use self::skip::DueSkips;
 pub use self::state::{Applied, Effect, State, StoredBatch};
 pub use self::transaction::coordinator::{
     Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,

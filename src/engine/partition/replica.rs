@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
+use quipu_protocol::skips;
 use quipu_protocol::types::{Level, ReplicaId};
 
 use super::archive::Archive;
@@ -20,9 +21,10 @@ use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement, Upc
 use super::state::{Applied, Effect, State};
 use super::transaction::EndTransaction;
 use super::transaction::coordinator::{Ask, Coordinate, Step};
+use crate::partition::DueSkips;
 use crate::raft::{
     Archived, Clock, Durability, Fault, Group, NotProposed, Pending, Read, Reads, RequestId,
-    Responses, Role, StateMachine, Waiter, proposal,
+    Responses, Role, Skipped, StateMachine, Waiter, proposal,
 };
 use crate::storage::{Entry, Kind};
 
@@ -71,6 +73,8 @@ pub enum Request {
         /// elsewhere.
         ignored: Vec<GroupId>,
     },
+    /// Make the skips that are missing.
+    Skip(DueSkips),
     /// Return the high watermark, confirmed by a quorum.
     ReadIndex,
     /// Return the time after which a call of a worker must ask again, or 0 if the queue has a
@@ -107,6 +111,7 @@ impl Request {
             }
             Self::DeleteRecords(_)
             | Self::DeleteConsumed { .. }
+            | Self::Skip(_)
             | Self::ReadIndex
             | Self::QueueWait(_)
             | Self::OriginPosition => Level::FIRST,
@@ -119,6 +124,7 @@ impl Request {
             Self::Append { .. }
             | Self::BeginAndAppend { .. }
             | Self::DeleteRecords(_)
+            | Self::Skip(_)
             | Self::DeleteConsumed { .. } => true,
             Self::Command(command) => matches!(command, Command::InitProducer(_)),
             _ => false,
@@ -345,6 +351,33 @@ impl Replica {
             }
             Err(rejected) => Some(rejected),
         }
+    }
+
+    fn skip(
+        &mut self,
+        request_id: RequestId,
+        due: DueSkips,
+        group: &mut Group,
+        now: Clock,
+    ) -> Option<Response> {
+        let Some(leader_state) = leading(&mut self.leader_state, group) else {
+            return Some(not_leader(group));
+        };
+        match leader_state.uncommitted.tip().skip_entry(due, group.last_tip().end_offset) {
+            Some(entry) => self.command(request_id, entry, group, now),
+            None => self.confirm(request_id, Response::Applied(Reply::Skipped), group),
+        }
+    }
+
+    /// Returns the start of a skip that the leader has not applied yet. Readers learn of skips from
+    /// the applied state, so they must wait there.
+    fn unapplied_skip(&self) -> Option<u64> {
+        let tip = self.leader_state.as_ref()?.uncommitted.tip();
+        if tip.skip_count == self.state.skip_count {
+            return None;
+        }
+        let applied_end = self.skipped().end;
+        Some(skips::next(tip.skips(), applied_end)?.start.max(applied_end))
     }
 
     /// Returns the response to a lease that would change nothing, uncommitted entries included. A
@@ -779,6 +812,7 @@ impl StateMachine for Replica {
                 let payload = Bytes::copy_from_slice(&offset.to_le_bytes());
                 self.command(request_id, proposal(Kind::LogStart, payload), group, now)
             }
+            Request::Skip(due) => self.skip(request_id, due, group, now),
             Request::ReadIndex => self.read_index(request_id, group),
             Request::QueueWait(call) => {
                 let tick_ms = self.tick(call.queue.group, group, now);
@@ -847,7 +881,14 @@ impl StateMachine for Replica {
         let unapplied =
             self.leader_state.as_ref().and_then(|leader| leader.uncommitted.first_in_transaction());
         let undecided = self.state.first_undecided();
-        Some(undecided.into_iter().chain(unapplied).fold(end, u64::min))
+        Some(
+            undecided.into_iter().chain(unapplied).chain(self.unapplied_skip()).fold(end, u64::min),
+        )
+    }
+
+    fn skipped(&self) -> Skipped {
+        let end = self.state.skips().last().map_or(0, |skip| skip.end);
+        Skipped { count: self.state.skip_count, end }
     }
 
     fn has_open_transactions(&self) -> bool {

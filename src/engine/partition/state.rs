@@ -1,6 +1,7 @@
 //! The state of a partition, and the effect of each entry on it.
 
 use prost::Message;
+use quipu_protocol::proto::v1::OffsetRange;
 
 use super::archive::Archive;
 use super::command::{Command, Compact, Reply, ResetOffsets, decode_log_start};
@@ -29,6 +30,9 @@ pub struct State {
     pub(super) compaction: Compact,
     pub(super) coordinator: Coordinator,
     pub(super) archive: Option<Box<Archive>>,
+    pub(super) skips: Vec<OffsetRange>,
+    /// The [`DueSkips::count`](super::DueSkips::count) of the last skip in this log.
+    pub(super) skip_count: u64,
 }
 
 /// The time by which producers expire.
@@ -153,6 +157,8 @@ impl State {
             compaction: Compact::default(),
             coordinator: Coordinator::default(),
             archive: None,
+            skips: Vec::new(),
+            skip_count: 0,
         }
     }
 
@@ -220,6 +226,7 @@ impl State {
             (Kind::Membership, _) => Effect::Membership,
             (Kind::Copied, _) => Effect::Copied(self.apply_copied_entry(header, payload)),
             (Kind::LogStart, _) => Effect::LogStart(self.advance_log_start(header, payload)),
+            (Kind::Skip, _) => Effect::Control(self.apply_skip(header, payload)),
             (Kind::Records, update) => Effect::Records(stored_batch(header, &update)),
             (Kind::Control, ProducerUpdate::Init(result)) => Effect::Control(result),
             (Kind::Control, _) => Effect::Control(self.apply_command(header, decoded)),
@@ -236,6 +243,7 @@ impl State {
         if let Command::SetRole(set) = command {
             return self.set_role(set);
         }
+        let skips = self.skips().to_vec();
         // The groups of the origin are read while those of the copy change.
         let mirror = self.mirror.take();
         let log_end = header.base_offset;
@@ -249,6 +257,7 @@ impl State {
             readable_end: undecided.map_or(log_end, |first| first.min(log_end)),
             now_ms: self.time.now_ms,
             leader_epoch: header.term,
+            skips: &skips,
             origin: mirror.as_ref().map(|mirror| mirror.state.groups()),
         };
         let reply = self.apply_in(&command, context);

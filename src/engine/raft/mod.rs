@@ -70,5 +70,5 @@ pub use self::recovery::{
 };
 pub use self::repair::{CorruptReplica, Repair, RepairAction, RepairRead, read_for_repair};
 pub use self::shard::Shard;
-pub use self::state_machine::{Archived, Clock, RequestId, Responses, StateMachine};
+pub use self::state_machine::{Archived, Clock, RequestId, Responses, Skipped, StateMachine};
 pub use self::waiting::{Pending, Read, Reads, Waiter};

@@ -13,6 +13,7 @@ use super::membership::Membership;
 use super::message::{PeerMessage, Priority};
 use super::repair::{Repair, RepairRead};
 use super::state_machine::{Archived, RequestId, Responses, StateMachine};
+use crate::raft::Skipped;
 use crate::storage::{Entry, Kind, RecordKind};
 
 /// Payload bytes at which a frame is complete.
@@ -190,6 +191,7 @@ pub struct ReplicaStatus {
     /// True if transactions are open.
     pub has_open_transactions: bool,
     pub archived: Option<Archived>,
+    pub skipped: Skipped,
 }
 
 impl ReplicaStatus {
@@ -207,6 +209,7 @@ impl ReplicaStatus {
             log_start: 0,
             has_open_transactions: false,
             archived: None,
+            skipped: Skipped::default(),
         }
     }
 }

@@ -494,6 +494,7 @@ impl<M: StateMachine> Shard<M> {
             log_start: slot.machine.log_start().unwrap_or(0),
             has_open_transactions: slot.machine.has_open_transactions(),
             archived: slot.machine.archived(),
+            skipped: slot.machine.skipped(),
         };
         if slot.published != Some(published) {
             slot.published = Some(published);

@@ -35,6 +35,15 @@ pub struct Archived {
     pub inherited_end: u64,
 }
 
+/// The skips of offsets that a log has made after losses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Skipped {
+    /// The number of skips, as the metadata counts them.
+    pub count: u64,
+    /// The offset after the last skip, or 0.
+    pub end: u64,
+}
+
 /// The state machine of a group, with its waiting requests: a partition or the cluster metadata.
 ///
 /// The state depends only on the log. Only [`StateMachine::advance`] and [`StateMachine::replay`]
@@ -114,6 +123,10 @@ pub trait StateMachine: Sized {
     /// Returns the part of the log that is in a bucket.
     fn archived(&self) -> Option<Archived> {
         None
+    }
+
+    fn skipped(&self) -> Skipped {
+        Skipped::default()
     }
 
     /// Returns true if transactions are open.

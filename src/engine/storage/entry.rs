@@ -58,6 +58,8 @@ pub enum Kind {
     /// The leader's clock was corrected, so append times may decrease at this entry. It is the
     /// first entry of its segment.
     ClockCorrected = 7,
+    /// The log may have lost records, and continues at the base offset of this entry.
+    Skip = 8,
 }
 
 impl Kind {
@@ -70,6 +72,7 @@ impl Kind {
             5 => Self::LogStart,
             6 => Self::Copied,
             7 => Self::ClockCorrected,
+            8 => Self::Skip,
             _ => return None,
         })
     }
@@ -78,7 +81,7 @@ impl Kind {
 /// Header of an entry.
 ///
 /// * `base_offset` is the end offset of the entry before. Only an entry of kind [`Kind::Copied`]
-///   and a [`COMPACTED`] one may skip offsets.
+///   or [`Kind::Skip`], and a [`COMPACTED`] one, may skip offsets.
 /// * `append_time_ms` decreases only at an entry of kind [`Kind::ClockCorrected`].
 /// * `chain_checksum` and `synced_index` are set by [`super::Log::append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -140,6 +143,7 @@ impl EntryHeader {
             | Kind::NoOp
             | Kind::Membership
             | Kind::Control
+            | Kind::Skip
             | Kind::LogStart
             | Kind::Copied
             | Kind::ClockCorrected => Level::FIRST,
@@ -472,7 +476,7 @@ mod tests {
     fn what_a_newer_version_writes_is_not_taken_for_damage() {
         let cases = [
             (36, 32 << 20 | 1, "payload length"),
-            (44, 9, "kind"),
+            (44, 99, "kind"),
             (45, 3, "format"),
             (45, 0x10, "format"),
             (46, 0x20, "flags"),

@@ -74,7 +74,8 @@ impl Tip {
         check(next.term >= self.term, "term", self.term, next.term)?;
         let offset = self.end_offset;
         let next_offset = next.base_offset;
-        let may_skip = (next.kind == Kind::Copied || next.is_compacted()) && next_offset > offset;
+        let may_skip = (matches!(next.kind, Kind::Copied | Kind::Skip) || next.is_compacted())
+            && next_offset > offset;
         check(next_offset == offset || may_skip, "base offset", offset, next_offset)?;
         let expected = time.cast_unsigned();
         let found = next_time.cast_unsigned();

@@ -118,9 +118,7 @@ async fn offsets_of_topic(
     for (shown, found) in known.into_iter().zip(found) {
         match found {
             Ok(found) => {
-                let unread = found.high_watermark.saturating_sub(
-                    (found.offset + found.without_match).max(found.log_start_offset),
-                );
+                let unread = lag::unread(&found);
                 shown.start_offset = found.first_unfinished as i64;
                 shown.lag = (unread + lag::unfinished(&found) - found.dead_letters) as i64;
             }

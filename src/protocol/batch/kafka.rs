@@ -366,7 +366,7 @@ pub fn put_empty(offsets: Range<u64>, to: &mut BytesMut) {
 /// for them again and again. It is the end of a transaction, which clients do not show.
 pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     let begin = to.len();
-    let last_delta = u32::try_from(offsets.end - offsets.start - 1).unwrap_or(i32::MAX as u32);
+    let last_delta = i32::try_from(offsets.end - offsets.start - 1).unwrap_or(i32::MAX);
     to.put_u64(offsets.start);
     to.put_u32(0);
     // No leader epoch.
@@ -374,7 +374,7 @@ pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     to.put_u8(FORMAT);
     to.put_u32(0);
     to.put_u16(CONTROL | TRANSACTIONAL);
-    to.put_u32(last_delta);
+    to.put_i32(last_delta);
     to.put_i64(0);
     to.put_i64(0);
     // Another producer than that of any record.

@@ -51,7 +51,12 @@ impl std::fmt::Debug for v1::OriginAccess {
 /// The protocol between nodes.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod internal {
-    include!(concat!(env!("OUT_DIR"), "/quipu.internal.v1.rs"));
+    pub use self::v1::*;
+
+    // The generated paths to the public API assume this nesting.
+    mod v1 {
+        include!(concat!(env!("OUT_DIR"), "/quipu.internal.v1.rs"));
+    }
 }
 
 impl internal::QueueTotals {

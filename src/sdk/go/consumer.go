@@ -495,7 +495,7 @@ func (m *member) handle(response *pb.ConsumeResponse, records []Record) {
 		if p := m.assigned[content.Gap.AssignmentId]; p != nil {
 			gap := &Gap{
 				p.assignment.Topic, int(p.assignment.Partition),
-				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset),
+				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset), content.Gap.IsSkip,
 			}
 			m.buffer = append(m.buffer, message{partition: p, nextOffset: content.Gap.ToOffset, gap: gap})
 		}

@@ -198,11 +198,14 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 		case *pb.ConsumeResponse_Gap:
 			gap := Gap{
 				r.assign.Topic, int(content.Gap.AssignmentId),
-				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset),
+				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset), content.Gap.IsSkip,
 			}
-			return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
+			if !gap.IsSkip {
+				return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
+			}
+			r.client.log.Warn("quipu: " + gap.String())
+			r.positions[uint32(gap.Partition)].Start = offsetSpec(content.Gap.ToOffset)
 		case *pb.ConsumeResponse_Data:
-			r.positions[content.Data.Partition].LeaderEpoch = content.Data.LeaderEpoch
 			for _, record := range recordsOf(content.Data) {
 				if ctx.Err() != nil {
 					return ctx.Err()
@@ -224,9 +227,8 @@ func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
 		// A topic that is created again has other records at the same offsets.
 		r.assign.TopicId = assignment.TopicId
 		position := &pb.PartitionStart{
-			Partition:   assignment.Partition,
-			Start:       offsetSpec(assignment.NextOffset),
-			LeaderEpoch: assignment.LeaderEpoch,
+			Partition: assignment.Partition,
+			Start:     offsetSpec(assignment.NextOffset),
 		}
 		if assignment.EndOffset != nil {
 			position.End = offsetSpec(*assignment.EndOffset)

@@ -78,16 +78,23 @@ type Position struct {
 	Offset    int64
 }
 
-// Gap describes records that were deleted before they were read.
+// Gap describes records that were deleted before they were read, or skipped offsets.
 type Gap struct {
 	Topic     string
 	Partition int
 	// From is the first missing offset, and To is the offset at which reading continues.
 	From, To int64
+	// IsSkip is true if the partition has skipped these offsets after a recovery, a forced move or
+	// a restore. Records that had some of them may be lost.
+	IsSkip bool
 }
 
 // String describes the gap for people.
 func (g Gap) String() string {
+	if g.IsSkip {
+		return fmt.Sprintf("%s/%d may have lost records, and continues at offset %d",
+			g.Topic, g.Partition, g.To)
+	}
 	return fmt.Sprintf("the records of %s/%d from offset %d to %d were deleted before they were read",
 		g.Topic, g.Partition, g.From, g.To-1)
 }

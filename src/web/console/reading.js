@@ -147,7 +147,9 @@ async function readPartition(current, { index, high_watermark }, signal) {
         current.notes.push(`An open transaction holds back records of partition ${index}.`)
       }
       if (line.gap && parameters.partition) {
-        current.notes.push(`The records before offset ${count(line.gap.to_offset)} are deleted.`)
+        current.notes.push(line.gap.is_skip
+          ? `After a possible loss, the partition continues at offset ${count(line.gap.to_offset)}.`
+          : `The records before offset ${count(line.gap.to_offset)} are deleted.`)
       }
     }
   }

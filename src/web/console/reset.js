@@ -3,7 +3,7 @@
 import { callPages } from './calls.js'
 import { ask, h, table } from './elements.js'
 import { page } from './page.js'
-import { count, localTime, some, sum } from './text.js'
+import { between, count, localTime, some, sum } from './text.js'
 
 const PREVIEWED_MAX = 8
 const TARGETS = [
@@ -67,9 +67,8 @@ export function reset(group, title, offsets) {
 }
 
 function describe(resets) {
-  const moves = resets.map(({ old_offset, new_offset }) => new_offset - old_offset)
-  const replayed = sum(moves, move => Math.max(0, -move))
-  const skipped = sum(moves, move => Math.max(0, move))
+  const replayed = sum(resets, reset => between(reset.new_offset, reset.old_offset, reset.skips))
+  const skipped = sum(resets, reset => between(reset.old_offset, reset.new_offset, reset.skips))
   const unfinished = sum(resets, ({ unfinished }) => Number(unfinished ?? 0))
   const changed = resets.filter(({ old_offset, new_offset }) => old_offset !== new_offset)
   const row = ({ topic, partition, old_offset, new_offset }) =>

@@ -3,7 +3,7 @@
 import { call } from './calls.js'
 import { ask, h, table } from './elements.js'
 import { page } from './page.js'
-import { some, sum } from './text.js'
+import { between, some, sum } from './text.js'
 
 // The units of an amount, in the order in which they are preferred.
 const TIME = {
@@ -177,7 +177,7 @@ async function lossesOf(topic, config) {
 async function countOlder(topic, ms) {
   const spec = { time_ms: Math.max(0, Date.now() - ms) }
   const { offsets } = await call('LogService/ListOffsets', { topic, spec })
-  return sum(offsets, ({ offset, log_start_offset }) => offset - log_start_offset)
+  return sum(offsets, found => between(found.log_start_offset, found.offset, found.skips))
 }
 
 export function settings(topic) {

@@ -8,6 +8,10 @@ export const rate = number =>
   number >= 10 ? count(number) : number >= 0.05 ? number.toFixed(1) : '0'
 export const sum = (items, of) => items.reduce((total, item) => total + of(item), 0)
 
+// Counts the offsets from `from` to `to`, without those that the partition has skipped.
+export const between = (from, to, skips = []) => Math.max(0, to - from)
+  - sum(skips, ({ start, end }) => Math.max(0, Math.min(end, to) - Math.max(start, from)))
+
 // Quotes a text for a shell.
 export const quote = text => `'${text.replaceAll("'", "'\\''")}'`
 

@@ -10,7 +10,7 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
-import { count, localTime, minute, quote, rate, some, sum } from './text.js'
+import { between, count, localTime, minute, quote, rate, some, sum } from './text.js'
 import { readersOf } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
@@ -224,7 +224,8 @@ function contentOf({ partitions }) {
   if (partitions.some(({ high_watermark }) => high_watermark === undefined)) {
     return 'an unknown number of records'
   }
-  const stored = ({ high_watermark = 0, log_start_offset = 0 }) => high_watermark - log_start_offset
+  const stored = ({ high_watermark = 0, log_start_offset = 0, skips }) =>
+    between(log_start_offset, high_watermark, skips)
   return `about ${some(sum(partitions, stored), 'record')}`
 }
 

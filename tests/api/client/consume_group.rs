@@ -269,7 +269,7 @@ async fn gaps_are_reported_in_order() {
     let mut cluster = GroupCluster::start().await;
     let (mut consumer, mut session) = member(&mut cluster, auto()).await;
     session.send_records(1, 0..1).await;
-    let gap = api::ConsumeGap { assignment_id: 1, from_offset: 1, to_offset: 50 };
+    let gap = api::ConsumeGap { assignment_id: 1, from_offset: 1, to_offset: 50, is_skip: false };
     session.send(ToClient::Gap(gap)).await;
     session.send_records(1, 50..51).await;
     assert_eq!(next_record(&mut consumer).await.offset, 0);

@@ -143,13 +143,17 @@ pub async fn produce(client: &Client, topic: &str, numbers: std::ops::Range<u64>
     }
 }
 
-/// Reads a topic until no record has arrived for some seconds. Fails at a gap.
+/// Reads a topic until no record has arrived for some seconds. Fails at deleted records.
 pub async fn content(client: &Client, topic: &str) -> Content {
     let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     consumer.start().await.unwrap().for_each(drop);
     let mut content = Content::new();
     while let Ok(event) = timeout(Duration::from_secs(3), consumer.next()).await {
-        let Event::Record(record) = event.unwrap() else { panic!("a gap in {topic}") };
+        let record = match event.unwrap() {
+            Event::Record(record) => record,
+            Event::Gap(gap) if gap.is_skip => continue,
+            Event::Gap(gap) => panic!("records are missing: {gap:?}"),
+        };
         content.entry(record.partition).or_default().push((
             record.offset,
             record.key,

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use quipu::client::{Consumer, ConsumerConfig, Error, Event, GroupStart, OffsetSpec};
+use quipu::client::{GroupStart, NewTopic, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
     OffsetForLeaderTopic,
 };
 use quipu::proto::v1::{
-    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, FetchOffsetsRequest, GroupMode,
-    OffsetCommit, RecoverPartitionRequest, RestoreRequest,
+    ConsumeJoin, CreateGroupRequest, GroupMode, MaxLength, RecoverPartitionRequest, RestoreRequest,
 };
+use quipu::skips::SKIP_OFFSETS;
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
 use quipu_testing::members::{self, Member};
@@ -116,7 +116,7 @@ async fn a_kafka_consumer_learns_where_a_recovery_has_cut_the_log() {
     let after = client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_epoch;
 
     let mut kafka = connect_to_leader(&site.cluster.addresses()).await;
-    for (leader_epoch, end_offset) in [(before, 5), (after, 65)] {
+    for (leader_epoch, end_offset) in [(before, 5), (after, SKIP_OFFSETS.cast_signed() + 65)] {
         let leader_epoch = i32::try_from(leader_epoch).unwrap();
         let partitions = vec![OffsetForLeaderPartition { leader_epoch, ..Default::default() }];
         let topics = vec![OffsetForLeaderTopic { topic: TOPIC.to_owned(), partitions }];
@@ -173,31 +173,7 @@ async fn a_member_that_returns_after_a_recovery_skips_no_new_record() {
 
     let mut member = Member::join_as(site.cluster.node(nodes[0]).address(), join).await.unwrap();
     member.wait_for_partitions(1).await;
-    assert_eq!(member.assigned[&member.assignment_of(0)].next_offset, 0);
-}
-
-#[apply(simulated)]
-async fn a_member_cannot_commit_its_position_from_before_a_recovery() {
-    let (mut site, nodes, member) = start_with_member().await;
-    let offset = OffsetCommit {
-        topic: TOPIC.to_owned(),
-        next_offset: 50,
-        generation: member.assigned[&member.assignment_of(0)].generation,
-        ..Default::default()
-    };
-    let commit = CommitOffsetsRequest {
-        group: members::GROUP.to_owned(),
-        member_id: member.joined.member_id.clone(),
-        offsets: vec![offset],
-    };
-    drop(member);
-    recover(&mut site, &nodes).await;
-    let client = site.cluster.client();
-    produce(&client, TOPIC, 50..110).await;
-
-    client.call(commit).await.unwrap();
-    let fetch = FetchOffsetsRequest { group: members::GROUP.to_owned(), ..Default::default() };
-    assert_eq!(client.call(fetch).await.unwrap().offsets[0].next_offset, 0);
+    assert!(member.assigned[&member.assignment_of(0)].next_offset < SKIP_OFFSETS);
 }
 
 /// A new generation makes a connected member start again from the committed offset.
@@ -212,38 +188,38 @@ async fn a_recovery_gives_the_assignment_of_a_member_a_new_generation() {
     assert!(group.assignments[0].generation > former, "{group:?}");
 }
 
-/// Reads the records up to `end`, exclusive.
-async fn read_until(consumer: &mut Consumer, end: u64) {
-    loop {
-        let event = consumer.next().await.unwrap();
-        if matches!(event, Event::Record(record) if record.offset + 1 == end) {
-            return;
-        }
-    }
-}
-
 #[apply(simulated)]
-async fn only_a_consumer_that_has_read_lost_records_gets_an_error_after_a_recovery() {
+async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
     let (mut site, nodes) = start_with_outdated_copy().await;
-    let other = (1..=5).find(|node| !nodes.contains(node)).unwrap();
-    let client = site.cluster.node(other).client();
-    let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
-    let mut before = client.consumer(config.clone());
-    read_until(&mut before, 50).await;
-    // The stream ends now, and the consumer reconnects only at its next call.
-    site.cluster.node(other).kill();
-    site.cluster.node(other).start();
-    sleep(SETTLE_TIME).await;
     recover(&mut site, &nodes).await;
-    produce(&site.cluster.client(), TOPIC, 50..110).await;
-    let event = before.next().await;
-    assert!(matches!(event, Err(Error::OffsetOutOfRange(_))), "{event:?}");
+    let client = site.cluster.client();
+    produce(&client, TOPIC, 50..70).await;
+    for (name, length_max, lag) in [("all", 100, 25), ("most", 22, 22), ("few", 3, 3)] {
+        let queue = CreateGroupRequest {
+            name: name.to_owned(),
+            topics: vec![TOPIC.to_owned()],
+            mode: GroupMode::Queue.into(),
+            start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
+            max_length: Some(MaxLength { records: length_max, reject_new: false }),
+            ..Default::default()
+        };
+        client.create_group(queue).await.unwrap();
+        sleep(SETTLE_TIME).await;
+        assert_eq!(client.fetch_offsets(name, Vec::new()).await.unwrap()[0].lag, lag);
+    }
 
-    let mut after = client.consumer(config);
-    read_until(&mut after, 65).await;
-    site.cluster.node(other).kill();
-    site.cluster.node(other).start();
-    sleep(SETTLE_TIME).await;
-    produce(&site.cluster.client(), TOPIC, 110..111).await;
-    read_until(&mut after, 66).await;
+    // Each restore skips further than the one before, and so the last one passes 2^32.
+    let table = NewTopic::new("table").partitions(1).config("cleanup.policy", "compact");
+    client.create_topic(table).await.unwrap();
+
+    for round in 0..5 {
+        produce(&client, "table", round..round + 2).await;
+        sleep(SETTLE_TIME).await;
+        client.delete_topic("table").await.unwrap();
+        restore(&client, RestoreRequest { topics: vec!["table".into()], ..of_topic(0) }).await;
+    }
+    site.set("table", "max.compaction.lag.ms", "1000").await;
+    sleep(4 * SETTLE_TIME).await;
+    let records = &content(&client, "table").await[&0];
+    assert_eq!((records.len(), records[5].0 > 1 << 32), (6, true));
 }

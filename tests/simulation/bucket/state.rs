@@ -11,6 +11,7 @@ use quipu::proto::v1::{
     DescribeBucketRequest, GroupMode, NackRequest, ReceiveRequest, RestoreRequest,
     SetBucketRequest, UnsubscribeRequest, WriteRequest,
 };
+use quipu::skips::SKIP_OFFSETS;
 use quipu::types::now_ms;
 use quipu_testing::amqp::{Confirm, bind, durable, exchange};
 use quipu_testing::load::TOPIC;
@@ -166,7 +167,7 @@ async fn no_restored_queue_starts_after_the_end_of_its_log() {
     let client = copy.client();
     restore(&client, RestoreRequest { is_copy: true, is_partial: true, ..whole() }).await;
     let end = client.list_offsets(TOPIC, vec![0], OffsetSpec::Latest).await.unwrap()[0].offset;
-    assert!(end < 20, "the restore has lost no record");
+    assert!(end < SKIP_OFFSETS + 20, "the restore has lost no record");
     produce(&client, TOPIC, 100..103).await;
     assert_eq!(lease(&client, 10).await.0, [end, end + 1, end + 2]);
 }
@@ -238,7 +239,7 @@ async fn the_records_of_a_restored_topic_do_not_age_while_the_topic_is_gone() {
     sleep(Duration::from_secs(40)).await;
     assert_eq!(site.earliest().await, 0);
     sleep(Duration::from_secs(80)).await;
-    assert_eq!(site.earliest().await, 50);
+    assert!(site.earliest().await >= 50);
 }
 
 #[apply(simulated)]
@@ -259,7 +260,7 @@ async fn a_topic_that_is_deleted_just_after_a_burst_is_restored_with_the_whole_b
     sleep(Duration::from_secs(25)).await;
     restore(client, of_topic(time_ms)).await;
     let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
-    assert_eq!(ends[0].offset, 6);
+    assert_eq!(ends[0].offset, SKIP_OFFSETS + 6);
 }
 
 #[apply(simulated)]

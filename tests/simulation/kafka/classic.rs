@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use crate::node::Node;
 use bytes::Bytes;
 use quipu::client::{GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
@@ -19,14 +18,15 @@ use quipu::kafka::messages::groups::{
     SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse,
 };
 use quipu_testing::kafka::{Client, settle};
+use quipu_testing::queues::create_group_of;
 use quipu_testing::wait_for;
 use tokio::time::{sleep, timeout};
 
 use super::{TOPIC, nine_records, start, store};
 use crate::cluster::Cluster;
-use crate::links::produce;
 use crate::links::progress::{commit, create_queue, log_start};
-use quipu_testing::queues::create_group_of;
+use crate::links::{self, owners, produce};
+use crate::node::Node;
 
 const GROUP: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -422,4 +422,15 @@ async fn no_record_waits_for_a_group_whose_offsets_were_deleted() {
     assert_eq!(member.delete_offset().await, 0);
     wait_for("the deletion of consumed records", async || log_start(&grpc, TOPIC).await == 10)
         .await;
+}
+
+#[apply(simulated)]
+async fn a_group_that_moves_back_does_not_wait_for_its_former_members() {
+    let [home, other] = owners::start().await;
+    home.client().create_link(links::link_to(&other, &["*"])).await.unwrap();
+    Member::new(&home.addresses()).await.join().await;
+    for cluster in [&other, &home] {
+        owners::promote(&cluster.client(), false).await;
+    }
+    assert_eq!(home.nodes[0].engine().state().groups().named(GROUP).unwrap().members, []);
 }

@@ -165,6 +165,27 @@ pub async fn read_all(client: &mut Client, end: i64) -> Vec<String> {
     values
 }
 
+/// Fetches once as a consumer does. Returns the offsets and values, and advances `offset`.
+pub async fn poll(client: &mut Client, offset: &mut i64) -> Vec<(i64, Bytes)> {
+    let data = fetch(client, TOPIC, *offset).await.unwrap();
+    assert!(
+        data.error_code == 0 || quipu_testing::kafka::RETRIABLE.contains(&data.error_code),
+        "{data:?}"
+    );
+    let mut found = Vec::new();
+    for batch in batches(data.records.unwrap_or_default()) {
+        let is_control = batch[22] & 0x20 != 0;
+        if !is_control {
+            found.extend(records_of(&batch).into_iter().filter(|(at, _)| at >= offset));
+        }
+        let base_offset = i64::from_be_bytes(batch[..8].try_into().unwrap());
+        let last_delta = i32::from_be_bytes(batch[23..27].try_into().unwrap());
+        assert!(last_delta >= 0, "the batch at {base_offset} covers too many offsets");
+        *offset = base_offset + i64::from(last_delta) + 1;
+    }
+    found
+}
+
 /// Returns the values of a batch as texts.
 fn values_of(batch: &Bytes) -> Vec<String> {
     let text = |(_, value): (i64, Bytes)| String::from_utf8(value.into()).unwrap();

@@ -185,8 +185,8 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
     assert!(!is_owner(other, "orders").await);
     assert_eq!(records(other, "orders", own).await.len(), own);
     copy_again(other, "orders").await;
-    wait_for_link(other, "not copied again", has_state("orders", MirrorState::Live, count as u64))
-        .await;
+    let end = quipu::skips::SKIP_OFFSETS + count as u64;
+    wait_for_link(other, "not copied again", has_state("orders", MirrorState::Live, end)).await;
     let originals = records(chosen, "orders", count).await;
     for (copy, original) in records(other, "orders", count).await.into_iter().zip(originals) {
         assert_eq!(copy, Record { leader_epoch: copy.leader_epoch, ..original });

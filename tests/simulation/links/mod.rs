@@ -20,6 +20,7 @@ use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
+use quipu::skips::SKIP_OFFSETS;
 use quipu_testing::amqp::Confirm;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{self, is_required, origin_access};
@@ -84,7 +85,7 @@ impl Clusters {
     async fn wait_for_copies(&self, partitions: usize, records: u64) {
         let is_copied = |link: &DescribeLinkResponse| {
             let live = link.partitions.iter().filter(|p| p.state() == MirrorState::Live);
-            let copied: u64 = link.partitions.iter().map(|p| p.end_offset).sum();
+            let copied: u64 = link.partitions.iter().map(|p| p.end_offset % SKIP_OFFSETS).sum();
             live.count() == partitions && copied == records
         };
         self.wait_for("not copied", is_copied).await;
@@ -162,6 +163,7 @@ pub async fn records(client: &Client, topic: &str, count: usize) -> Vec<Record> 
     while records.len() < count {
         match consumer.next().await.unwrap() {
             Event::Record(record) => records.push(record),
+            Event::Gap(gap) if gap.is_skip => {}
             Event::Gap(gap) => panic!("records are missing: {gap:?}"),
         }
     }
@@ -339,7 +341,7 @@ pub async fn promote(client: &Client, request: PromoteLinkRequest) {
 /// Returns the number of records in the topic `orders`. Waits for partitions without a leader.
 async fn stored_records(client: &Client) -> u64 {
     let ends = client.list_offsets("orders", Vec::new(), OffsetSpec::Latest).await.unwrap();
-    ends.iter().map(|end| end.offset).sum()
+    ends.iter().map(|end| quipu::skips::count(&end.skips, 0..end.offset)).sum()
 }
 
 /// Waits until each node knows that another cluster owns the topic `orders`.
@@ -477,7 +479,7 @@ async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
     };
     origin.alter_link(alter).await.unwrap();
     wait_for_link(&origin, "the topic is not copied again", |link| {
-        link.partitions.iter().any(|partition| partition.end_offset == 1_000)
+        link.partitions.iter().any(|partition| partition.end_offset == SKIP_OFFSETS + 1_000)
     })
     .await;
     let last = records(&origin, "orders", 1_000).await.pop().unwrap();

@@ -6,6 +6,7 @@
 //! | `amqp` | publishers, consumers, bindings and temporary queues of AMQP clients |
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
+//! | `losses` | recoveries, forced moves and restores, with readers of every kind |
 //! | `moves` | clusters that take over a topic from each other |
 //! | `restores` | random changes of topics, groups and queues, and restores to random times |
 //! | `shares` | share consumers of Kafka |
@@ -15,6 +16,7 @@ mod amqp;
 mod bucket;
 mod clients;
 mod faults;
+mod losses;
 mod moves;
 mod restores;
 mod shares;

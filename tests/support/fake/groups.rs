@@ -400,6 +400,7 @@ impl GroupService for Node {
         known(&request.group)?;
         self.state().groups.resets.push(request);
         let reset = |partition, failed: Option<api::ErrorDetail>| api::OffsetReset {
+            skips: Vec::new(),
             topic: TOPIC.into(),
             partition,
             old_offset: 40,

@@ -458,6 +458,7 @@ impl LogService for Node {
         let state = self.state();
         let place = request.spec.and_then(|spec| spec.spec);
         let offsets = (0..).zip(&state.partitions).map(|(partition, log)| api::PartitionOffset {
+            skips: Vec::new(),
             partition,
             offset: subscribe::resolve(log, place.as_ref())
                 .min(log.transaction_start.unwrap_or(u64::MAX)),

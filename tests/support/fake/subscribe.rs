@@ -108,6 +108,7 @@ impl Session {
                 *offset = to_offset;
                 let assignment_id = u64::from(*partition);
                 return Some(ToClient::Gap(api::ConsumeGap {
+                    is_skip: false,
                     assignment_id,
                     from_offset,
                     to_offset,
@@ -130,7 +131,6 @@ impl Session {
                 next_offset: *offset,
                 high_watermark: log.next_offset,
                 credit_used_bytes: cost_bytes,
-                leader_epoch: 0,
             };
             let in_flight_bytes = u64::try_from(self.credit_bytes - self.credit).unwrap();
             state.in_flight_bytes_max = state.in_flight_bytes_max.max(in_flight_bytes);

@@ -289,6 +289,47 @@ async fn all_clients_continue_after_deleted_records() {
     reset_offsets(all().await).await;
 }
 
+/// Reads topics that have skipped up to 4 * 10^9 offsets, which one batch cannot cover.
+async fn read_across_skips(programs: Vec<Program>) {
+    build(&programs).await;
+    let (nodes, client, servers) = start().await;
+    let bucket = nodes.root().join("bucket");
+    std::fs::create_dir(&bucket).unwrap();
+    nodes.run(&["backup", "set", &format!("file://{}", bucket.display())]);
+    let topics = ["one", "two", "three", "compacted"];
+    for topic in topics {
+        let policy = if topic == "compacted" { "compact" } else { "delete" };
+        client
+            .create_topic(NewTopic::new(topic).partitions(1).config("cleanup.policy", policy))
+            .await
+            .unwrap();
+        quipu_testing::queues::send_one(&client, topic, "before", "before", Duration::ZERO).await;
+    }
+    nodes.wait_for_output(&["backup", "status"], "restorable: from").await;
+    // Each restore skips further than the one before.
+    for topic in topics {
+        nodes.run(&["topic", "delete", topic]);
+        nodes.run(&["backup", "restore", "--topics", topic, "--yes"]);
+        quipu_testing::queues::send_one(&client, topic, "after", "after", Duration::ZERO).await;
+    }
+
+    let expected: BTreeSet<_> = topics
+        .iter()
+        .flat_map(|topic| [format!("{topic} before"), format!("{topic} after")])
+        .collect();
+    for program in programs {
+        let arguments = [["consume", program.name, "earliest", "8"], topics].concat();
+        let found: BTreeSet<_> = program.run(&servers, &arguments).await.into_iter().collect();
+        assert_eq!(found, expected, "{}", program.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "the compilers need minutes"]
+async fn all_clients_read_across_skipped_offsets() {
+    read_across_skips(all().await).await;
+}
+
 async fn all() -> Vec<Program> {
     java_clients::install().await;
     vec![LIBRDKAFKA, KAFKA_PYTHON, KAFKAJS, FRANZ, JAVA]

@@ -138,6 +138,9 @@ impl Values {
         let mut next = [offsets.start; PARTITIONS as usize];
         while next.iter().any(|offset| *offset < offsets.end) {
             let event = timeout(TIMEOUT, consumer.next()).await.unwrap().unwrap();
+            if matches!(&event, Event::Gap(gap) if gap.is_skip) {
+                continue;
+            }
             let Event::Record(record) = event else { panic!("records are missing: {event:?}") };
             assert_eq!(record.offset, next[record.partition as usize]);
             assert!(record.value.unwrap() == self.at(record.offset));

@@ -321,7 +321,7 @@ impl Waiting {
 /// upload would cause the next.
 pub fn needs_backup(entry: &Entry) -> bool {
     match entry.header.kind {
-        Kind::Records | Kind::LogStart | Kind::Copied => true,
+        Kind::Records | Kind::LogStart | Kind::Copied | Kind::Skip => true,
         Kind::NoOp | Kind::Membership | Kind::ClockCorrected => false,
         Kind::Control => !matches!(Command::decode(&entry.payload), Ok(Command::SetArchive(_))),
     }

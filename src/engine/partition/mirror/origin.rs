@@ -130,7 +130,8 @@ impl LogEnd {
         let header = reader.header(index, Access::Blocking)?;
         let last_batch = match header.kind {
             _ if header.is_compacted() => Bytes::from_static(COMPACTED),
-            Kind::Records => {
+            // DURABILITY: the other log can have a record batch that ends where a skip ends.
+            Kind::Records | Kind::Skip => {
                 encode_header(&EntryHeader { index: 1, term: 0, chain_checksum: 0, ..header })
             }
             // The log skips offsets here.

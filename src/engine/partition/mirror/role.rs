@@ -101,6 +101,7 @@ impl State {
         if !is_complete {
             copied.raise_queue_epochs();
         }
+        self.skips = copied.skips;
         self.producers = copied.producers;
         self.groups.merge(copied.groups);
     }

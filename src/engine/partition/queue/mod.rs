@@ -50,6 +50,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use quipu_protocol::proto::internal::{self, ListOpenRequest, OpenRecordKind};
+use quipu_protocol::proto::v1::OffsetRange;
+use quipu_protocol::skips;
 
 use self::breaker::Breaker;
 use self::by_group::QueueSize;
@@ -110,12 +112,13 @@ pub struct QueueCounts {
 
 impl QueueCounts {
     /// Returns the number of records that workers have to process now.
-    pub fn lag(&self, log_end: u64, log_start: u64) -> u64 {
-        let unread = log_end.saturating_sub(self.cursor.max(log_start));
+    pub fn lag(&self, log: Range<u64>, skips: &[OffsetRange]) -> u64 {
+        let unread = skips::count(skips, self.cursor.max(log.start)..log.end);
         unread + self.blocked + self.leased + self.retrying
     }
 
-    /// Returns the number of records that wait for a worker. The maximum length limits this number.
+    /// Returns an upper bound for the number of records that wait for a worker: offsets without
+    /// records count, too.
     pub fn length(&self, log_end: u64) -> u64 {
         log_end.saturating_sub(self.cursor) + self.blocked + self.retrying
     }
@@ -150,6 +153,9 @@ pub(super) struct QueueContext {
     /// The size that the queue may have.
     pub(super) limit: QueueSize,
     pub(super) log_time_ms: i64,
+    /// The first skipped offset after the cursor, or `u64::MAX`. One command opens no record from
+    /// there on, unless it lists the record.
+    pub(super) next_skip: u64,
 }
 
 /// The time of a leader. The default is that of the last command.
@@ -723,7 +729,7 @@ impl Queue {
         &mut self,
         upcoming: &Upcoming,
         new: &Range<u64>,
-        QueueContext { limit, log_time_ms }: QueueContext,
+        QueueContext { limit, log_time_ms, .. }: QueueContext,
     ) -> u64 {
         let mut cursor = new.start;
         if upcoming.start > cursor {
@@ -772,7 +778,7 @@ impl Queue {
         &mut self,
         command: &TrimQueue,
         new: Range<u64>,
-        QueueContext { limit, log_time_ms }: QueueContext,
+        QueueContext { limit, log_time_ms, next_skip }: QueueContext,
     ) -> Leased {
         if !(command.cursor..=command.end).contains(&new.start) {
             // DURABILITY: the length would include offsets that the sender has not checked.
@@ -799,6 +805,7 @@ impl Queue {
         // New records are younger than all open records, so they wait for the next command while
         // open records are left to drop.
         let mut passed = if oldest.len() as u64 == open_excess { excess - open_excess } else { 0 };
+        passed = passed.min(next_skip - new.start);
         if command.keeps_dropped {
             let free = limit.records.saturating_sub(self.open.len());
             passed = passed.min(free.min(LATE_CHANGES_MAX) as u64);
@@ -888,7 +895,7 @@ impl Queue {
         let free = context.limit.records.saturating_sub(self.open.len()) as u64;
         let count_max = if self.is_breaker_open() { 1 } else { command.count_max };
         let new_max = if command.is_keyed { 0 } else { count_max.into() };
-        let count = new.end.saturating_sub(new.start).min(new_max).min(free);
+        let count = new.end.min(context.next_skip).saturating_sub(new.start).min(new_max).min(free);
         // New records and open records take turns, so that neither kind waits without a limit.
         let may_retry = count == 0 || !self.state.has_retried || command.returns_first;
         let retry = if may_retry { self.first_due(command, context) } else { None };

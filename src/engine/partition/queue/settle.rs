@@ -86,7 +86,7 @@ impl Queue {
         mut record: OpenRecord,
         settle: &SettleRecords,
         settlement: Settlement,
-        QueueContext { limit, log_time_ms }: QueueContext,
+        QueueContext { limit, log_time_ms, .. }: QueueContext,
     ) -> Option<OpenRecord> {
         let now_ms = self.state.now_ms;
         let text_bytes = self.size().text_bytes + record.kept_bytes();

@@ -526,7 +526,7 @@ fn records_whose_time_has_come_count_although_no_worker_asks_for_them() {
         let wall_ms = now_ms as i64;
         let now = LeaderTime { epoch: 1, monotonic_ms: now_ms, wall_ms };
         let counts = cluster.replica.state.groups().queue_counts(&queue, 0, now);
-        (counts.leased, counts.retrying, counts.delayed, counts.lag(4, 0))
+        (counts.leased, counts.retrying, counts.delayed, counts.lag(0..4, &[]))
     };
     assert_eq!(counts(&cluster, 999), (3, 0, 1, 3));
     assert_eq!(counts(&cluster, 1_000), (0, 3, 1, 3));

@@ -3145,7 +3145,7 @@ var File_quipu_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x16quipu/v1/cluster.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x14quipu/v1/topic.proto\"\xa1\x03\n" +
+	"\x16quipu/v1/cluster.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xa1\x03\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
@@ -3534,7 +3534,7 @@ func file_quipu_v1_cluster_proto_init() {
 	}
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_error_proto_init()
-	file_quipu_v1_topic_proto_init()
+	file_quipu_v1_record_proto_init()
 	file_quipu_v1_cluster_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -2956,7 +2956,9 @@ type GroupOffset struct {
 	Full *bool `protobuf:"varint,21,opt,name=full,proto3,oneof" json:"full,omitempty"`
 	// True if the circuit breaker is open, so that the partition delivers one record in five seconds.
 	// Only for queues.
-	BreakerOpen   *bool `protobuf:"varint,22,opt,name=breaker_open,json=breakerOpen,proto3,oneof" json:"breaker_open,omitempty"`
+	BreakerOpen *bool `protobuf:"varint,22,opt,name=breaker_open,json=breakerOpen,proto3,oneof" json:"breaker_open,omitempty"`
+	// The offsets that the partition has skipped after losses, in order. They have no records.
+	Skips         []*OffsetRange `protobuf:"bytes,23,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3131,6 +3133,13 @@ func (x *GroupOffset) GetBreakerOpen() bool {
 	return false
 }
 
+func (x *GroupOffset) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
 // Response of FetchOffsets.
 type FetchOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3303,7 +3312,9 @@ type OffsetReset struct {
 	Error *ErrorDetail `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	// The number of unfinished records of a queue before its old offset, which the reset forgets:
 	// leased, delayed and failed ones.
-	Unfinished    *uint64 `protobuf:"varint,6,opt,name=unfinished,proto3,oneof" json:"unfinished,omitempty"`
+	Unfinished *uint64 `protobuf:"varint,6,opt,name=unfinished,proto3,oneof" json:"unfinished,omitempty"`
+	// The offsets that the partition has skipped after losses, in order. They have no records.
+	Skips         []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3380,6 +3391,13 @@ func (x *OffsetReset) GetUnfinished() uint64 {
 	return 0
 }
 
+func (x *OffsetReset) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
 // Response of ResetOffsets.
 type ResetOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3439,7 +3457,7 @@ var File_quipu_v1_group_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_group_proto_rawDesc = "" +
 	"\n" +
-	"\x14quipu/v1/group.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x12quipu/v1/log.proto\"G\n" +
+	"\x14quipu/v1/group.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x12quipu/v1/log.proto\x1a\x15quipu/v1/record.proto\"G\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
@@ -3673,7 +3691,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12!\n" +
-	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\xe1\x05\n" +
+	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\x8e\x06\n" +
 	"\vGroupOffset\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n" +
@@ -3698,7 +3716,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\fdead_letters\x18\x11 \x01(\x04H\x02R\vdeadLetters\x88\x01\x01\x12\x1d\n" +
 	"\adelayed\x18\x12 \x01(\x04H\x03R\adelayed\x88\x01\x01\x12\x17\n" +
 	"\x04full\x18\x15 \x01(\bH\x04R\x04full\x88\x01\x01\x12&\n" +
-	"\fbreaker_open\x18\x16 \x01(\bH\x05R\vbreakerOpen\x88\x01\x01B\t\n" +
+	"\fbreaker_open\x18\x16 \x01(\bH\x05R\vbreakerOpen\x88\x01\x01\x12+\n" +
+	"\x05skips\x18\x17 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\t\n" +
 	"\a_leasedB\v\n" +
 	"\t_retryingB\x0f\n" +
 	"\r_dead_lettersB\n" +
@@ -3718,7 +3737,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\x12*\n" +
 	"\x11keep_dead_letters\x18\x06 \x01(\bR\x0fkeepDeadLetters\x12\x1f\n" +
 	"\vkeep_leased\x18\a \x01(\bR\n" +
-	"keepLeased\"\xe0\x01\n" +
+	"keepLeased\"\x8d\x02\n" +
 	"\vOffsetReset\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1d\n" +
@@ -3729,7 +3748,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05error\x18\x05 \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\x12#\n" +
 	"\n" +
 	"unfinished\x18\x06 \x01(\x04H\x00R\n" +
-	"unfinished\x88\x01\x01B\r\n" +
+	"unfinished\x88\x01\x01\x12+\n" +
+	"\x05skips\x18\a \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\r\n" +
 	"\v_unfinished\"m\n" +
 	"\x14ResetOffsetsResponse\x12-\n" +
 	"\x06resets\x18\x01 \x03(\v2\x15.quipu.v1.OffsetResetR\x06resets\x12&\n" +
@@ -3851,6 +3871,7 @@ var file_quipu_v1_group_proto_goTypes = []any{
 	nil,                           // 44: quipu.v1.SubscribeRequest.ConfigEntry
 	(*OffsetSpec)(nil),            // 45: quipu.v1.OffsetSpec
 	(*ErrorDetail)(nil),           // 46: quipu.v1.ErrorDetail
+	(*OffsetRange)(nil),           // 47: quipu.v1.OffsetRange
 }
 var file_quipu_v1_group_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.CreateGroupRequest.mode:type_name -> quipu.v1.GroupMode
@@ -3890,38 +3911,40 @@ var file_quipu_v1_group_proto_depIdxs = []int32{
 	34, // 34: quipu.v1.CommitOffsetsResponse.outcomes:type_name -> quipu.v1.OffsetCommitOutcome
 	3,  // 35: quipu.v1.FetchOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
 	46, // 36: quipu.v1.GroupOffset.error:type_name -> quipu.v1.ErrorDetail
-	37, // 37: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
-	3,  // 38: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
-	45, // 39: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
-	46, // 40: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
-	40, // 41: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
-	4,  // 42: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
-	15, // 43: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
-	17, // 44: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
-	20, // 45: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
-	22, // 46: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
-	24, // 47: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
-	26, // 48: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
-	30, // 49: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
-	33, // 50: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
-	36, // 51: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
-	39, // 52: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
-	11, // 53: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
-	16, // 54: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
-	19, // 55: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
-	21, // 56: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
-	23, // 57: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
-	25, // 58: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
-	27, // 59: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
-	31, // 60: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
-	35, // 61: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
-	38, // 62: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
-	41, // 63: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
-	53, // [53:64] is the sub-list for method output_type
-	42, // [42:53] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	47, // 37: quipu.v1.GroupOffset.skips:type_name -> quipu.v1.OffsetRange
+	37, // 38: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
+	3,  // 39: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
+	45, // 40: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
+	46, // 41: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
+	47, // 42: quipu.v1.OffsetReset.skips:type_name -> quipu.v1.OffsetRange
+	40, // 43: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
+	4,  // 44: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
+	15, // 45: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
+	17, // 46: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
+	20, // 47: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
+	22, // 48: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
+	24, // 49: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
+	26, // 50: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
+	30, // 51: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
+	33, // 52: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
+	36, // 53: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
+	39, // 54: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
+	11, // 55: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
+	16, // 56: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
+	19, // 57: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
+	21, // 58: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
+	23, // 59: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
+	25, // 60: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
+	27, // 61: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
+	31, // 62: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
+	35, // 63: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
+	38, // 64: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
+	41, // 65: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
+	55, // [55:66] is the sub-list for method output_type
+	44, // [44:55] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_group_proto_init() }
@@ -3932,6 +3955,7 @@ func file_quipu_v1_group_proto_init() {
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_log_proto_init()
+	file_quipu_v1_record_proto_init()
 	file_quipu_v1_group_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[3].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[5].OneofWrappers = []any{}

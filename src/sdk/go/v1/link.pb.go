@@ -1276,9 +1276,11 @@ type MirroredPartition struct {
 	MissedTimeMs int64 `protobuf:"varint,13,opt,name=missed_time_ms,json=missedTimeMs,proto3" json:"missed_time_ms,omitempty"`
 	// Records that a consumer group of the origin has not read, and that this cluster has deleted.
 	// The group would skip them if the topic moved. Absent if there are none.
-	Skipped       *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Skipped *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// In the state DIVERGED: the offset from which on records may exist only in this cluster.
+	DivergedOffset *uint64 `protobuf:"varint,15,opt,name=diverged_offset,json=divergedOffset,proto3,oneof" json:"diverged_offset,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MirroredPartition) Reset() {
@@ -1407,6 +1409,13 @@ func (x *MirroredPartition) GetSkipped() *SkippedRecords {
 		return x.Skipped
 	}
 	return nil
+}
+
+func (x *MirroredPartition) GetDivergedOffset() uint64 {
+	if x != nil && x.DivergedOffset != nil {
+		return *x.DivergedOffset
+	}
+	return 0
 }
 
 // Records that a consumer group would skip.
@@ -3190,7 +3199,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\forigin_error\x18\x01 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\xad\x04\n" +
+	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\xef\x04\n" +
 	"\x11MirroredPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12+\n" +
@@ -3207,8 +3216,10 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0emissed_records\x18\v \x01(\x04R\rmissedRecords\x12#\n" +
 	"\rmissed_offset\x18\f \x01(\x04R\fmissedOffset\x12$\n" +
 	"\x0emissed_time_ms\x18\r \x01(\x03R\fmissedTimeMs\x122\n" +
-	"\askipped\x18\x0e \x01(\v2\x18.quipu.v1.SkippedRecordsR\askippedB\x12\n" +
-	"\x10_last_contact_ms\"h\n" +
+	"\askipped\x18\x0e \x01(\v2\x18.quipu.v1.SkippedRecordsR\askipped\x12,\n" +
+	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01B\x12\n" +
+	"\x10_last_contact_msB\x12\n" +
+	"\x10_diverged_offset\"h\n" +
 	"\x0eSkippedRecords\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12!\n" +
 	"\ffirst_offset\x18\x02 \x01(\x04R\vfirstOffset\x12\x1d\n" +

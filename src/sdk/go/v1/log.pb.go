@@ -31,8 +31,6 @@ const (
 	Acks_ACKS_UNSPECIFIED Acks = 0
 	// A majority of the replicas has stored the batch. It cannot be lost with a minority of them.
 	Acks_ACKS_QUORUM Acks = 1
-	// The leader has stored the batch. It is lost if the leader fails before others have it.
-	Acks_ACKS_LEADER Acks = 2
 	// The leader has received the batch. Any fault can lose it.
 	Acks_ACKS_NONE Acks = 3
 )
@@ -42,13 +40,11 @@ var (
 	Acks_name = map[int32]string{
 		0: "ACKS_UNSPECIFIED",
 		1: "ACKS_QUORUM",
-		2: "ACKS_LEADER",
 		3: "ACKS_NONE",
 	}
 	Acks_value = map[string]int32{
 		"ACKS_UNSPECIFIED": 0,
 		"ACKS_QUORUM":      1,
-		"ACKS_LEADER":      2,
 		"ACKS_NONE":        3,
 	}
 )
@@ -1078,8 +1074,10 @@ type FetchResponse struct {
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,5,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if the requested offset is in a skip, which ends at `next_offset`: see ConsumeGap.
+	IsSkip        bool `protobuf:"varint,7,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchResponse) Reset() {
@@ -1154,6 +1152,13 @@ func (x *FetchResponse) GetLogStartOffset() uint64 {
 	return 0
 }
 
+func (x *FetchResponse) GetIsSkip() bool {
+	if x != nil {
+		return x.IsSkip
+	}
+	return false
+}
+
 // The records to read from one partition.
 type PartitionStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1162,11 +1167,7 @@ type PartitionStart struct {
 	// The first offset.
 	Start *OffsetSpec `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// Replaces `ConsumeAssign.end` for this partition. Optional.
-	End *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	// To continue an earlier stream with the same `topic_id`: the last `leader_epoch` of the
-	// partition in that stream, or 0 after a gap. The call then fails with OFFSET_OUT_OF_RANGE if a
-	// recovery has lost records before `start` since. Optional.
-	LeaderEpoch   uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	End           *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1220,13 +1221,6 @@ func (x *PartitionStart) GetEnd() *OffsetSpec {
 		return x.End
 	}
 	return nil
-}
-
-func (x *PartitionStart) GetLeaderEpoch() uint64 {
-	if x != nil {
-		return x.LeaderEpoch
-	}
-	return 0
 }
 
 // Joins a consumer group. The server assigns partitions to the member and sends their records.
@@ -2277,9 +2271,7 @@ type Assignment struct {
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,10,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// The offset after the last record that the server sends, if `assign` has an end.
-	EndOffset *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
-	// The value for `PartitionStart.leader_epoch` to continue at `next_offset`. 0 in a group.
-	LeaderEpoch   uint64 `protobuf:"varint,12,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	EndOffset     *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2387,13 +2379,6 @@ func (x *Assignment) GetLogStartOffset() uint64 {
 func (x *Assignment) GetEndOffset() uint64 {
 	if x != nil && x.EndOffset != nil {
 		return *x.EndOffset
-	}
-	return 0
-}
-
-func (x *Assignment) GetLeaderEpoch() uint64 {
-	if x != nil {
-		return x.LeaderEpoch
 	}
 	return 0
 }
@@ -2574,9 +2559,7 @@ type ConsumeData struct {
 	// The name of the topic.
 	Topic string `protobuf:"bytes,6,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
-	Partition uint32 `protobuf:"varint,7,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The value for `PartitionStart.leader_epoch` to continue at `next_offset`. 0 in a group.
-	LeaderEpoch   uint64 `protobuf:"varint,9,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	Partition     uint32 `protobuf:"varint,7,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2667,14 +2650,8 @@ func (x *ConsumeData) GetPartition() uint32 {
 	return 0
 }
 
-func (x *ConsumeData) GetLeaderEpoch() uint64 {
-	if x != nil {
-		return x.LeaderEpoch
-	}
-	return 0
-}
-
-// Records were removed by retention or DeleteRecords before they were read.
+// Offsets without records: retention or DeleteRecords has removed them before they were read, or
+// the partition has skipped them.
 type ConsumeGap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignment.
@@ -2682,7 +2659,10 @@ type ConsumeGap struct {
 	// The first missing offset.
 	FromOffset uint64 `protobuf:"varint,2,opt,name=from_offset,json=fromOffset,proto3" json:"from_offset,omitempty"`
 	// The offset at which reading continues.
-	ToOffset      uint64 `protobuf:"varint,3,opt,name=to_offset,json=toOffset,proto3" json:"to_offset,omitempty"`
+	ToOffset uint64 `protobuf:"varint,3,opt,name=to_offset,json=toOffset,proto3" json:"to_offset,omitempty"`
+	// True if the partition has skipped these offsets after a recovery, a forced move or a restore.
+	// Records that had some of them may be lost. False if the records were deleted.
+	IsSkip        bool `protobuf:"varint,4,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2736,6 +2716,13 @@ func (x *ConsumeGap) GetToOffset() uint64 {
 		return x.ToOffset
 	}
 	return 0
+}
+
+func (x *ConsumeGap) GetIsSkip() bool {
+	if x != nil {
+		return x.IsSkip
+	}
+	return false
 }
 
 // The outcome of the commit of one offset.
@@ -3241,8 +3228,10 @@ type PartitionOffset struct {
 	// is open. A reader that has reached it has all transactions that were committed before this
 	// call.
 	AcknowledgedEnd uint64 `protobuf:"varint,6,opt,name=acknowledged_end,json=acknowledgedEnd,proto3" json:"acknowledged_end,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The offsets that the partition has skipped after losses, in order. They have no records.
+	Skips         []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PartitionOffset) Reset() {
@@ -3315,6 +3304,13 @@ func (x *PartitionOffset) GetAcknowledgedEnd() uint64 {
 		return x.AcknowledgedEnd
 	}
 	return 0
+}
+
+func (x *PartitionOffset) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
 }
 
 // Response of ListOffsets.
@@ -3601,7 +3597,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"end_offset\x18\b \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12%\n" +
 	"\x0estored_batches\x18\t \x01(\bR\rstoredBatchesB\r\n" +
-	"\v_end_offset\"\xff\x01\n" +
+	"\v_end_offset\"\x98\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x120\n" +
 	"\arecords\x18\x06 \x03(\v2\x16.quipu.v1.StoredRecordR\arecords\x12/\n" +
@@ -3609,12 +3605,12 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\vnext_offset\x18\x03 \x01(\x04R\n" +
 	"nextOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12(\n" +
-	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\"\xa5\x01\n" +
+	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\x12\x17\n" +
+	"\ais_skip\x18\a \x01(\bR\x06isSkip\"\x88\x01\n" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
-	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\x12!\n" +
-	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\"\xe3\x02\n" +
+	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xe3\x02\n" +
 	"\vConsumeJoin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x1f\n" +
@@ -3685,7 +3681,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12,\n" +
 	"\x12session_timeout_ms\x18\x03 \x01(\rR\x10sessionTimeoutMs\x122\n" +
 	"\x15heartbeat_interval_ms\x18\x04 \x01(\rR\x13heartbeatIntervalMs\x122\n" +
-	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\x9e\x03\n" +
+	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\x81\x03\n" +
 	"\n" +
 	"Assignment\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x14\n" +
@@ -3703,9 +3699,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x10log_start_offset\x18\n" +
 	" \x01(\x04R\x0elogStartOffset\x12\"\n" +
 	"\n" +
-	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12!\n" +
-	"\fleader_epoch\x18\f \x01(\x04R\vleaderEpochB\r\n" +
-	"\v_end_offset\"I\n" +
+	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01B\r\n" +
+	"\v_end_offsetJ\x04\b\f\x10\r\"I\n" +
 	"\x0fConsumeAssigned\x126\n" +
 	"\vassignments\x18\x01 \x03(\v2\x14.quipu.v1.AssignmentR\vassignments\"W\n" +
 	"\rConsumeRevoke\x12%\n" +
@@ -3714,7 +3709,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"deadlineMs\"b\n" +
 	"\vConsumeLost\x12%\n" +
 	"\x0eassignment_ids\x18\x01 \x03(\x04R\rassignmentIds\x12,\n" +
-	"\x06reason\x18\x02 \x01(\x0e2\x14.quipu.v1.LostReasonR\x06reason\"\xe0\x02\n" +
+	"\x06reason\x18\x02 \x01(\x0e2\x14.quipu.v1.LostReasonR\x06reason\"\xc3\x02\n" +
 	"\vConsumeData\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x120\n" +
 	"\arecords\x18\b \x03(\v2\x16.quipu.v1.StoredRecordR\arecords\x12/\n" +
@@ -3724,14 +3719,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12*\n" +
 	"\x11credit_used_bytes\x18\x05 \x01(\rR\x0fcreditUsedBytes\x12\x14\n" +
 	"\x05topic\x18\x06 \x01(\tR\x05topic\x12\x1c\n" +
-	"\tpartition\x18\a \x01(\rR\tpartition\x12!\n" +
-	"\fleader_epoch\x18\t \x01(\x04R\vleaderEpoch\"o\n" +
+	"\tpartition\x18\a \x01(\rR\tpartitionJ\x04\b\t\x10\n" +
+	"\"\x88\x01\n" +
 	"\n" +
 	"ConsumeGap\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x1f\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04R\n" +
 	"fromOffset\x12\x1b\n" +
-	"\tto_offset\x18\x03 \x01(\x04R\btoOffset\"\x9b\x01\n" +
+	"\tto_offset\x18\x03 \x01(\x04R\btoOffset\x12\x17\n" +
+	"\ais_skip\x18\x04 \x01(\bR\x06isSkip\"\x9b\x01\n" +
 	"\x17AssignmentCommitOutcome\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12!\n" +
 	"\vnext_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -3764,14 +3760,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x03(\rR\n" +
 	"partitions\x12(\n" +
-	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\xe6\x01\n" +
+	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\x93\x02\n" +
 	"\x0fPartitionOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12(\n" +
 	"\x10log_start_offset\x18\x03 \x01(\x04R\x0elogStartOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12!\n" +
 	"\fleader_epoch\x18\x05 \x01(\x04R\vleaderEpoch\x12)\n" +
-	"\x10acknowledged_end\x18\x06 \x01(\x04R\x0facknowledgedEnd\"e\n" +
+	"\x10acknowledged_end\x18\x06 \x01(\x04R\x0facknowledgedEnd\x12+\n" +
+	"\x05skips\x18\a \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips\"e\n" +
 	"\x13ListOffsetsResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x123\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x19.quipu.v1.PartitionOffsetR\aoffsets\"\x85\x01\n" +
@@ -3788,12 +3785,11 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0eproducer_epoch\x18\x03 \x01(\rR\rproducerEpoch\x12#\n" +
 	"\rnext_sequence\x18\x04 \x01(\rR\fnextSequence\x123\n" +
 	"\x13fenced_end_sequence\x18\x05 \x01(\rH\x00R\x11fencedEndSequence\x88\x01\x01B\x16\n" +
-	"\x14_fenced_end_sequence*M\n" +
+	"\x14_fenced_end_sequence*B\n" +
 	"\x04Acks\x12\x14\n" +
 	"\x10ACKS_UNSPECIFIED\x10\x00\x12\x0f\n" +
-	"\vACKS_QUORUM\x10\x01\x12\x0f\n" +
-	"\vACKS_LEADER\x10\x02\x12\r\n" +
-	"\tACKS_NONE\x10\x03*U\n" +
+	"\vACKS_QUORUM\x10\x01\x12\r\n" +
+	"\tACKS_NONE\x10\x03\"\x04\b\x02\x10\x02*U\n" +
 	"\n" +
 	"Durability\x12\x1a\n" +
 	"\x16DURABILITY_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -3891,6 +3887,7 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	(*ErrorDetail)(nil),             // 44: quipu.v1.ErrorDetail
 	(*StoredRecord)(nil),            // 45: quipu.v1.StoredRecord
 	(*StoredBatch)(nil),             // 46: quipu.v1.StoredBatch
+	(*OffsetRange)(nil),             // 47: quipu.v1.OffsetRange
 }
 var file_quipu_v1_log_proto_depIdxs = []int32{
 	43, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
@@ -3937,24 +3934,25 @@ var file_quipu_v1_log_proto_depIdxs = []int32{
 	35, // 41: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
 	25, // 42: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
 	11, // 43: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
-	39, // 44: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
-	6,  // 45: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
-	9,  // 46: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
-	12, // 47: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
-	26, // 48: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
-	38, // 49: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
-	41, // 50: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
-	7,  // 51: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
-	10, // 52: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
-	13, // 53: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
-	37, // 54: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
-	40, // 55: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
-	42, // 56: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
-	51, // [51:57] is the sub-list for method output_type
-	45, // [45:51] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	47, // 44: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
+	39, // 45: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
+	6,  // 46: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
+	9,  // 47: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
+	12, // 48: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
+	26, // 49: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
+	38, // 50: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
+	41, // 51: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
+	7,  // 52: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
+	10, // 53: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
+	13, // 54: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
+	37, // 55: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
+	40, // 56: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
+	42, // 57: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
+	52, // [52:58] is the sub-list for method output_type
+	46, // [46:52] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_log_proto_init() }

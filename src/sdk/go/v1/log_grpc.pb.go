@@ -82,7 +82,7 @@ type LogServiceClient interface {
 	// a retry, call Consume again.
 	Consume(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ConsumeRequest, ConsumeResponse], error)
 	// Looks up offsets by position or by time. The leader answers after it has confirmed that it
-	// still leads. So everything that was acknowledged before the call is below `high_watermark`.
+	// still leads. So everything that was acknowledged before the call is below `acknowledged_end`.
 	ListOffsets(ctx context.Context, in *ListOffsetsRequest, opts ...grpc.CallOption) (*ListOffsetsResponse, error)
 	// Returns a new producer id, which is valid for all partitions. With it, batches are stored once,
 	// however often they are sent. A producer that gives up a batch without knowing whether it is
@@ -218,7 +218,7 @@ type LogServiceServer interface {
 	// a retry, call Consume again.
 	Consume(grpc.BidiStreamingServer[ConsumeRequest, ConsumeResponse]) error
 	// Looks up offsets by position or by time. The leader answers after it has confirmed that it
-	// still leads. So everything that was acknowledged before the call is below `high_watermark`.
+	// still leads. So everything that was acknowledged before the call is below `acknowledged_end`.
 	ListOffsets(context.Context, *ListOffsetsRequest) (*ListOffsetsResponse, error)
 	// Returns a new producer id, which is valid for all partitions. With it, batches are stored once,
 	// however often they are sent. A producer that gives up a batch without knowing whether it is

@@ -499,6 +499,61 @@ func (x *StoredBatch) GetCompacted() *RecordBatch {
 	return nil
 }
 
+// A range of offsets.
+type OffsetRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first offset.
+	Start uint64 `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The offset after the last one.
+	End           uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OffsetRange) Reset() {
+	*x = OffsetRange{}
+	mi := &file_quipu_v1_record_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OffsetRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OffsetRange) ProtoMessage() {}
+
+func (x *OffsetRange) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_record_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OffsetRange.ProtoReflect.Descriptor instead.
+func (*OffsetRange) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_record_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *OffsetRange) GetStart() uint64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *OffsetRange) GetEnd() uint64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
 var File_quipu_v1_record_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_record_proto_rawDesc = "" +
@@ -543,7 +598,10 @@ const file_quipu_v1_record_proto_rawDesc = "" +
 	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\x12\x10\n" +
 	"\x03crc\x18\x05 \x01(\aR\x03crc\x12+\n" +
 	"\x05batch\x18\x06 \x01(\v2\x15.quipu.v1.RecordBatchR\x05batch\x123\n" +
-	"\tcompacted\x18\a \x01(\v2\x15.quipu.v1.RecordBatchR\tcompacted*=\n" +
+	"\tcompacted\x18\a \x01(\v2\x15.quipu.v1.RecordBatchR\tcompacted\"5\n" +
+	"\vOffsetRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\x04R\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\x04R\x03end*=\n" +
 	"\x05Codec\x12\x15\n" +
 	"\x11CODEC_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tCODEC_LZ4\x10\x01\x12\x0e\n" +
@@ -564,7 +622,7 @@ func file_quipu_v1_record_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_record_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quipu_v1_record_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_quipu_v1_record_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_quipu_v1_record_proto_goTypes = []any{
 	(Codec)(0),           // 0: quipu.v1.Codec
 	(*Header)(nil),       // 1: quipu.v1.Header
@@ -572,6 +630,7 @@ var file_quipu_v1_record_proto_goTypes = []any{
 	(*StoredRecord)(nil), // 3: quipu.v1.StoredRecord
 	(*RecordBatch)(nil),  // 4: quipu.v1.RecordBatch
 	(*StoredBatch)(nil),  // 5: quipu.v1.StoredBatch
+	(*OffsetRange)(nil),  // 6: quipu.v1.OffsetRange
 }
 var file_quipu_v1_record_proto_depIdxs = []int32{
 	1, // 0: quipu.v1.LogRecord.headers:type_name -> quipu.v1.Header
@@ -601,7 +660,7 @@ func file_quipu_v1_record_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_record_proto_rawDesc), len(file_quipu_v1_record_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -436,8 +436,10 @@ type Partition struct {
 	SizeBytes *uint64 `protobuf:"varint,10,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
 	// The size of all replicas together.
 	AllReplicasBytes *uint64 `protobuf:"varint,11,opt,name=all_replicas_bytes,json=allReplicasBytes,proto3,oneof" json:"all_replicas_bytes,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The offsets that the partition has skipped after losses, in order. They have no records.
+	Skips         []*OffsetRange `protobuf:"bytes,12,rep,name=skips,proto3" json:"skips,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Partition) Reset() {
@@ -545,6 +547,13 @@ func (x *Partition) GetAllReplicasBytes() uint64 {
 		return *x.AllReplicasBytes
 	}
 	return 0
+}
+
+func (x *Partition) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
 }
 
 // A replica that could not take over if the leader failed now.
@@ -1547,61 +1556,6 @@ func (x *DescribeCopyResponse) GetCopy() *PartitionCopy {
 	return nil
 }
 
-// A range of offsets.
-type OffsetRange struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The first offset.
-	Start uint64 `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
-	// The offset after the last one.
-	End           uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *OffsetRange) Reset() {
-	*x = OffsetRange{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *OffsetRange) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*OffsetRange) ProtoMessage() {}
-
-func (x *OffsetRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use OffsetRange.ProtoReflect.Descriptor instead.
-func (*OffsetRange) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *OffsetRange) GetStart() uint64 {
-	if x != nil {
-		return x.Start
-	}
-	return 0
-}
-
-func (x *OffsetRange) GetEnd() uint64 {
-	if x != nil {
-		return x.End
-	}
-	return 0
-}
-
 // The log of a partition on one node.
 type PartitionCopy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1641,7 +1595,7 @@ type PartitionCopy struct {
 
 func (x *PartitionCopy) Reset() {
 	*x = PartitionCopy{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[24]
+	mi := &file_quipu_v1_topic_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1607,7 @@ func (x *PartitionCopy) String() string {
 func (*PartitionCopy) ProtoMessage() {}
 
 func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[24]
+	mi := &file_quipu_v1_topic_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1620,7 @@ func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionCopy.ProtoReflect.Descriptor instead.
 func (*PartitionCopy) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PartitionCopy) GetNode() uint64 {
@@ -1772,7 +1726,7 @@ type RecoverPartitionRequest struct {
 	Node uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
 	// Checks the request and changes nothing.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// If all nodes answer and none has a copy, the partition continues without records, at offset 0.
+	// If all nodes answer and none has a copy, the partition continues without records.
 	AllowEmpty    bool `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1780,7 +1734,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[25]
+	mi := &file_quipu_v1_topic_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1746,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[25]
+	mi := &file_quipu_v1_topic_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1759,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -1860,7 +1814,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[26]
+	mi := &file_quipu_v1_topic_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +1826,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[26]
+	mi := &file_quipu_v1_topic_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1885,7 +1839,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RecoverPartitionResponse) GetCopies() []*PartitionCopy {
@@ -1920,7 +1874,7 @@ var File_quipu_v1_topic_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\n" +
-	"\x14quipu/v1/topic.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\"\xa2\x02\n" +
+	"\x14quipu/v1/topic.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x15quipu/v1/record.proto\"\xa2\x02\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fpartition_count\x18\x02 \x01(\rR\x0epartitionCount\x12-\n" +
@@ -1947,7 +1901,7 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"TopicOwner\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x02 \x03(\tR\taddresses\"\x8e\x04\n" +
+	"\taddresses\x18\x02 \x03(\tR\taddresses\"\xbb\x04\n" +
 	"\tPartition\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x1b\n" +
 	"\tleader_id\x18\x02 \x01(\x04R\bleaderId\x12!\n" +
@@ -1961,7 +1915,8 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"size_bytes\x18\n" +
 	" \x01(\x04H\x02R\tsizeBytes\x88\x01\x01\x121\n" +
-	"\x12all_replicas_bytes\x18\v \x01(\x04H\x03R\x10allReplicasBytes\x88\x01\x01B\x13\n" +
+	"\x12all_replicas_bytes\x18\v \x01(\x04H\x03R\x10allReplicasBytes\x88\x01\x01\x12+\n" +
+	"\x05skips\x18\f \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\x13\n" +
 	"\x11_log_start_offsetB\x11\n" +
 	"\x0f_high_watermarkB\r\n" +
 	"\v_size_bytesB\x15\n" +
@@ -2027,10 +1982,7 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\"C\n" +
 	"\x14DescribeCopyResponse\x12+\n" +
-	"\x04copy\x18\x01 \x01(\v2\x17.quipu.v1.PartitionCopyR\x04copy\"5\n" +
-	"\vOffsetRange\x12\x14\n" +
-	"\x05start\x18\x01 \x01(\x04R\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\x04R\x03end\"\xf6\x03\n" +
+	"\x04copy\x18\x01 \x01(\v2\x17.quipu.v1.PartitionCopyR\x04copy\"\xf6\x03\n" +
 	"\rPartitionCopy\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12)\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x13.quipu.v1.CopyStateR\x05state\x12\x1b\n" +
@@ -2104,7 +2056,7 @@ func file_quipu_v1_topic_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_topic_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quipu_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_quipu_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_quipu_v1_topic_proto_goTypes = []any{
 	(UnavailableReason)(0),           // 0: quipu.v1.UnavailableReason
 	(CopyState)(0),                   // 1: quipu.v1.CopyState
@@ -2131,57 +2083,58 @@ var file_quipu_v1_topic_proto_goTypes = []any{
 	(*DeleteAllRecordsResponse)(nil), // 22: quipu.v1.DeleteAllRecordsResponse
 	(*DescribeCopyRequest)(nil),      // 23: quipu.v1.DescribeCopyRequest
 	(*DescribeCopyResponse)(nil),     // 24: quipu.v1.DescribeCopyResponse
-	(*OffsetRange)(nil),              // 25: quipu.v1.OffsetRange
-	(*PartitionCopy)(nil),            // 26: quipu.v1.PartitionCopy
-	(*RecoverPartitionRequest)(nil),  // 27: quipu.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil), // 28: quipu.v1.RecoverPartitionResponse
-	nil,                              // 29: quipu.v1.CreateTopicRequest.ConfigEntry
-	nil,                              // 30: quipu.v1.Topic.ConfigEntry
-	nil,                              // 31: quipu.v1.AlterTopicRequest.SetEntry
+	(*PartitionCopy)(nil),            // 25: quipu.v1.PartitionCopy
+	(*RecoverPartitionRequest)(nil),  // 26: quipu.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil), // 27: quipu.v1.RecoverPartitionResponse
+	nil,                              // 28: quipu.v1.CreateTopicRequest.ConfigEntry
+	nil,                              // 29: quipu.v1.Topic.ConfigEntry
+	nil,                              // 30: quipu.v1.AlterTopicRequest.SetEntry
+	(*OffsetRange)(nil),              // 31: quipu.v1.OffsetRange
 }
 var file_quipu_v1_topic_proto_depIdxs = []int32{
-	29, // 0: quipu.v1.CreateTopicRequest.config:type_name -> quipu.v1.CreateTopicRequest.ConfigEntry
+	28, // 0: quipu.v1.CreateTopicRequest.config:type_name -> quipu.v1.CreateTopicRequest.ConfigEntry
 	4,  // 1: quipu.v1.CreateTopicResponse.topic:type_name -> quipu.v1.Topic
-	30, // 2: quipu.v1.Topic.config:type_name -> quipu.v1.Topic.ConfigEntry
+	29, // 2: quipu.v1.Topic.config:type_name -> quipu.v1.Topic.ConfigEntry
 	6,  // 3: quipu.v1.Topic.partitions:type_name -> quipu.v1.Partition
 	5,  // 4: quipu.v1.Topic.owner:type_name -> quipu.v1.TopicOwner
 	7,  // 5: quipu.v1.Partition.unavailable_replicas:type_name -> quipu.v1.UnavailableReplica
-	0,  // 6: quipu.v1.UnavailableReplica.reason:type_name -> quipu.v1.UnavailableReason
-	4,  // 7: quipu.v1.DescribeTopicResponse.topic:type_name -> quipu.v1.Topic
-	5,  // 8: quipu.v1.TopicSummary.owner:type_name -> quipu.v1.TopicOwner
-	11, // 9: quipu.v1.ListTopicsResponse.topics:type_name -> quipu.v1.TopicSummary
-	31, // 10: quipu.v1.AlterTopicRequest.set:type_name -> quipu.v1.AlterTopicRequest.SetEntry
-	4,  // 11: quipu.v1.AlterTopicResponse.topic:type_name -> quipu.v1.Topic
-	4,  // 12: quipu.v1.AddPartitionsResponse.topic:type_name -> quipu.v1.Topic
-	26, // 13: quipu.v1.DescribeCopyResponse.copy:type_name -> quipu.v1.PartitionCopy
-	1,  // 14: quipu.v1.PartitionCopy.state:type_name -> quipu.v1.CopyState
-	25, // 15: quipu.v1.PartitionCopy.missing:type_name -> quipu.v1.OffsetRange
-	26, // 16: quipu.v1.RecoverPartitionResponse.copies:type_name -> quipu.v1.PartitionCopy
-	2,  // 17: quipu.v1.TopicService.CreateTopic:input_type -> quipu.v1.CreateTopicRequest
-	8,  // 18: quipu.v1.TopicService.DescribeTopic:input_type -> quipu.v1.DescribeTopicRequest
-	10, // 19: quipu.v1.TopicService.ListTopics:input_type -> quipu.v1.ListTopicsRequest
-	13, // 20: quipu.v1.TopicService.AlterTopic:input_type -> quipu.v1.AlterTopicRequest
-	15, // 21: quipu.v1.TopicService.AddPartitions:input_type -> quipu.v1.AddPartitionsRequest
-	17, // 22: quipu.v1.TopicService.DeleteTopic:input_type -> quipu.v1.DeleteTopicRequest
-	19, // 23: quipu.v1.TopicService.DeleteRecords:input_type -> quipu.v1.DeleteRecordsRequest
-	21, // 24: quipu.v1.TopicService.DeleteAllRecords:input_type -> quipu.v1.DeleteAllRecordsRequest
-	23, // 25: quipu.v1.TopicService.DescribeCopy:input_type -> quipu.v1.DescribeCopyRequest
-	27, // 26: quipu.v1.TopicService.RecoverPartition:input_type -> quipu.v1.RecoverPartitionRequest
-	3,  // 27: quipu.v1.TopicService.CreateTopic:output_type -> quipu.v1.CreateTopicResponse
-	9,  // 28: quipu.v1.TopicService.DescribeTopic:output_type -> quipu.v1.DescribeTopicResponse
-	12, // 29: quipu.v1.TopicService.ListTopics:output_type -> quipu.v1.ListTopicsResponse
-	14, // 30: quipu.v1.TopicService.AlterTopic:output_type -> quipu.v1.AlterTopicResponse
-	16, // 31: quipu.v1.TopicService.AddPartitions:output_type -> quipu.v1.AddPartitionsResponse
-	18, // 32: quipu.v1.TopicService.DeleteTopic:output_type -> quipu.v1.DeleteTopicResponse
-	20, // 33: quipu.v1.TopicService.DeleteRecords:output_type -> quipu.v1.DeleteRecordsResponse
-	22, // 34: quipu.v1.TopicService.DeleteAllRecords:output_type -> quipu.v1.DeleteAllRecordsResponse
-	24, // 35: quipu.v1.TopicService.DescribeCopy:output_type -> quipu.v1.DescribeCopyResponse
-	28, // 36: quipu.v1.TopicService.RecoverPartition:output_type -> quipu.v1.RecoverPartitionResponse
-	27, // [27:37] is the sub-list for method output_type
-	17, // [17:27] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	31, // 6: quipu.v1.Partition.skips:type_name -> quipu.v1.OffsetRange
+	0,  // 7: quipu.v1.UnavailableReplica.reason:type_name -> quipu.v1.UnavailableReason
+	4,  // 8: quipu.v1.DescribeTopicResponse.topic:type_name -> quipu.v1.Topic
+	5,  // 9: quipu.v1.TopicSummary.owner:type_name -> quipu.v1.TopicOwner
+	11, // 10: quipu.v1.ListTopicsResponse.topics:type_name -> quipu.v1.TopicSummary
+	30, // 11: quipu.v1.AlterTopicRequest.set:type_name -> quipu.v1.AlterTopicRequest.SetEntry
+	4,  // 12: quipu.v1.AlterTopicResponse.topic:type_name -> quipu.v1.Topic
+	4,  // 13: quipu.v1.AddPartitionsResponse.topic:type_name -> quipu.v1.Topic
+	25, // 14: quipu.v1.DescribeCopyResponse.copy:type_name -> quipu.v1.PartitionCopy
+	1,  // 15: quipu.v1.PartitionCopy.state:type_name -> quipu.v1.CopyState
+	31, // 16: quipu.v1.PartitionCopy.missing:type_name -> quipu.v1.OffsetRange
+	25, // 17: quipu.v1.RecoverPartitionResponse.copies:type_name -> quipu.v1.PartitionCopy
+	2,  // 18: quipu.v1.TopicService.CreateTopic:input_type -> quipu.v1.CreateTopicRequest
+	8,  // 19: quipu.v1.TopicService.DescribeTopic:input_type -> quipu.v1.DescribeTopicRequest
+	10, // 20: quipu.v1.TopicService.ListTopics:input_type -> quipu.v1.ListTopicsRequest
+	13, // 21: quipu.v1.TopicService.AlterTopic:input_type -> quipu.v1.AlterTopicRequest
+	15, // 22: quipu.v1.TopicService.AddPartitions:input_type -> quipu.v1.AddPartitionsRequest
+	17, // 23: quipu.v1.TopicService.DeleteTopic:input_type -> quipu.v1.DeleteTopicRequest
+	19, // 24: quipu.v1.TopicService.DeleteRecords:input_type -> quipu.v1.DeleteRecordsRequest
+	21, // 25: quipu.v1.TopicService.DeleteAllRecords:input_type -> quipu.v1.DeleteAllRecordsRequest
+	23, // 26: quipu.v1.TopicService.DescribeCopy:input_type -> quipu.v1.DescribeCopyRequest
+	26, // 27: quipu.v1.TopicService.RecoverPartition:input_type -> quipu.v1.RecoverPartitionRequest
+	3,  // 28: quipu.v1.TopicService.CreateTopic:output_type -> quipu.v1.CreateTopicResponse
+	9,  // 29: quipu.v1.TopicService.DescribeTopic:output_type -> quipu.v1.DescribeTopicResponse
+	12, // 30: quipu.v1.TopicService.ListTopics:output_type -> quipu.v1.ListTopicsResponse
+	14, // 31: quipu.v1.TopicService.AlterTopic:output_type -> quipu.v1.AlterTopicResponse
+	16, // 32: quipu.v1.TopicService.AddPartitions:output_type -> quipu.v1.AddPartitionsResponse
+	18, // 33: quipu.v1.TopicService.DeleteTopic:output_type -> quipu.v1.DeleteTopicResponse
+	20, // 34: quipu.v1.TopicService.DeleteRecords:output_type -> quipu.v1.DeleteRecordsResponse
+	22, // 35: quipu.v1.TopicService.DeleteAllRecords:output_type -> quipu.v1.DeleteAllRecordsResponse
+	24, // 36: quipu.v1.TopicService.DescribeCopy:output_type -> quipu.v1.DescribeCopyResponse
+	27, // 37: quipu.v1.TopicService.RecoverPartition:output_type -> quipu.v1.RecoverPartitionResponse
+	28, // [28:38] is the sub-list for method output_type
+	18, // [18:28] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_topic_proto_init() }
@@ -2190,16 +2143,17 @@ func file_quipu_v1_topic_proto_init() {
 		return
 	}
 	file_quipu_v1_access_proto_init()
+	file_quipu_v1_record_proto_init()
 	file_quipu_v1_topic_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quipu_v1_topic_proto_msgTypes[9].OneofWrappers = []any{}
-	file_quipu_v1_topic_proto_msgTypes[24].OneofWrappers = []any{}
+	file_quipu_v1_topic_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_topic_proto_rawDesc), len(file_quipu_v1_topic_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   30,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

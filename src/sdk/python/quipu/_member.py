@@ -311,7 +311,8 @@ class Member:
             case "gap":
                 if partition := self._assigned.get(response.gap.assignment_id):
                     place = partition.assignment.topic, partition.assignment.partition
-                    gap = Gap(*place, response.gap.from_offset, response.gap.to_offset)
+                    offsets = response.gap.from_offset, response.gap.to_offset
+                    gap = Gap(*place, *offsets, response.gap.is_skip)
                     self._buffer.append(_Message(partition, deque(), gap.to_offset, gap))
             case "revoke":
                 for assignment_id in response.revoke.assignment_ids:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 
-from ._connection import Connection, Retries, Stream
+from ._connection import Connection, Retries, Stream, log
 from ._errors import InvalidArgumentError, NotFoundError, QuipuError, is_temporary
 from ._producer import partition_count
 from ._records import Gap, Record, Start, offset_spec, records_of
@@ -122,7 +122,6 @@ class Cursor:
         self._assign.topic_id = assignment.topic_id
         start = OffsetSpec(offset=assignment.next_offset)
         position = PartitionStart(partition=assignment.partition, start=start)
-        position.leader_epoch = assignment.leader_epoch
         if assignment.HasField("end_offset"):
             position.end.offset = assignment.end_offset
         self._positions[assignment.partition] = position
@@ -130,11 +129,14 @@ class Cursor:
     def _handle(self, response: ConsumeResponse) -> list[Record]:
         if response.HasField("gap"):
             gap = response.gap
-            missed = Gap(self._assign.topic, gap.assignment_id, gap.from_offset, gap.to_offset)
-            raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
+            place = self._assign.topic, gap.assignment_id
+            missed = Gap(*place, gap.from_offset, gap.to_offset, gap.is_skip)
+            if not gap.is_skip:
+                raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
+            log.warning("%s", missed)
+            self._positions[gap.assignment_id].start.offset = gap.to_offset
         if response.HasField("data"):
             self._positions[response.data.partition].start.offset = response.data.next_offset
-            self._positions[response.data.partition].leader_epoch = response.data.leader_epoch
         for assignment in response.assigned.assignments:
             self._note_assignment(assignment)
         return records_of(response.data)

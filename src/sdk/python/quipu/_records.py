@@ -80,14 +80,24 @@ class Position(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Records that were deleted before they were read. `to_offset` is exclusive."""
+    """Records that were deleted before they were read. `to_offset` is exclusive.
+
+    With `is_skip`, the partition has skipped these offsets after a recovery, a forced move or a
+    restore. Records that had some of them may be lost.
+    """
 
     topic: str
     partition: int
     from_offset: int
     to_offset: int
+    is_skip: bool = False
 
     def __str__(self) -> str:
+        if self.is_skip:
+            return (
+                f"{self.topic}/{self.partition} may have lost records, "
+                f"and continues at offset {self.to_offset}"
+            )
         return (
             f"the records of {self.topic}/{self.partition} from offset {self.from_offset} "
             f"to {self.to_offset - 1} were deleted before they were read"

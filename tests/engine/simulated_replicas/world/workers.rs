@@ -280,7 +280,7 @@ impl World {
     /// leader.
     pub(super) fn queue_lag(&self) -> u64 {
         let lag = |(counts, log): (QueueCounts, std::ops::Range<u64>)| {
-            counts.lag(log.end, log.start) + counts.dead
+            counts.lag(log.clone(), &[]) + counts.dead
         };
         if self.workers.is_none() { 0 } else { self.queue_counts().map_or(u64::MAX, lag) }
     }

@@ -328,7 +328,8 @@ pub async fn check_jobs(client: &Client, expected_results: RangeInclusive<usize>
         "{} results, not {expected_results:?}",
         results.len()
     );
-    assert_eq!(restored.lag + results.len() as u64, restored.high_watermark, "{restored:?}");
+    let jobs = quipu::skips::count(&restored.skips, 0..restored.high_watermark);
+    assert_eq!(restored.lag + results.len() as u64, jobs, "{restored:?}");
     if restored.leased > Some(0) {
         // The time of a queue stands still until its next command.
         finish_job(client).await;

@@ -6,6 +6,7 @@ use quipu::client::{Client, Error};
 use quipu::proto::v1::{
     FailedRecordFilter, FetchRequest, Group, GroupOffset, ListFailedRecordsRequest, StoredRecord,
 };
+use quipu::skips::SKIP_OFFSETS;
 
 use super::changes::is_of_jobs;
 
@@ -86,6 +87,10 @@ impl Snapshot {
                 lag: found.lag + delayed,
                 retrying: found.retrying.map(|retrying| retrying + delayed),
                 delayed: None,
+                next_offset: found.next_offset % SKIP_OFFSETS,
+                log_start_offset: found.log_start_offset % SKIP_OFFSETS,
+                high_watermark: found.high_watermark % SKIP_OFFSETS,
+                skips: Vec::new(),
                 ..found
             };
             if has_filter {
@@ -154,5 +159,6 @@ pub async fn read(
         records.extend(fetched.records);
         offset = fetched.next_offset;
     }
-    Ok((offsets, records))
+    // A restored partition ends with a skip.
+    Ok(((offsets.0 % SKIP_OFFSETS, offsets.1 % SKIP_OFFSETS), records))
 }

@@ -53,7 +53,7 @@ fn a_record_that_fails_too_often_waits_for_an_operator() {
     assert_eq!(list(&cluster, "fail"), list(&cluster, ""));
     assert_eq!(list(&cluster, "another"), []);
     let position = cluster.replica.state.groups().positions()[0];
-    assert_eq!((position.offset, position.lag(0, 0, 0..2)), (Some(0), (2, 0)));
+    assert_eq!((position.offset, position.lag(0, 0, 0..2, &[])), (Some(0), (2, 0)));
 
     let last = cluster.jobs.len() - 1;
     cluster.settle(last, Settlement::Redrive(true));

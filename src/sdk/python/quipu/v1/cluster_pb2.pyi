@@ -1,6 +1,6 @@
 from quipu.v1 import access_pb2 as _access_pb2
 from quipu.v1 import error_pb2 as _error_pb2
-from quipu.v1 import topic_pb2 as _topic_pb2
+from quipu.v1 import record_pb2 as _record_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -153,8 +153,8 @@ class QuarantinedLog(_message.Message):
     name: str
     topic: str
     partition: int
-    missing_records: _topic_pb2.OffsetRange
-    def __init__(self, name: _Optional[str] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., missing_records: _Optional[_Union[_topic_pb2.OffsetRange, _Mapping]] = ...) -> None: ...
+    missing_records: _record_pb2.OffsetRange
+    def __init__(self, name: _Optional[str] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., missing_records: _Optional[_Union[_record_pb2.OffsetRange, _Mapping]] = ...) -> None: ...
 
 class DescribeNodeResponse(_message.Message):
     __slots__ = ("node_id", "version", "clock_ms", "disk_free_bytes", "disk_free_limit_bytes", "disk_failed", "replica_count", "replicas_blocked_by_disk_space", "corrupt_logs", "open_files", "open_files_max", "memory_maps", "memory_maps_max", "stopped_replicas", "quarantined_logs", "silent_nodes", "disk_hanging", "refused_calls", "tls_error", "certificate_expires_ms", "uncompacted_partitions", "task_failures", "replica_limit", "revocation_list_expires_ms", "full_users")

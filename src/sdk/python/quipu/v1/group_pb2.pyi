@@ -1,6 +1,7 @@
 from quipu.v1 import access_pb2 as _access_pb2
 from quipu.v1 import error_pb2 as _error_pb2
 from quipu.v1 import log_pb2 as _log_pb2
+from quipu.v1 import record_pb2 as _record_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -526,7 +527,7 @@ class FetchOffsetsRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., find_delayed: bool = ...) -> None: ...
 
 class GroupOffset(_message.Message):
-    __slots__ = ("topic", "partition", "next_offset", "committed", "metadata", "leader_epoch", "generation", "member_id", "log_start_offset", "high_watermark", "lag", "lag_ms", "skipped_records", "error", "leased", "retrying", "dead_letters", "delayed", "full", "breaker_open")
+    __slots__ = ("topic", "partition", "next_offset", "committed", "metadata", "leader_epoch", "generation", "member_id", "log_start_offset", "high_watermark", "lag", "lag_ms", "skipped_records", "error", "leased", "retrying", "dead_letters", "delayed", "full", "breaker_open", "skips")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -547,6 +548,7 @@ class GroupOffset(_message.Message):
     DELAYED_FIELD_NUMBER: _ClassVar[int]
     FULL_FIELD_NUMBER: _ClassVar[int]
     BREAKER_OPEN_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     next_offset: int
@@ -567,7 +569,8 @@ class GroupOffset(_message.Message):
     delayed: int
     full: bool
     breaker_open: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: bool = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., skipped_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: bool = ..., breaker_open: bool = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: bool = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., skipped_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: bool = ..., breaker_open: bool = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class FetchOffsetsResponse(_message.Message):
     __slots__ = ("offsets", "next_page_token")
@@ -596,20 +599,22 @@ class ResetOffsetsRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., target: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., validate_only: bool = ..., page_token: _Optional[str] = ..., keep_dead_letters: bool = ..., keep_leased: bool = ...) -> None: ...
 
 class OffsetReset(_message.Message):
-    __slots__ = ("topic", "partition", "old_offset", "new_offset", "error", "unfinished")
+    __slots__ = ("topic", "partition", "old_offset", "new_offset", "error", "unfinished", "skips")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OLD_OFFSET_FIELD_NUMBER: _ClassVar[int]
     NEW_OFFSET_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     UNFINISHED_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     old_offset: int
     new_offset: int
     error: _error_pb2.ErrorDetail
     unfinished: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., old_offset: _Optional[int] = ..., new_offset: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., unfinished: _Optional[int] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., old_offset: _Optional[int] = ..., new_offset: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., unfinished: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class ResetOffsetsResponse(_message.Message):
     __slots__ = ("resets", "next_page_token")

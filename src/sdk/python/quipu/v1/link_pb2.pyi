@@ -226,7 +226,7 @@ class DeleteLinkResponse(_message.Message):
     def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class MirroredPartition(_message.Message):
-    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped")
+    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped", "diverged_offset")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -241,6 +241,7 @@ class MirroredPartition(_message.Message):
     MISSED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     MISSED_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     state: MirrorState
@@ -255,7 +256,8 @@ class MirroredPartition(_message.Message):
     missed_offset: int
     missed_time_ms: int
     skipped: SkippedRecords
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ...) -> None: ...
+    diverged_offset: int
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ..., diverged_offset: _Optional[int] = ...) -> None: ...
 
 class SkippedRecords(_message.Message):
     __slots__ = ("group", "first_offset", "end_offset")

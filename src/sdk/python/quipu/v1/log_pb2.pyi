@@ -13,7 +13,6 @@ class Acks(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ACKS_UNSPECIFIED: _ClassVar[Acks]
     ACKS_QUORUM: _ClassVar[Acks]
-    ACKS_LEADER: _ClassVar[Acks]
     ACKS_NONE: _ClassVar[Acks]
 
 class Durability(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -43,7 +42,6 @@ class LostReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LOST_REASON_REASSIGNED: _ClassVar[LostReason]
 ACKS_UNSPECIFIED: Acks
 ACKS_QUORUM: Acks
-ACKS_LEADER: Acks
 ACKS_NONE: Acks
 DURABILITY_UNSPECIFIED: Durability
 DURABILITY_FSYNC: Durability
@@ -175,32 +173,32 @@ class FetchRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: bool = ..., end_offset: _Optional[int] = ..., stored_batches: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset")
+    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    IS_SKIP_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     records: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredRecord]
     batches: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredBatch]
     next_offset: int
     high_watermark: int
     log_start_offset: int
-    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ...) -> None: ...
+    is_skip: bool
+    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: bool = ...) -> None: ...
 
 class PartitionStart(_message.Message):
-    __slots__ = ("partition", "start", "end", "leader_epoch")
+    __slots__ = ("partition", "start", "end")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
-    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     partition: int
     start: OffsetSpec
     end: OffsetSpec
-    leader_epoch: int
-    def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class ConsumeJoin(_message.Message):
     __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "group_id")
@@ -349,7 +347,7 @@ class ConsumeJoined(_message.Message):
     def __init__(self, group_id: _Optional[str] = ..., member_id: _Optional[str] = ..., session_timeout_ms: _Optional[int] = ..., heartbeat_interval_ms: _Optional[int] = ..., disconnect_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset", "leader_epoch")
+    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
@@ -361,7 +359,6 @@ class Assignment(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     topic: str
     topic_id: str
@@ -373,8 +370,7 @@ class Assignment(_message.Message):
     high_watermark: int
     log_start_offset: int
     end_offset: int
-    leader_epoch: int
-    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: bool = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: bool = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssigned(_message.Message):
     __slots__ = ("assignments",)
@@ -399,7 +395,7 @@ class ConsumeLost(_message.Message):
     def __init__(self, assignment_ids: _Optional[_Iterable[int]] = ..., reason: _Optional[_Union[LostReason, str]] = ...) -> None: ...
 
 class ConsumeData(_message.Message):
-    __slots__ = ("assignment_id", "records", "batches", "next_offset", "high_watermark", "credit_used_bytes", "topic", "partition", "leader_epoch")
+    __slots__ = ("assignment_id", "records", "batches", "next_offset", "high_watermark", "credit_used_bytes", "topic", "partition")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -408,7 +404,6 @@ class ConsumeData(_message.Message):
     CREDIT_USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
-    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     records: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredRecord]
     batches: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredBatch]
@@ -417,18 +412,19 @@ class ConsumeData(_message.Message):
     credit_used_bytes: int
     topic: str
     partition: int
-    leader_epoch: int
-    def __init__(self, assignment_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., credit_used_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, assignment_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., credit_used_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class ConsumeGap(_message.Message):
-    __slots__ = ("assignment_id", "from_offset", "to_offset")
+    __slots__ = ("assignment_id", "from_offset", "to_offset", "is_skip")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     TO_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    IS_SKIP_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     from_offset: int
     to_offset: int
-    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ...) -> None: ...
+    is_skip: bool
+    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ..., is_skip: bool = ...) -> None: ...
 
 class AssignmentCommitOutcome(_message.Message):
     __slots__ = ("assignment_id", "next_offset", "error")
@@ -493,20 +489,22 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., spec: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class PartitionOffset(_message.Message):
-    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end")
+    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end", "skips")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_END_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     offset: int
     log_start_offset: int
     high_watermark: int
     leader_epoch: int
     acknowledged_end: int
-    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("topic_id", "offsets")

@@ -155,7 +155,7 @@ class LogServiceServicer(object):
 
     def ListOffsets(self, request, context):
         """Looks up offsets by position or by time. The leader answers after it has confirmed that it
-        still leads. So everything that was acknowledged before the call is below `high_watermark`.
+        still leads. So everything that was acknowledged before the call is below `acknowledged_end`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -84,3 +84,11 @@ class StoredBatch(_message.Message):
     batch: RecordBatch
     compacted: RecordBatch
     def __init__(self, base_offset: _Optional[int] = ..., record_count: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., crc: _Optional[int] = ..., batch: _Optional[_Union[RecordBatch, _Mapping]] = ..., compacted: _Optional[_Union[RecordBatch, _Mapping]] = ...) -> None: ...
+
+class OffsetRange(_message.Message):
+    __slots__ = ("start", "end")
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    start: int
+    end: int
+    def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...

@@ -1,4 +1,5 @@
 from quipu.v1 import access_pb2 as _access_pb2
+from quipu.v1 import record_pb2 as _record_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -88,7 +89,7 @@ class TopicOwner(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Partition(_message.Message):
-    __slots__ = ("index", "leader_id", "leader_epoch", "replicas", "target_replicas", "log_start_offset", "high_watermark", "log_id", "unavailable_replicas", "size_bytes", "all_replicas_bytes")
+    __slots__ = ("index", "leader_id", "leader_epoch", "replicas", "target_replicas", "log_start_offset", "high_watermark", "log_id", "unavailable_replicas", "size_bytes", "all_replicas_bytes", "skips")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +101,7 @@ class Partition(_message.Message):
     UNAVAILABLE_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ALL_REPLICAS_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     index: int
     leader_id: int
     leader_epoch: int
@@ -111,7 +113,8 @@ class Partition(_message.Message):
     unavailable_replicas: _containers.RepeatedCompositeFieldContainer[UnavailableReplica]
     size_bytes: int
     all_replicas_bytes: int
-    def __init__(self, index: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., replicas: _Optional[_Iterable[int]] = ..., target_replicas: _Optional[_Iterable[int]] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_id: _Optional[str] = ..., unavailable_replicas: _Optional[_Iterable[_Union[UnavailableReplica, _Mapping]]] = ..., size_bytes: _Optional[int] = ..., all_replicas_bytes: _Optional[int] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, index: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., replicas: _Optional[_Iterable[int]] = ..., target_replicas: _Optional[_Iterable[int]] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_id: _Optional[str] = ..., unavailable_replicas: _Optional[_Iterable[_Union[UnavailableReplica, _Mapping]]] = ..., size_bytes: _Optional[int] = ..., all_replicas_bytes: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class UnavailableReplica(_message.Message):
     __slots__ = ("node_id", "reason")
@@ -266,14 +269,6 @@ class DescribeCopyResponse(_message.Message):
     copy: PartitionCopy
     def __init__(self, copy: _Optional[_Union[PartitionCopy, _Mapping]] = ...) -> None: ...
 
-class OffsetRange(_message.Message):
-    __slots__ = ("start", "end")
-    START_FIELD_NUMBER: _ClassVar[int]
-    END_FIELD_NUMBER: _ClassVar[int]
-    start: int
-    end: int
-    def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
-
 class PartitionCopy(_message.Message):
     __slots__ = ("node", "state", "is_leader", "leader_epoch", "log_start_offset", "log_end_offset", "end_time_ms", "missing", "checked_offset", "lost_entries", "end_leader_epoch", "end_index", "leader_node")
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -296,13 +291,13 @@ class PartitionCopy(_message.Message):
     log_start_offset: int
     log_end_offset: int
     end_time_ms: int
-    missing: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    missing: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
     checked_offset: int
     lost_entries: int
     end_leader_epoch: int
     end_index: int
     leader_node: int
-    def __init__(self, node: _Optional[int] = ..., state: _Optional[_Union[CopyState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_node: _Optional[int] = ...) -> None: ...
+    def __init__(self, node: _Optional[int] = ..., state: _Optional[_Union[CopyState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_node: _Optional[int] = ...) -> None: ...
 
 class RecoverPartitionRequest(_message.Message):
     __slots__ = ("topic", "partition", "node", "validate_only", "allow_empty")
