@@ -243,6 +243,7 @@ impl Log {
         let segment =
             Segment::create(&self.store.segments, &self.dir, header, checkpoint, purpose, full)?;
         previous.seal();
+        previous.write_index_if_synced();
         self.next_generation += 1;
         let mut segments = self.segments().to_vec();
         assert_eq!(
@@ -342,12 +343,7 @@ impl Log {
         let active = self.active();
         let generation = active.header().generation;
         let closed = CleanShutdownMark { generation, end: active.end(), tip: self.tip };
-        if let Err(error) = active.write_index() {
-            tracing::warn!(
-                log = %self.id, %error,
-                "cannot write an index file; it will be rebuilt"
-            );
-        }
+        active.write_index();
         self.record(RecordKind::Closed, closed.encode()).map(drop)
     }
 
@@ -510,6 +506,9 @@ impl Log {
         );
         let mut segments = old[..kept].to_vec();
         segments.iter().for_each(|segment| segment.seal());
+        if let Some(truncated) = segments.last() {
+            truncated.forget_usage();
+        }
         segments.push(segment.clone());
         // Readers must not look for entries that are missing in the list of segments.
         let is_shorter = tip.index <= self.tip.index;
@@ -609,8 +608,7 @@ impl Log {
         if count > 0 {
             // DURABILITY: after a start, files count with all their content, and the space that
             // they do not use.
-            let sealed = &segments[..segments.len() - 1];
-            sealed.iter().for_each(|segment| segment.measure());
+            measure(&segments);
             count = retention::choose(&facts(&segments[..committed]), kept_bytes);
         }
         if count > 0 {
@@ -761,6 +759,13 @@ impl Drop for Log {
     /// DURABILITY: the directory may get another log. No file of this one may appear there later.
     fn drop(&mut self) {
         self.shared.compaction.close();
+    }
+}
+
+/// Measures the sealed segments of a log. May block on the disk.
+pub(super) fn measure(segments: &[Arc<Segment>]) {
+    for pair in segments.windows(2) {
+        pair[0].measure(pair[1].header().previous.index);
     }
 }
 

@@ -13,7 +13,7 @@ use super::compacted::Compaction;
 use super::entry::{Entry, EntryHeader};
 use super::error::{Error, Result};
 use super::header::Tip;
-use super::log::facts;
+use super::log::{facts, measure};
 use super::recovery::FaultyRange;
 use super::retention;
 use super::segment::{Access, Segment};
@@ -421,15 +421,13 @@ impl LogReader {
         segments.iter().zip(ends).map(bytes).sum()
     }
 
-    /// Returns the size of all entries and checkpoints, and of compacted files. May read index
-    /// files.
+    /// Returns the size of all entries and checkpoints, and of compacted files. May block on the
+    /// disk.
     pub fn used_bytes(&self) -> u64 {
         let compacted: u64 = self.compacted_files().iter().map(|file| file.bytes()).sum();
         let segments = self.segments();
-        let used = segments.iter().map(|segment| {
-            segment.measure();
-            segment.used_bytes().0
-        });
+        measure(&segments);
+        let used = segments.iter().map(|segment| segment.used_bytes().0);
         compacted + used.sum::<u64>()
     }
 

@@ -97,13 +97,7 @@ impl Log {
         let old = std::mem::replace(&mut segments[n], segment.clone());
         if n + 1 < segments.len() {
             segment.seal();
-            if let Err(error) = segment.write_index() {
-                tracing::warn!(
-                    log = %self.id(),
-                    %error,
-                    "cannot write an index file; it will be rebuilt"
-                );
-            }
+            segment.write_index();
         } else {
             self.tip = tip;
             self.lost_tail = None;

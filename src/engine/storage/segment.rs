@@ -663,7 +663,6 @@ impl Segment {
 
     /// Sets the index of a sealed segment to one built by a scan.
     pub(super) fn publish_index(&self, index: SparseIndex) {
-        self.usage.note(&index);
         self.set_index(Some(index));
     }
 
@@ -671,13 +670,12 @@ impl Segment {
     /// so this also works for the active segment.
     pub(super) fn merge_index(&self, found: SparseIndex) {
         let mut index = self.index.write().expect("no holder of the index panics");
-        let index = index.get_or_insert_default();
-        index.merge(found);
-        self.usage.note(index);
+        index.get_or_insert_default().merge(found);
     }
 
     /// Sets the index and the end that recovery has determined.
     pub(super) fn publish(&self, index: SparseIndex, end: u64) {
+        self.usage.note(&index);
         self.publish_index(index);
         self.end.store(end, Ordering::Release);
         self.synced_end.store(end, Ordering::Release);
@@ -688,20 +686,77 @@ impl Segment {
         self.usage.bytes(self.end())
     }
 
-    /// Finds these lengths if the segment was opened with the length of its file.
-    pub(super) fn measure(&self) {
-        self.usage.measure(|| self.read_index_file());
+    /// Forgets these lengths, because the log no longer has the last entries of the segment.
+    pub(super) fn forget_usage(&self) {
+        self.usage.forget();
+    }
+
+    /// Finds these lengths for a sealed segment that ends with the entry `last_index`.
+    ///
+    /// DURABILITY: retention deletes records by these lengths. The index file is only a cache, so
+    /// it counts only if it ends exactly where the entries do.
+    pub(super) fn measure(self: &Arc<Self>, last_index: u64) {
+        if self.usage.is_known() {
+            return;
+        }
+        if let Some((index, end)) = self.read_index_file() {
+            let row = index.at_or_before_index(last_index).unwrap_or_else(|| self.first_row());
+            if self.index_from(row, last_index).is_ok_and(|(_, found)| found == end) {
+                return self.usage.note_sealed(&index, end);
+            }
+        }
+        // DURABILITY: an unreadable segment counts as empty. The log then keeps more, not less.
+        let Ok((index, end)) = self.index_from(self.first_row(), last_index) else {
+            return self.usage.note_sealed(&SparseIndex::default(), 0);
+        };
+        self.usage.note_sealed(&index, end);
+        self.save_index(&index, end);
+    }
+
+    /// Indexes the entries from `row` up to `last_index`. Also returns their end.
+    fn index_from(
+        self: &Arc<Self>,
+        row: IndexEntry,
+        last_index: u64,
+    ) -> Result<(SparseIndex, u64)> {
+        let mut cursor = SegmentCursor::new(self, row, last_index, Access::Blocking)?;
+        let mut index = SparseIndex::default();
+        let mut end = row.position;
+        while let Some((header, position)) = cursor.next_header()? {
+            index.add_lazily(&header, position, self.config().index_interval_bytes);
+            end = position + header.frame_bytes();
+        }
+        Ok((index, end))
     }
 
     /// Writes the index file of a sealed segment.
-    pub(super) fn write_index(&self) -> Result<()> {
-        let path = self.index_path();
+    pub(super) fn write_index(&self) {
         let index = self.index.read().expect("no holder of the index panics").clone();
-        let Some(index) = index else { return Ok(()) };
+        if let Some(index) = index {
+            self.save_index(&index, self.end());
+        }
+    }
+
+    /// Writes the index file, unless the next sync will.
+    pub(super) fn write_index_if_synced(&self) {
+        if !self.is_dirty.load(Ordering::SeqCst) {
+            self.write_index();
+        }
+    }
+
+    /// A failure only costs time, because the index can be rebuilt.
+    fn save_index(&self, index: &SparseIndex, end: u64) {
+        if let Err(error) = self.try_save_index(index, end) {
+            tracing::warn!(%error, "cannot write an index file; it will be rebuilt");
+        }
+    }
+
+    fn try_save_index(&self, index: &SparseIndex, end: u64) -> Result<()> {
+        let path = self.index_path();
         self.has_index_file.store(true, Ordering::SeqCst);
         remove_if_there(&*self.context.fs, &path)?;
         let file = self.context.fs.open(&path, OpenMode::Create).at("create", &path)?;
-        let written = index.write_to(&*file, self.seed, self.end()).at("write", &path);
+        let written = index.write_to(&*file, self.seed, end).at("write", &path);
         if self.is_removed.load(Ordering::SeqCst) {
             // A concurrent removal may have looked for the index file before it existed.
             remove_if_there(&*self.context.fs, &path)?;

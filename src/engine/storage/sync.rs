@@ -179,19 +179,6 @@ impl LogSync {
         dirty.iter().try_for_each(|segment| segment.remove_now())
     }
 
-    /// Writes the index files of sealed segments. A failure only costs time, because they can be
-    /// rebuilt.
-    fn write_indices(&self, segments: &[Unsynced]) {
-        for dirty in segments.iter().filter(|dirty| dirty.is_sealed) {
-            if let Err(error) = dirty.segment.write_index() {
-                tracing::warn!(
-                    log = %self.log, %error,
-                    "cannot write an index file; it will be rebuilt"
-                );
-            }
-        }
-    }
-
     fn lock_state(&self) -> MutexGuard<'_, DirtyState> {
         self.state.lock().expect("no holder of the dirty list panics")
     }
@@ -238,7 +225,9 @@ impl SyncBatch<'_> {
             log.synced_index.fetch_max(self.last_index, Ordering::AcqRel);
         }
         drop(state);
-        log.write_indices(&self.segments);
+        for dirty in self.segments.iter().filter(|dirty| dirty.is_sealed) {
+            dirty.segment.write_index();
+        }
         Ok(())
     }
 }

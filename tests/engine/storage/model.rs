@@ -2,6 +2,11 @@
 //! seed determines everything. `QUIPU_SEED` is the first seed, and `QUIPU_MODEL_SEEDS` sets the
 //! number of seeds.
 
+use std::collections::BTreeMap;
+use std::io::IoSlice;
+use std::path::PathBuf;
+
+use quipu_engine::storage::fs::{Fs as _, OpenMode};
 use quipu_engine::storage::{
     Access, Config, DataDir, Entry, Error, Log, ShutdownKind, TailState, Tip,
 };
@@ -31,6 +36,8 @@ struct Model {
     starts: Vec<u64>,
     /// The number of rare events.
     seen: Seen,
+    /// The first content that each index file had at a restart.
+    index_files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 #[derive(Default, Debug)]
@@ -76,6 +83,7 @@ impl Model {
             before: Vec::new(),
             starts: vec![0],
             seen: Seen::default(),
+            index_files: BTreeMap::new(),
         }
     }
 
@@ -195,6 +203,7 @@ impl Model {
         let kept_bytes = 4 * config(self.seed).segment_bytes;
         self.log().set_size_limit(Some(kept_bytes));
         self.seen.dropped += self.log().retain(u64::MAX).unwrap() as u32;
+        self.check_sizes();
         let start = self.log().reader().log_start_offset();
         self.starts.push(start);
         let end = self.log().tip().end_offset;
@@ -248,7 +257,56 @@ impl Model {
         self.reopen();
     }
 
+    /// Deletes index files, tears them, or puts back an earlier version.
+    fn spoil_index_files(&mut self) {
+        for path in self.fs.paths() {
+            if path.extension().is_none_or(|extension| extension != "idx") {
+                continue;
+            }
+            let file = self.fs.open(&path, OpenMode::Read).unwrap();
+            let mut bytes = vec![0; file.length().unwrap() as usize];
+            file.read_at(&mut bytes, 0).unwrap();
+            let first_version =
+                self.index_files.entry(path.clone()).or_insert_with(|| bytes.clone());
+            let replacement = match self.random.below(6) {
+                0 => None,
+                1 => Some(&bytes[..bytes.len() / 2]),
+                2 => Some(&first_version[..]),
+                _ => continue,
+            };
+            self.fs.remove_file(&path).unwrap();
+            if let Some(bytes) = replacement {
+                self.fs
+                    .open(&path, OpenMode::Create)
+                    .unwrap()
+                    .write_at(&[IoSlice::new(bytes)], 0)
+                    .unwrap();
+            }
+        }
+    }
+
+    /// Compares the sizes by which retention decides with the entries of the model.
+    fn check_sizes(&mut self) {
+        let reader = self.log().reader();
+        reader.used_bytes();
+        let segments = reader.segments();
+        let ends = segments.iter().skip(1).map(|next| next.base_index()).chain([u64::MAX]);
+        for (segment, end) in segments.iter().zip(ends) {
+            let mut expected = (segment.header().entries_position(), 0);
+            for Entry { header, .. } in &self.now.entries {
+                if (segment.base_index()..end).contains(&header.index) {
+                    expected.0 += header.frame_bytes();
+                    if header.record_count > 0 {
+                        expected.1 += header.frame_bytes();
+                    }
+                }
+            }
+            assert_eq!(segment.used_bytes(), expected, "entries {}..{end}", segment.base_index());
+        }
+    }
+
     fn reopen(&mut self) {
+        self.spoil_index_files();
         let dir = open_dir_with(&self.fs, config(self.seed)).unwrap();
         let (log, report) = dir.open_log(LOG).unwrap();
         assert!(report.faulty.is_empty(), "a crash must not corrupt the log: {report:?}");

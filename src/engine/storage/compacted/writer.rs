@@ -142,13 +142,7 @@ impl CompactedWriter {
         let segment = Segment::adopt(segments, &compaction.dir, self.header, self.end);
         segment.seal();
         segment.publish_index(std::mem::take(&mut self.index));
-        if let Err(error) = segment.write_index() {
-            tracing::warn!(
-                log = %compaction.log,
-                %error,
-                "cannot write an index file; it will be rebuilt"
-            );
-        }
+        segment.write_index();
         let file = CompactedFile { segment, extent, is_damaged: AtomicBool::new(false) };
         let (part, replaced) = self.part.with(Arc::new(file));
         let published = compaction.publish(part, &replaced);
