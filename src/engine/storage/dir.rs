@@ -67,6 +67,7 @@ impl DataDir {
         let lock_path = root.join(LOCK);
         let lock = fs.try_lock(&lock_path).at("lock", &lock_path)?;
         let lock = lock.ok_or_else(|| Error::InUse { path: root.to_path_buf() })?;
+        check_one_mount(&*fs, root)?;
         for dir in ["logs", QUARANTINE] {
             let dir = root.join(dir);
             fs.create_dir_all(&dir).at("create", &dir)?;
@@ -544,4 +545,22 @@ fn start_boot(fs: &dyn Fs, journal: &Journal) -> Result<ShutdownKind> {
     ])?;
     journal.sync()?;
     Ok(class)
+}
+
+/// Fails if a part of a data directory is on another mount.
+///
+/// DURABILITY: segments are renamed between these directories, and one sync of the file system
+/// must cover them all.
+fn check_one_mount(fs: &dyn Fs, root: &Path) -> Result<()> {
+    for name in ["logs", "meta", "redo", "spare", QUARANTINE] {
+        let path = root.join(name);
+        // A directory that does not exist yet is created on the right mount.
+        if matches!(fs.is_same_mount(root, &path), Ok(false)) {
+            let reason = "it is on another mount than its data directory; move the whole data \
+                          directory to one disk";
+            return Err(std::io::Error::new(std::io::ErrorKind::CrossesDevices, reason))
+                .at("use", &path);
+        }
+    }
+    Ok(())
 }

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quipu_engine::storage::fs::Fs as _;
+use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{
-    Access, Config, Entry, Error, Kind, Log, ShutdownKind, TailState, Tip,
+    Access, Config, DataDir, Entry, Error, Kind, Log, ShutdownKind, TailState, Tip,
 };
 use quipu_engine_testing::logs::*;
 use quipu_engine_testing::sim_fs::SimFs;
@@ -613,4 +614,17 @@ fn records_that_only_a_log_in_quarantine_has_are_found() {
         dir.only_in_quarantine(&format!("{name}.1"), LOG, &live.reader()).unwrap(),
         Some(60..62)
     );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_data_directory_with_its_logs_on_another_mount_is_refused() {
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let open = || DataDir::open(Arc::new(OsFs::new()), root.path(), Config::tiny());
+    open().unwrap().close().unwrap();
+    let other = tempfile::tempdir_in("/dev/shm").unwrap();
+    std::fs::remove_dir(root.path().join("logs")).unwrap();
+    std::os::unix::fs::symlink(other.path(), root.path().join("logs")).unwrap();
+    let error = open().unwrap_err().to_string();
+    assert!(error.contains("it is on another mount"), "{error}");
 }

@@ -69,6 +69,10 @@ pub trait Fs: Send + Sync + fmt::Debug {
     /// Returns the bytes that an unprivileged process can still allocate on the file system of
     /// `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+    /// Returns false if files cannot be renamed from one directory to the other.
+    fn is_same_mount(&self, _first: &Path, _second: &Path) -> io::Result<bool> {
+        Ok(true)
+    }
     /// Returns the size of the file system, or 0 if it is unknown.
     fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
         Ok(0)

@@ -154,6 +154,15 @@ impl Fs for OsFs {
         Ok(rustix::fs::syncfs(root)?)
     }
 
+    fn is_same_mount(&self, first: &Path, second: &Path) -> io::Result<bool> {
+        // A rename also fails between two mounts of one device. Linux checks that before it looks
+        // for the file.
+        let missing = ".no-such-file";
+        let renamed = rustix::fs::rename(first.join(missing), second.join(missing));
+        let device = |path| rustix::fs::stat(path).map(|stat| stat.st_dev);
+        Ok(device(first)? == device(second)? && renamed != Err(rustix::io::Errno::XDEV))
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
