@@ -438,6 +438,7 @@ async fn open(
         latest_starts: Vec::new(),
         skips,
         updates_returned_groups: true,
+        removes_members: true,
     };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
 }

@@ -451,6 +451,9 @@ pub struct OpenMirrors {
     /// In a forced move, the number of skips that become due in each partition.
     #[prost(uint64, tag = "6")]
     pub skips: u64,
+    /// True to remove the Kafka members of groups that come back. False only in older logs.
+    #[prost(bool, tag = "7")]
+    pub removes_members: bool,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.

@@ -13,7 +13,7 @@ use super::command::{
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use crate::group::subscription::{is_in_use, moved_topic, reads};
-use crate::group::{DeleteGroup, Group, Mode, TopicStartOffsets, link_group_name};
+use crate::group::{DeleteGroup, Group, Member, Mode, TopicStartOffsets, link_group_name};
 
 /// Maximum number of links to other clusters, and of known clusters.
 const LINKS_MAX: usize = 64;
@@ -254,6 +254,9 @@ impl State {
         }
         if let Some(cluster) = &change.cluster {
             self.note_cluster(cluster);
+        }
+        if change.skips > 0 {
+            self.remove_former_members(&opened);
         }
         let mut moved = Vec::new();
         for (id, role) in roles {
@@ -523,6 +526,7 @@ impl State {
             latest_starts,
             updates_returned_groups,
             skips,
+            removes_members,
         } = open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
@@ -544,6 +548,9 @@ impl State {
         }
         self.delete_moved_groups(&groups, &opened);
         let ids: Vec<_> = opened.iter().map(|(id, _)| *id).collect();
+        if *removes_members {
+            self.remove_former_members(&ids);
+        }
         for (id, role) in opened {
             self.topics.get_mut(&id).expect("the topic was just found").role = role;
         }
@@ -571,6 +578,27 @@ impl State {
         }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
+    }
+
+    /// Removes the Kafka members that groups had before they moved away with these topics. They
+    /// could not leave since, and a rebalance would wait for them.
+    fn remove_former_members(&mut self, returning: &[Id]) {
+        let mut ids = Vec::new();
+        for group in self.groups.iter() {
+            let mut topics = returning.iter().filter_map(|id| self.topics.get(id));
+            let is_kafka = |member: &Member| member.classic.is_some() || member.kafka.is_some();
+            if topics.any(|topic| reads(group, topic))
+                && moved_topic(self, group).is_some()
+                && group.members.iter().all(is_kafka)
+            {
+                ids.push(group.id);
+            }
+        }
+        for id in ids {
+            let group = self.groups.group_mut(id).expect("the group was just found");
+            group.members.clear();
+            group.assignments.clear();
+        }
     }
 
     /// Updates the groups that come back with the `opened` topics. `groups` are the groups that the
