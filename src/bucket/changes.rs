@@ -13,6 +13,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind};
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, seal};
 use quipu_engine::storage::{Entry, Kind};
+use quipu_protocol::types::Id;
 
 /// Consecutive entries of the metadata log.
 #[derive(Clone, PartialEq, Message)]
@@ -42,6 +43,14 @@ pub(super) struct MetadataReplay {
 }
 
 impl Changes {
+    /// Returns the time at which a client began to delete a topic, if that is among the changes.
+    pub(super) fn deletion_of(&self, topic: Id) -> Option<i64> {
+        self.entries.iter().find_map(|change| match change.command.as_ref()?.kind.as_ref()? {
+            CommandKind::DeleteTopic(delete) if delete.id == topic => delete.began_ms,
+            _ => None,
+        })
+    }
+
     /// Converts entries of the metadata log to their form in a tail, without the credentials of
     /// links. This node must have applied the entries.
     pub(super) fn of(entries: &[Entry]) -> Self {

@@ -17,6 +17,7 @@ use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};
 use quipu_engine::storage::Entry;
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, Id, LogId};
+use uuid::Uuid;
 
 use super::changes::{Changes, MetadataReplay, has_same_definitions};
 use super::is_uploaded;
@@ -34,6 +35,8 @@ const REPETITIONS_MAX: usize = 3;
 /// The time by which a row can be older than the interval of the tails explains, for example after
 /// an election.
 const STALL_MARGIN_MS: i64 = 30_000;
+/// The usual limit for the difference between the clocks of two nodes.
+const CLOCK_SKEW_MS: i64 = 50;
 
 /// The last row of each log.
 pub(super) type Rows = BTreeMap<LogId, TailRow>;
@@ -301,6 +304,72 @@ impl History {
             has_wrong_clocks,
             before_new_logs_ms,
         }))
+    }
+
+    /// Returns the time at which the last topic of this name was as its deletion found it. Returns
+    /// `None` if the newest metadata has such a topic, or if none has had it.
+    pub(super) async fn before_deletion(&self, name: &str) -> Result<Option<i64>, BucketError> {
+        let Some((last, mut gone_ms)) = self.last_metadata_with(name).await? else {
+            return Ok(None);
+        };
+        let topic = last.state.topic_named(name).expect("the search has found it");
+        let mut exists_ms = last.tail.time_ms;
+        let mut began_ms = None;
+        for tail in &self.tails.valid {
+            if (exists_ms..=gone_ms).contains(&tail.time_ms)
+                && let Some(index) = self.index(*tail).await?
+                && let Some(changes) = self.changes(*tail, &index).await?
+            {
+                began_ms = began_ms.or(changes.deletion_of(topic.id));
+            }
+        }
+        while exists_ms + 1 < gone_ms {
+            let middle = exists_ms.midpoint(gone_ms);
+            match self.replay_metadata(&last, middle).await?.state.topic(topic.id) {
+                Some(_) => exists_ms = middle,
+                None => gone_ms = middle,
+            }
+        }
+        let Some(moment) = self.at(exists_ms, |other| other.id == topic.id).await? else {
+            return Ok(None);
+        };
+        let uploads = moment.rows.values().map(|last| last.row.complete_ms + LEADERSHIP_DELAY_MS);
+        let uploaded_ms = uploads.fold(exists_ms, i64::min);
+        // DURABILITY: a deletion begins with an upload. If that has failed, the later time makes
+        // the restore name the missing records.
+        let has_uploaded = uploaded_ms + CLOCK_SKEW_MS >= began_ms.unwrap_or(exists_ms);
+        Ok(Some(if has_uploaded { uploaded_ms } else { exists_ms }))
+    }
+
+    /// Returns the last metadata with a deleted topic, and the time of the next metadata.
+    async fn last_metadata_with(&self, name: &str) -> Result<Option<(Metadata, i64)>, BucketError> {
+        let Some(Before { metadata: mut later, .. }) = self.before(i64::MAX).await? else {
+            return Ok(None);
+        };
+        if later.state.topic_named(name).is_some() {
+            return Ok(None);
+        }
+        let created = |at: &Metadata| (at.cluster, at.state.next_topic_id(Uuid::nil()));
+        let mut end = self.tails.valid.partition_point(|tail| *tail < later.tail);
+        let mut step = 1;
+        // The steps grow across periods in which no topic was created.
+        while end > 0 {
+            let start = end.saturating_sub(step);
+            let Some(earlier) = self.first_metadata_from(self.tails.valid[start]).await? else {
+                break;
+            };
+            let has_topic = earlier.state.topic_named(name).is_some();
+            if step > 1 && (has_topic || created(&earlier) != created(&later)) {
+                step /= 2;
+            } else if has_topic {
+                return Ok(Some((earlier, later.tail.time_ms)));
+            } else {
+                later = earlier;
+                end = start;
+                step *= 2;
+            }
+        }
+        Ok(None)
     }
 
     /// Returns a loss if a moment has rows from after a return of the cluster to disk snapshots.

@@ -121,7 +121,7 @@ async fn a_log_is_deleted_only_if_this_metadata_has_created_it() {
     let dir = cluster.nodes[0].node.dir();
     cluster.topic("t", 1).await;
     let id = cluster.nodes[0].node.state().topic_named("t").unwrap().id;
-    cluster.propose(CommandKind::DeleteTopic(DeleteTopic { id }).into()).await;
+    cluster.propose(CommandKind::DeleteTopic(DeleteTopic { id, began_ms: None }).into()).await;
     let is_gone = async || (!dir.logs().unwrap().contains(&log_of(id, 0))).then_some(());
     wait_for("the deletion of the topic", is_gone).await;
 

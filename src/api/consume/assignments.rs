@@ -415,7 +415,8 @@ mod tests {
         assert_eq!(moved, [Action::Lose(1, LostReason::Reassigned)]);
         assigned.follow(&state, &group(&[assignment(0, ME, 10, None)]), ME, now);
         assigned.activate(2, 0, 0);
-        let delete = Command::from(CommandKind::DeleteTopic(DeleteTopic { id: TOPIC }));
+        let delete =
+            Command::from(CommandKind::DeleteTopic(DeleteTopic { id: TOPIC, began_ms: None }));
         state.apply(state.applied_index() + 1, 0, &delete).unwrap().unwrap();
         let deleted = assigned.follow(&state, &group(&[]), ME, now);
         assert_eq!(deleted, [Action::Lose(2, LostReason::TopicDeleted)]);

@@ -19,7 +19,7 @@ use quipu_engine::cluster::{
 use quipu_engine::wait;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::NodeId;
+use quipu_protocol::types::{NodeId, now_ms};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
@@ -459,7 +459,7 @@ pub async fn delete(
     context.try_catch_up().await;
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
-    let delete = CommandKind::DeleteTopic(DeleteTopic { id });
+    let delete = CommandKind::DeleteTopic(DeleteTopic { id, began_ms: Some(now_ms()) });
     // DURABILITY: the first flush uploads the last records of the topic to the bucket. The second
     // flush uploads the time of the deletion.
     flush_all(context, call).await;

@@ -1,5 +1,6 @@
 //! The calls that start and cancel a restore.
 
+use quipu_api::bucket::flush;
 use quipu_api::convert::check_name;
 use quipu_api::peer::RequestContext;
 use quipu_api::{Context, Error, Freshness};
@@ -10,8 +11,9 @@ use quipu_engine::group::subscription::{is_linked, is_pattern};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::proto::internal::CheckBucketRequest;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::time;
+use quipu_protocol::types::{LogId, now_ms};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::outcome::{self, Outcome};
@@ -20,6 +22,11 @@ use crate::calls::{HISTORY_DEFAULT, check_nodes, open, restore_runs, unusable, u
 use crate::history::{History, Moment};
 use crate::owner::Owner;
 use crate::replace_bucket;
+
+/// The longest duration of a deletion, with its two uploads. The audit log has a time within it.
+const DELETION_MS: i64 = 2 * flush::WAIT_MAX.as_millis() as i64;
+/// The time after which a healthy cluster has uploaded all logs.
+const UPLOAD_DELAY_MS: i64 = 60_000;
 
 /// Serves Restore: checks the request against the bucket and this cluster, and stores the restore
 /// in the metadata. Returns before anything is copied, which the task `Restorer` does.
@@ -41,7 +48,7 @@ pub async fn start(
         )));
     };
     let takes_over = takes_over(&state, &request, &owner, &url)?;
-    let moment = find_moment(&history, &request, &owner).await?;
+    let moment = find_moment(&history, &request, &owner, call).await?;
     // The leaders of the new partitions read the bucket themselves, so each running node must see
     // the newest tail.
     let last_tail = *history.tails.valid.last().expect("the moment has a tail");
@@ -141,12 +148,13 @@ fn takes_over(
 }
 
 /// Chooses the time of a restore, and returns the cluster of that time. A `time_ms` of 0 in the
-/// request stands for the latest time with a complete backup. Fails if the time is before the
-/// history of the bucket, or in the future.
+/// request stands for the latest time with a complete backup, or for the deletion of the topic.
+/// Fails if the time is before the history of the bucket, or in the future.
 async fn find_moment(
     history: &History,
     request: &api::RestoreRequest,
     owner: &Owner,
+    call: RequestContext,
 ) -> Result<Moment, Error> {
     let no_backup =
         || Error::Precondition("the bucket has no backup yet; try again in a minute".to_owned());
@@ -162,7 +170,11 @@ async fn find_moment(
     let is_current =
         |topic: &Topic| is_selected(topic) && !stalled.iter().any(|found| found.topic == topic.id);
     let complete_ms = history.latest(is_current).await?.filter(|latest_ms| *latest_ms >= first_ms);
-    let time_ms = match (request.time_ms, complete_ms) {
+    // If the search takes too long, the topic is missing at the time, and the error says so.
+    let deleted_ms = timeout(call.time_left() / 2, time_of_deletion(history, request))
+        .await
+        .unwrap_or(Ok(None))?;
+    let time_ms = match (deleted_ms.unwrap_or(request.time_ms), complete_ms) {
         (0, Some(complete_ms)) => complete_ms,
         // The losses then say what is missing.
         (0, None) => last_ms,
@@ -176,7 +188,38 @@ async fn find_moment(
             time(complete_ms.unwrap_or(last_ms))
         )));
     }
-    history.at(time_ms, is_selected).await?.ok_or_else(no_backup)
+    let moment = history.at(time_ms, is_selected).await?.ok_or_else(no_backup)?;
+    let is_coordinator = |log: &LogId| moment.partition_name(*log).starts_with(TRANSACTIONS_TOPIC);
+    if deleted_ms.is_some()
+        && now_ms() - time_ms < UPLOAD_DELAY_MS
+        && moment.incomplete.iter().any(is_coordinator)
+    {
+        let text = "the outcomes of the last transactions before the deletion are not uploaded \
+                    yet; try again in a minute";
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    Ok(moment)
+}
+
+/// Returns the time just before the deletion of a named topic, if the request means that time.
+async fn time_of_deletion(
+    history: &History,
+    request: &api::RestoreRequest,
+) -> Result<Option<i64>, Error> {
+    for name in request.topics.iter().filter(|name| !is_pattern(name)) {
+        let Some(time_ms) = history.before_deletion(name).await? else { continue };
+        if request.time_ms == 0 && request.topics.len() > 1 {
+            return Err(Error::Precondition(format!(
+                "{name} was deleted; restore it by itself, or take all these topics back to its \
+                 deletion with --time {}",
+                time(time_ms + 999)
+            )));
+        }
+        if request.time_ms == 0 || (time_ms..time_ms + DELETION_MS).contains(&request.time_ms) {
+            return Ok(Some(time_ms));
+        }
+    }
+    Ok(None)
 }
 
 fn is_named(request: &api::RestoreRequest, name: &str) -> bool {

@@ -271,6 +271,9 @@ pub struct AddPartitions {
 pub struct DeleteTopic {
     #[prost(message, required, tag = "1")]
     pub id: Id,
+    /// The time at which the upload of the last records began, in milliseconds since 1970.
+    #[prost(int64, optional, tag = "2")]
+    pub began_ms: Option<i64>,
 }
 
 /// Starts a reassignment of a partition's replicas to other nodes. It replaces the current

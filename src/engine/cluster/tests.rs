@@ -146,12 +146,13 @@ fn topic_ids_are_never_reused() {
         Err(Rejection::TopicExists("t".into())),
         "same name"
     );
-    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1), began_ms: None })).unwrap();
     assert!(log.0.is_deleted(topic_id(1)) && log.0.topic_named("t").is_none());
     assert_eq!(log.create(topic_id(1), "u", &[&[1]]), Err(Rejection::Stale), "same id");
     log.create(topic_id(2), "t", &[&[1]]).unwrap();
     assert!(!log.0.is_deleted(topic_id(2)));
-    let again = log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) }));
+    let again =
+        log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1), began_ms: None }));
     assert!(matches!(again, Err(Rejection::UnknownTopic(_))));
 }
 
@@ -166,7 +167,7 @@ fn deleted_topics_leave_nothing_in_the_metadata() {
         let id = log.0.next_topic_id(Uuid::from_u128(n));
         assert!(!log.0.is_deleted(id));
         log.create(id, "t", &[&[1, 2, 3], &[2, 3, 1]]).unwrap();
-        log.follow(CommandKind::DeleteTopic(DeleteTopic { id })).unwrap();
+        log.follow(CommandKind::DeleteTopic(DeleteTopic { id, began_ms: None })).unwrap();
         assert!(log.0.is_deleted(id) && !log.0.is_deleted(kept));
         // Counters need more bytes when they grow.
         let counters = 16;
@@ -362,7 +363,7 @@ fn a_state_survives_a_checkpoint_and_other_bytes_are_rejected() {
     let mut log = Log::of_nodes(&["a", "b", "c"]);
     log.create(topic_id(1), "t", &[&[1, 2, 3], &[2, 3, 1]]).unwrap();
     log.create(topic_id(2), "u", &[&[3]]).unwrap();
-    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(2) })).unwrap();
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(2), began_ms: None })).unwrap();
     let bytes = log.0.checkpoint();
     assert_eq!(State::from_checkpoint(&bytes).unwrap(), log.0);
     assert!(State::from_checkpoint(b"").is_err());
@@ -574,7 +575,7 @@ fn only_the_logs_of_changed_topics_are_reconciled() {
     assert_eq!(log.0.changed_logs(&earlier, 0), logs_of(&[]));
     log.create(topic_id(4), "t4", &[&[1], &[2]]).unwrap();
     assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[4]));
-    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1), began_ms: None })).unwrap();
     assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[1, 4]));
     log.0.topics.get_mut(&topic_id(3)).unwrap().config.is_memory = true;
     assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[1, 3, 4]));

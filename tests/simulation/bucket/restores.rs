@@ -161,7 +161,7 @@ async fn a_deleted_topic_comes_back_as_it_was_at_any_time() {
     site.client.delete_topic(TOPIC).await.unwrap();
     wait_for_backup(&site.client).await;
     sleep(Duration::from_secs(5)).await;
-    expect_refusal(site.client.call(of_topic(0)).await, "before its deletion");
+    expect_refusal(site.client.call(of_topic(now_ms())).await, "before its deletion");
     // The cleaner must keep the objects although the bucket has no trace of the restored log.
     site.store.state().refused = Some("logs");
     restore(&site.client, of_topic(before_deletion - 1)).await;
@@ -522,7 +522,12 @@ async fn a_topic_comes_back_with_its_last_records_and_the_starts_of_its_groups()
     site.client.delete_topic("brief").await.unwrap();
     site.store.state().failures = 0;
     wait_for_backup(&site.client).await;
-    expect_refusal(site.client.call(RestoreRequest { time_ms, ..request }).await, "--partial");
+    for time_ms in [time_ms, 0] {
+        expect_refusal(
+            site.client.call(RestoreRequest { time_ms, ..request.clone() }).await,
+            "--partial",
+        );
+    }
 }
 
 /// The restored topics get no new records, so their first objects stay their last ones.
@@ -574,4 +579,20 @@ async fn records_that_have_expired_without_an_upload_leave_no_hole() {
     site.wait_for_eviction(550).await;
     sleep(Duration::from_secs(30)).await;
     site.expect_backup().await;
+}
+
+#[apply(simulated)]
+async fn a_deleted_topic_returns_as_it_was_at_its_deletion() {
+    let site = Site::start(3).await;
+    site.keep_history().await;
+    wait_for_backup(&site.client).await;
+    for (pause_s, names_time) in [(0, false), (90, false), (0, true)] {
+        produce(&site.client, TOPIC, 0..20).await;
+        let stored = content(&site.client, TOPIC).await;
+        site.client.delete_topic(TOPIC).await.unwrap();
+        let time_ms = if names_time { now_ms() } else { 0 };
+        sleep(Duration::from_secs(pause_s)).await;
+        restore(&site.client, of_topic(time_ms)).await;
+        assert_eq!(content(&site.client, TOPIC).await, stored);
+    }
 }

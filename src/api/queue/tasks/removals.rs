@@ -84,7 +84,10 @@ async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures>
         if is_needed_by_copies(context, state, topic).await {
             continue;
         }
-        match context.propose(CommandKind::DeleteRetiredTopic(DeleteTopic { id: topic.id })).await {
+        match context
+            .propose(CommandKind::DeleteRetiredTopic(DeleteTopic { id: topic.id, began_ms: None }))
+            .await
+        {
             Ok(_) => tracing::info!(topic = topic.name, "deleted a topic for an SNS client"),
             Err(error) => failures.add(format!("topic {}", topic.name), error),
         }

@@ -57,7 +57,8 @@ fn a_deleted_copy_is_not_created_again() {
         log.follow(set_link(&new, None)).unwrap();
         let name = new.copy_name("orders");
         log.follow(mirror(1, &name, !rename.is_empty())).unwrap();
-        log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
+        log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1), began_ms: None }))
+            .unwrap();
         let known = log.0.link("hq").unwrap().clone();
         assert_eq!(known.deleted_topics, ["orders"]);
         let again = mirror(2, &name, !rename.is_empty());
@@ -213,7 +214,7 @@ fn a_link_can_be_deleted_when_the_topics_of_its_hand_over_are_gone() {
         adopts_added_topics: true,
     });
     assert!(matches!(log.follow(remove.clone()), Err(Rejection::Invalid(_))));
-    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1), began_ms: None })).unwrap();
     assert_eq!(log.follow(remove), Ok(0));
 }
 
@@ -345,7 +346,7 @@ fn the_gaps_of_a_copy_are_added_up_once_and_deleted_with_it() {
     let state = State::from_checkpoint(&log.0.checkpoint()).unwrap();
     let found = state.gap(topic, 0).unwrap();
     assert_eq!((found.first_offset, found.end_offset, found.records), (10, 35, 15));
-    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic })).unwrap();
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic, began_ms: None })).unwrap();
     assert_eq!(log.0.gap(topic, 0), None);
     assert!(log.follow(gap(10, 20)).is_err());
 }
