@@ -1,5 +1,6 @@
 //! `quipu link`: copies topics of other clusters.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -479,19 +480,28 @@ fn print_status(
     let mut table = Table::new(&["TOPIC", "PARTITION", "STATE", "END", "LAG", "MESSAGE"]);
     let mut shown = partitions.iter().filter(is_shown).peekable();
     let is_any = shown.peek().is_some();
+    let mut remedies = BTreeMap::new();
     for partition in shown {
+        let mut message = partition.error.as_ref().map_or("-", |error| &error.message).to_owned();
+        if let Some(offset) = partition.diverged_offset {
+            remedies.insert(&partition.topic, message);
+            message = format!("differs from offset {offset} on");
+        }
         table.push(vec![
             partition.topic.clone(),
             partition.partition.to_string(),
             state_name(partition.state()).to_owned(),
             partition.end_offset.to_string(),
             lag_of(partition).to_string(),
-            partition.error.as_ref().map_or("-", |error| &error.message).to_owned(),
+            message,
         ]);
     }
     if is_any {
         output.line("")?;
         table.print(output, 0)?;
+    }
+    for (topic, remedy) in remedies {
+        output.line(&format!("\n{topic}: {remedy}"))?;
     }
     if !status.groups.is_empty() {
         output.line("")?;

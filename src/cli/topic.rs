@@ -51,7 +51,13 @@ enum Subcommand {
     /// Change the retention or other settings of a topic, or add partitions
     Alter(Alter),
     /// Write all records of a topic to a file
-    Export(transfer::Args),
+    Export {
+        #[command(flatten)]
+        args: transfer::Args,
+        /// Only the records of a DIVERGED copy that the other cluster lacks
+        #[arg(long)]
+        diverged: bool,
+    },
     /// Store the records of a file in a topic
     Import(transfer::Args),
     /// Delete a topic and all its records
@@ -192,10 +198,18 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             print_topic(&with_topic_hint(client, name, call).await?, output)
         }
         Subcommand::Alter(alter) => alter.run(client, output).await,
-        Subcommand::Export(args) => transfer::export(args, client, output).await,
+        Subcommand::Export { args, diverged } => {
+            transfer::export(args, *diverged, client, output).await
+        }
         Subcommand::Import(args) => transfer::import(args, client, output).await,
         Subcommand::Delete { name, confirmation } => {
-            confirmation.request(async || loss::of_topic(client, name).await).await?;
+            if let Some(unsaved) = loss::of_unsaved(client, name).await? {
+                eprintln!("{unsaved}");
+                // Even a script has to confirm this, because a copy is expected to be replaceable.
+                anyhow::ensure!(confirmation.is_given("delete it")?, Declined);
+            } else {
+                confirmation.request(async || loss::of_topic(client, name).await).await?;
+            }
             delete(client, name, output).await
         }
         Subcommand::DeleteRecords(delete) => delete.run(client, output).await,

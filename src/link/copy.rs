@@ -238,22 +238,8 @@ enum Failure {
     Closed,
     #[error("cannot note that records are missing: {0}")]
     Metadata(#[from] Error),
-    #[error(
-        "the other cluster has taken over without the records of partition {partition} from \
-         offset {from} on, which are only here; save them with `quipu consume {topic} --partition \
-         {partition} --from {from} --until-end -o json > saved.json`, store them there with \
-         `quipu produce {topic} --input json < saved.json`, then run here `quipu topic delete \
-         {topic}` and `quipu link alter {link} --copy-again {topic}`"
-    )]
-    Diverged { from: u64, topic: String, partition: u32, link: String },
-    #[error(
-        "cannot confirm that the other cluster has the records of partition {partition} from \
-         offset {from} on, because the topic is compacted; save them with `quipu consume {topic} \
-         --partition {partition} --from {from} --until-end -o json > saved.json`, and store there \
-         only what is missing: an old record would replace a newer value of its key; then run \
-         here `quipu topic delete {topic}` and `quipu link alter {link} --copy-again {topic}`"
-    )]
-    NotComparable { from: u64, topic: String, partition: u32, link: String },
+    #[error("{remedy}")]
+    Diverged { from: u64, remedy: String },
     #[error("the new leader of the origin has entries that the former leader had deleted")]
     NotDeleted,
 }
@@ -275,7 +261,7 @@ impl Failure {
             Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
                 MirrorState::Incompatible
             }
-            Self::Diverged { .. } | Self::NotComparable { .. } => MirrorState::Diverged,
+            Self::Diverged { .. } => MirrorState::Diverged,
             Self::Partition(_)
             | Self::NotCommitted
             | Self::Closed
@@ -290,7 +276,7 @@ impl Failure {
             Self::Origin(error) => error.reason(),
             Self::Partition(error) => Error::from(error.clone()).detail().reason(),
             Self::Metadata(error) => error.detail().reason(),
-            Self::Diverged { .. } | Self::NotComparable { .. } => ErrorReason::Diverged,
+            Self::Diverged { .. } => ErrorReason::Diverged,
             Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed | Self::NotDeleted => {
                 ErrorReason::Unspecified
             }
@@ -326,13 +312,17 @@ impl Copy {
             // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
             tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
             let failed = (failure.state(), failure.detail());
-            let is_lasting =
-                matches!(failure, Failure::Diverged { .. } | Failure::NotComparable { .. });
+            let diverged_offset = match failure {
+                Failure::Diverged { from, .. } => Some(from),
+                _ => None,
+            };
             self.context.feature::<Copies>().update(log, |status| {
                 status.is_open = false;
                 status.failure = Some(failed);
+                status.diverged_offset = diverged_offset;
             });
-            sleep(if is_lasting { DIVERGED_PAUSE } else { backoff.next_pause() }).await;
+            sleep(if diverged_offset.is_some() { DIVERGED_PAUSE } else { backoff.next_pause() })
+                .await;
         }
     }
 
@@ -363,7 +353,7 @@ impl Copy {
         let opened = self.client.pull(request).await;
         let reason = opened.as_ref().err().map(client::Error::reason);
         let only_here_from = match reason {
-            Some(ErrorReason::Diverged) if position.is_none() => {
+            Some(ErrorReason::Diverged) => {
                 let common_end = self.first_difference(log_end).await?;
                 Some(self.first_lost_commit(common_end).await?.unwrap_or(common_end))
             }
@@ -646,17 +636,33 @@ impl Copy {
         Ok(check.first_lost().map(|first| first.max(log_start)))
     }
 
+    /// Describes a divergence. All partitions of a topic name the same commands.
     fn diverged(&self, from: u64) -> Failure {
-        let topic = self.job.topic.clone();
-        let partition = self.job.partition;
-        let link = self.job.link.name.clone();
-        let state = self.context.node().state();
-        let local = topic_of(self.job.handle.log()).and_then(|(id, _)| state.topic(id));
-        if local.is_some_and(Topic::is_compacted) {
+        let Job { link, topic: original, .. } = &self.job;
+        let topic = link.copy_name(original);
+        let file = format!("{topic}-diverged.jsonl");
+        let is_compacted =
+            self.context.node().state().topic_named(&topic).is_some_and(Topic::is_compacted);
+        let (problem, store) = if is_compacted {
             // Compaction merges batches, so logs with the same history can look different.
-            return Failure::NotComparable { from, topic, partition, link };
-        }
-        Failure::Diverged { from, topic, partition, link }
+            let store = "store there only what is missing, because an old record would replace a \
+                         newer value of its key";
+            ("the topic is compacted, and the other cluster may lack records", store.to_owned())
+        } else {
+            let store = format!(
+                "unless a job computes them again, store them there with `quipu topic import \
+                 {original} {file} --server {}`",
+                link.servers.join(",")
+            );
+            ("the other cluster has continued without records that are only here", store)
+        };
+        let remedy = format!(
+            "{problem}; save those of all partitions with `quipu topic export {topic} {file} \
+             --diverged`; {store}; then run here `quipu topic delete {topic}` and `quipu link \
+             alter {} --copy-again {original}`",
+            link.name
+        );
+        Failure::Diverged { from, remedy }
     }
 
     fn note_copied(&self, position: OriginPosition) {

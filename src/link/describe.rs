@@ -231,6 +231,7 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             topic: topic.name.clone(),
             partition,
             state: state.into(),
+            diverged_offset: status.diverged_offset.filter(|_| state == MirrorState::Diverged),
             end_offset: status.end_offset,
             origin_high_watermark: status.high_watermark,
             lag_ms: status.lag_ms(),

@@ -1,10 +1,10 @@
 //! Describes the records that a command for topics deletes.
 
 use quipu_api::topic_settings::canonical_name;
-use quipu_client::{Client, OffsetSpec};
+use quipu_client::{Client, Error, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
-use quipu_protocol::proto::v1::Partition;
+use quipu_protocol::proto::v1::{ErrorReason, MirrorState, MirroredPartition, Partition};
 use quipu_protocol::skips;
 use quipu_protocol::types::{Unit, now_ms};
 
@@ -31,6 +31,49 @@ pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Opti
         names => format!("Groups that read it: {names}."),
     };
     Ok(Some(format!("{name} will be deleted, with {records} in {partitions}. {readers}")))
+}
+
+/// Returns the partitions of a topic as its link sees them. Empty unless a link copies the topic.
+pub(super) async fn copies_of(
+    client: &Client,
+    name: &str,
+) -> Result<Vec<MirroredPartition>, Error> {
+    let mut copies = Vec::new();
+    let Some(owner) = client.describe_topic(name).await?.owner else { return Ok(copies) };
+    for link in client.list_links().await? {
+        if link.origin_cluster_id == owner.cluster_id {
+            copies.extend(client.describe_link(&link.name).await?.partitions);
+        }
+    }
+    copies.retain(|copy| copy.topic == name);
+    Ok(copies)
+}
+
+/// Describes the records of a copy that its origin lacks, if its link knows of any.
+pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
+    let copies = match copies_of(client, name).await {
+        // The deletion reports a wrong name, and not every manager of a topic may see links.
+        Err(error)
+            if matches!(
+                error.reason(),
+                ErrorReason::UnknownTopic | ErrorReason::PermissionDenied
+            ) =>
+        {
+            return Ok(None);
+        }
+        copies => copies?,
+    };
+    let flag = if copies.iter().any(|copy| copy.state() == MirrorState::OriginDeleted) {
+        ""
+    } else if copies.iter().any(|copy| copy.diverged_offset.is_some()) {
+        " --diverged"
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(format!(
+        "{name} has records that the other cluster lacks. They will be lost, unless you have \
+         saved them with `quipu topic export {name} FILE{flag}`."
+    )))
 }
 
 /// Describes the loss of all records of a topic.

@@ -41,6 +41,8 @@ pub struct CopyStatus {
     pub received_bytes: u64,
     /// The state and the error since the last failure. `None` while the copy runs.
     pub failure: Option<(MirrorState, ErrorDetail)>,
+    /// If that failure is a divergence, the first offset that the origin may lack.
+    pub diverged_offset: Option<u64>,
 }
 
 impl CopyStatus {
@@ -60,6 +62,7 @@ impl CopyStatus {
             has_contact: false,
             received_bytes: 0,
             failure: None,
+            diverged_offset: None,
         }
     }
 

@@ -175,11 +175,7 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
     let [own, count] = [[150, 200][1 - chosen], [150, 200][chosen]];
     let [chosen, other] = [&clients[chosen], &clients[1 - chosen]];
     wait_for_link(other, "not reported", |link| {
-        link.partitions.iter().any(|copy| {
-            let error = copy.error.as_ref().map(|error| error.message.as_str());
-            copy.state() == MirrorState::Diverged
-                && error.is_some_and(|error| error.contains("from offset 100 on"))
-        })
+        link.partitions.iter().any(|copy| copy.diverged_offset == Some(100))
     })
     .await;
     assert!(!is_owner(other, "orders").await);

@@ -462,11 +462,7 @@ async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
     clusters.origin.wait_until_healthy().await;
     origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
     let is_diverged = |link: &DescribeLinkResponse| {
-        link.partitions.iter().any(|partition| {
-            let error = partition.error.as_ref().map(|error| error.message.as_str());
-            partition.state() == MirrorState::Diverged
-                && error.is_some_and(|error| error.contains("from offset 500 on"))
-        })
+        link.partitions.iter().any(|partition| partition.diverged_offset == Some(500))
     };
     wait_for_link(&origin, "the difference is not noticed", is_diverged).await;
     assert_eq!(records(&origin, "orders", 600).await.len(), 600);

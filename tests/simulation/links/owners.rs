@@ -557,8 +557,7 @@ async fn a_former_owner_reports_a_commit_that_was_never_copied() {
 
     clusters[0].start_all().await;
     wait_for_link(&origin, "not reported", |link| {
-        let mut errors = link.partitions.iter().filter_map(|partition| partition.error.as_ref());
-        errors.any(|error| error.message.contains("from offset 100 on"))
+        link.partitions.iter().any(|copy| copy.diverged_offset == Some(100))
     })
     .await;
 }
