@@ -155,7 +155,8 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
         // Transactions need `acks=all`.
         _ if request.transactional_id.is_some() => Err(INVALID_REQUIRED_ACKS),
         0 => Ok(Acks::None),
-        1 => Ok(Acks::Leader),
+        // DURABILITY: a record that only the leader has could be lost after its acknowledgement.
+        1 => Ok(Acks::Quorum),
         _ => Err(INVALID_REQUIRED_ACKS),
     };
     let admitted = match admitted {

@@ -248,7 +248,7 @@ async fn batches_are_stored_with_any_acks() {
     let config = TopicConfig { is_memory: true, ..TopicConfig::default() };
     cluster.create("t", config, &[&[1]]).await;
     let mut client = cluster.nodes[0].client().await;
-    for (n, acks) in [Acks::Quorum, Acks::Leader, Acks::None].into_iter().enumerate() {
+    for (n, acks) in [Acks::Quorum, Acks::Unspecified, Acks::None].into_iter().enumerate() {
         let produce = ProduceRequest { acks: acks.into(), ..request("t", 0, 0) };
         let produced = client.produce(produce).await.unwrap().into_inner();
         assert_eq!(produced.base_offset, n as u64);

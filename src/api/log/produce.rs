@@ -200,9 +200,8 @@ pub(super) fn check_keys(batch: &Verified<'_>) -> Result<(), Error> {
 fn acks_of(number: i32) -> Result<Acks, Error> {
     match ApiAcks::try_from(number) {
         Ok(ApiAcks::Unspecified | ApiAcks::Quorum) => Ok(Acks::Quorum),
-        Ok(ApiAcks::Leader) => Ok(Acks::Leader),
         Ok(ApiAcks::None) => Ok(Acks::None),
-        Err(_) => Err(Error::field("acks", "0 to 3")),
+        Err(_) => Err(Error::field("acks", "ACKS_QUORUM or ACKS_NONE")),
     }
 }
 

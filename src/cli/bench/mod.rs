@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 use quipu_client::{Client, ProducerConfig};
 use quipu_protocol::proto::v1::CreateTopicRequest;
 
-use super::connection;
 use super::output::Output;
 use super::produce::Sending;
-use super::{ExitStatus, progress};
+use super::{ExitStatus, connection, progress};
 
 mod commit;
 mod load;
@@ -98,7 +97,7 @@ Without --rate, it begins when the producer gets the record.
 Examples:
   quipu bench produce --record-bytes 1024 --in-flight 2000
   quipu bench end-to-end --rate 10000 --seconds 30 --partitions 6 --producers 2
-  quipu -o json bench produce --acks leader | jq .latency_ms.p99
+  quipu -o json bench produce | jq .latency_ms.p99
   quipu bench consume --topic big --group
   quipu bench commit --partitions 100 --clients 10
 

@@ -76,8 +76,6 @@ pub(super) struct Sending {
 enum AcksChoice {
     /// A majority of the replicas
     Quorum,
-    /// The leader; records are lost if it fails
-    Leader,
     /// None; records are lost with the next fault
     None,
 }
@@ -94,7 +92,6 @@ impl Sending {
     pub(super) fn config(&self, topic: &str) -> ProducerConfig {
         let acks = match self.acks {
             AcksChoice::Quorum => Acks::Quorum,
-            AcksChoice::Leader => Acks::Leader,
             AcksChoice::None => Acks::None,
         };
         let codec = match self.codec {

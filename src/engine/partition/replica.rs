@@ -34,8 +34,6 @@ pub enum Acks {
     /// A majority has stored it.
     #[default]
     Quorum,
-    /// The leader has stored it. Another leader may not have it.
-    Leader,
     /// The leader has accepted it. Any fault may lose it.
     None,
 }
@@ -221,8 +219,6 @@ pub struct Replica {
     leader_state: Option<Box<LeaderState>>,
     /// Appends that wait for a quorum, each with its response.
     awaiting_quorum: Pending<Response>,
-    /// Appends that wait for the leader's own disk, each with its response.
-    awaiting_local_disk: Pending<Response>,
     /// Commands that wait until their entry is applied.
     awaiting_apply: Pending<()>,
     /// Requests that wait for a quorum to confirm the leader: those that change nothing with their
@@ -236,7 +232,6 @@ impl Replica {
             state,
             leader_state: None,
             awaiting_quorum: Pending::default(),
-            awaiting_local_disk: Pending::default(),
             awaiting_apply: Pending::default(),
             reads: Reads::default(),
         }
@@ -249,10 +244,7 @@ impl Replica {
 
     /// Returns the number of waiting requests.
     pub fn waiting(&self) -> usize {
-        self.awaiting_quorum.len()
-            + self.awaiting_local_disk.len()
-            + self.awaiting_apply.len()
-            + self.reads.len()
+        self.awaiting_quorum.len() + self.awaiting_apply.len() + self.reads.len()
     }
 
     fn append(
@@ -308,11 +300,6 @@ impl Replica {
         self.awaiting_quorum.wait(index, Waiter { request_id, term, what: result.clone() });
         match acks {
             Acks::Quorum => None,
-            Acks::Leader => {
-                let what = early(result);
-                self.awaiting_local_disk.wait(index, Waiter { request_id, term, what });
-                None
-            }
             Acks::None => Some(early(result)),
         }
     }
@@ -688,13 +675,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Completes appends that are on the leader's disk.
-    fn complete_persisted(&mut self, group: &Group, responses: &mut Responses<Response>) {
-        while let Some((_, waiter)) = self.awaiting_local_disk.complete_up_to(group.persisted()) {
-            responses.push((waiter.request_id, waiter.what));
-        }
-    }
-
     /// Completes requests for which a quorum has confirmed the leader.
     fn complete_reads(&mut self, group: &mut Group, responses: &mut Responses<Response>) {
         let high_watermark = self.readable_end(group, group.committed()).unwrap_or(0);
@@ -837,14 +817,13 @@ impl StateMachine for Replica {
         self.apply(group, responses)?;
         group.set_copy(self.state.mirror().is_some());
         self.become_leader(group);
-        self.complete_persisted(group, responses);
         self.complete_reads(group, responses);
         Ok(())
     }
 
     fn fail_waiters(&mut self, responses: &mut Responses<Response>) {
         self.leader_state = None;
-        let appends = self.awaiting_quorum.drain().chain(self.awaiting_local_disk.drain());
+        let appends = self.awaiting_quorum.drain();
         let waiting = appends.chain(self.awaiting_apply.drain());
         responses.extend(waiting.map(|request_id| (request_id, Response::Unknown)));
         // A read changes nothing, so it has no unknown outcome.

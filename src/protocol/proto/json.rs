@@ -516,7 +516,7 @@ mod tests {
     fn messages_have_the_form_of_protobuf() {
         let topic = kind("ProduceRequest");
         let text = r#"{"topic":"t","partition":0,
-                       "batch":{"records":[{"value":"_w","headers":null}]},"acks":2,
+                       "batch":{"records":[{"value":"_w","headers":null}]},"acks":3,
                        "producer":{"producerId":"18446744073709551615","base_sequence":3.0}}"#;
         let encoded = encode(&topic, text.as_bytes()).unwrap();
         let expected = r#"{"topic":"t","topic_id":"","partition":0,"batch":{"#.to_owned();
@@ -524,7 +524,7 @@ mod tests {
         assert!(printed.starts_with(&expected), "{printed}");
         assert!(printed.contains(r#""value":"/w==""#), "{printed}");
         let end = concat!(
-            r#""acks":"ACKS_LEADER","#,
+            r#""acks":"ACKS_NONE","#,
             r#""producer":{"producer_id":"18446744073709551615","#,
             r#""producer_epoch":0,"base_sequence":3}"#,
         );

@@ -221,7 +221,7 @@ impl Clients {
         if producer.is_some() {
             ledger.unique.insert(write.value);
         } else if self.rng.chance(200) && !is_last {
-            write.acks = if self.rng.chance(500) { Acks::Leader } else { Acks::None };
+            write.acks = Acks::None;
         }
         let request = Request::Append { batch: write.batch.clone(), acks: write.acks };
         (Task::Write(write), request)

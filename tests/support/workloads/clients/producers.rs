@@ -30,13 +30,12 @@ pub(super) struct Kind {
     is_idempotent: bool,
 }
 
-pub(super) const KINDS: [Kind; 7] = [
+pub(super) const KINDS: [Kind; 6] = [
     Kind { acks: Acks::Quorum, codec: Codec::None, is_idempotent: true },
     Kind { acks: Acks::Quorum, codec: Codec::None, is_idempotent: true },
     Kind { acks: Acks::Quorum, codec: Codec::None, is_idempotent: true },
     Kind { acks: Acks::Quorum, codec: Codec::Lz4, is_idempotent: true },
     Kind { acks: Acks::Quorum, codec: Codec::None, is_idempotent: false },
-    Kind { acks: Acks::Leader, codec: Codec::None, is_idempotent: true },
     Kind { acks: Acks::None, codec: Codec::None, is_idempotent: true },
 ];
 
