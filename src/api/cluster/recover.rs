@@ -69,10 +69,11 @@ fn report_of(node: &Node, id: NodeId) -> Option<MetadataReport> {
         incarnation: node.identity().incarnation,
         applied_index: node.state().applied_index(),
         has_diverged: node.has_diverged_metadata(),
+        has_lost_tail: node.has_lost_metadata_tail(),
     })
 }
 
-/// Returns false if the node of a voter reports that this replica will never vote again.
+/// Returns false if the node of a voter reports that this replica may never vote again.
 fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
     let Some(report) = report else { return true };
     if report.incarnation < voter.incarnation() {
@@ -83,7 +84,8 @@ fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
         // A later incarnation of the node has replaced the voter.
         return false;
     }
-    !report.has_diverged
+    // A replica with a lost tail votes only for a log that has the lost entries.
+    !report.has_diverged && !report.has_lost_tail
 }
 
 /// Returns for each node the index of the last metadata entry that the node has applied. The index
@@ -175,7 +177,12 @@ mod tests {
     fn a_voter_counts_unless_it_was_replaced_or_has_diverged() {
         let voter = ReplicaId::new(NodeId(2), 5);
         let report = |incarnation, has_diverged| {
-            Some(MetadataReport { incarnation, applied_index: 9, has_diverged })
+            Some(MetadataReport {
+                incarnation,
+                applied_index: 9,
+                has_diverged,
+                has_lost_tail: false,
+            })
         };
         for (report, expected) in [
             (None, true),

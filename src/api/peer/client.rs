@@ -233,6 +233,7 @@ pub async fn announce(
         replica_limit: heartbeat.replica_slots.limited_by.into(),
         is_disk_hanging: heartbeat.is_disk_hanging,
         has_diverged_metadata: node.has_diverged_metadata(),
+        has_lost_metadata_tail: node.has_lost_metadata_tail(),
     };
     let response = call(channel, request, CALL_TIMEOUT).await;
     match response {

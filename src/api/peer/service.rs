@@ -417,6 +417,7 @@ impl PeerServer {
             incarnation: heartbeat.incarnation,
             applied_index: heartbeat.metadata_index,
             has_diverged: heartbeat.has_diverged_metadata,
+            has_lost_tail: heartbeat.has_lost_metadata_tail,
         };
         node.liveness().note_report(
             from,

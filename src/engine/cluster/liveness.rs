@@ -100,6 +100,8 @@ pub struct MetadataReport {
     pub applied_index: u64,
     /// True if the replica has stopped, because its log contradicts that of the others.
     pub has_diverged: bool,
+    /// True if the replica has lost the end of its log.
+    pub has_lost_tail: bool,
 }
 
 impl Sender {
@@ -440,7 +442,12 @@ mod tests {
         let liveness = liveness();
         assert_eq!(liveness.clock_difference_ms(NODE), None);
         let slots = ReplicaSlots { free: 7, ..ReplicaSlots::default() };
-        let metadata = MetadataReport { incarnation: 1, applied_index: 7, has_diverged: false };
+        let metadata = MetadataReport {
+            incarnation: 1,
+            applied_index: 7,
+            has_diverged: false,
+            has_lost_tail: false,
+        };
         liveness.note_report(NODE, now_ms() - 40_000, slots, metadata, true);
         let difference_ms = liveness.clock_difference_ms(NODE).unwrap();
         assert!((-41_000..=-39_000).contains(&difference_ms), "{difference_ms}");

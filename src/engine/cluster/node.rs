@@ -315,6 +315,12 @@ impl Node {
         }
     }
 
+    /// Returns true if the local metadata replica has lost the end of its log.
+    pub fn has_lost_metadata_tail(&self) -> bool {
+        let impairments = self.metadata.counters().impairments();
+        impairments.get(&self.metadata_log).is_some_and(|found| found.has_lost_tail)
+    }
+
     /// Returns true if the local metadata replica has stopped, because its log contradicts that of
     /// the others.
     pub fn has_diverged_metadata(&self) -> bool {

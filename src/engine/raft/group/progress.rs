@@ -37,6 +37,8 @@ pub struct Impairment {
     /// The id of this replica if it has stopped for good, because its log contradicts that of the
     /// group.
     pub diverged: Option<ReplicaId>,
+    /// True if this replica has lost the end of its log, and so cannot become the leader.
+    pub has_lost_tail: bool,
     /// True if this replica is the leader and has committed nothing for several seconds, although
     /// it has new entries.
     pub is_blocked: bool,
@@ -111,6 +113,7 @@ impl Group {
             return stopped.map(|reason| Impairment {
                 stopped: Some(reason),
                 diverged,
+                has_lost_tail: self.lost_tail.is_some(),
                 ..Impairment::default()
             });
         }
