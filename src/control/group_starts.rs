@@ -1,8 +1,7 @@
 //! Moves groups back that start after the end of a partition, and so would skip its next records.
 //!
 //! The start of a group is in the metadata. A partition can lose the records before that start
-//! without any command: after a return to disk snapshots of different moments, or after a power
-//! failure with `durability=memory`.
+//! without any command: after a power failure with `durability=memory`.
 
 use std::time::Duration;
 

@@ -7,17 +7,17 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu_api::convert::{OffsetSpec, is_internal};
 use quipu_api::group::buffered;
-use quipu_api::group::partitions::{GroupPartition, offsets, partitions_of};
+use quipu_api::group::partitions::{GroupPartition, partitions_of};
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::log::offsets::look_up;
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{
-    CommandKind, HandOver, HandOverPhase, Id, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
+    CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, StartOffset, TopicStartOffsets};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::skips;

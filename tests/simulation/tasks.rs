@@ -109,7 +109,7 @@ async fn a_task_that_lacks_a_majority_is_reported_until_the_majority_returns() {
     assert!(cluster.node(leader).log().contains("a task works again"));
 }
 
-/// Disk snapshots of different moments can have a group, but not the records before its start.
+/// With `durability=memory`, a partition can lose the records before the start of a group.
 #[apply(simulated)]
 async fn a_group_that_starts_after_the_end_of_a_partition_gets_the_new_records() {
     let cluster = Cluster::start(1).await;

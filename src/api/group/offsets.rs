@@ -5,9 +5,7 @@ use std::sync::Arc;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
 use quipu_engine::group::{Group, Mode, RaisedGeneration, StartOffset};
-use quipu_engine::partition::{
-    Command, METADATA_BYTES_MAX, OffsetCommit, Rejection, RequestError, ResetOffsets,
-};
+use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::skips;

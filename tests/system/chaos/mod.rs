@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `QUIPU_SEED` | seed of the first run | 1 |
 //! | `QUIPU_CHAOS_SECONDS` | duration of faults in a run | 25, 600 at night, 300 with a bucket |
-//! | `QUIPU_CHAOS_RUNS` | number of runs at night, with backups, or with a bucket | 48, 1, or 3 |
+//! | `QUIPU_CHAOS_RUNS` | number of runs at night, or with a bucket | 48, or 3 |
 //! | `QUIPU_CHAOS_FAULTS` | comma-separated names of faults | all |
 //! | `QUIPU_CHAOS_SERVER` | path of the server program | the program of this build |
 //! | `QUIPU_CHAOS_KEEP` | directory for the histories and logs of failed runs | none |
@@ -16,7 +16,6 @@
 //! A seed determines the schedule, but not the timing.
 
 mod abuse;
-mod backups;
 mod bucket;
 mod checker_tests;
 mod cluster;
@@ -77,15 +76,6 @@ async fn smoke() {
 async fn a_bucket_keeps_all_records() {
     run_seeds(number_variable("QUIPU_CHAOS_RUNS").unwrap_or(3), 300, Duration::from_secs(30), true)
         .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_continues_from_backups_of_different_moments() {
-    let first = seed();
-    for seed in first..first + number_variable("QUIPU_CHAOS_RUNS").unwrap_or(1) {
-        println!("QUIPU_SEED={seed}");
-        backups::run(seed).await.unwrap();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -195,27 +195,24 @@ async fn restored_metadata_issues_no_producer_id_again() {
 
 /// The commands are those of the manual.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_continues_from_snapshots_of_running_nodes() {
+async fn a_cluster_continues_from_the_snapshot_of_one_running_node() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic(4, 3).await;
     let client = cluster.client();
     let mut load = Load::start(&client).await;
-    load.progress(2_000).await;
+    load.progress(500).await;
     let stored = load::read_all(&client).await;
-    for id in cluster.ids() {
-        back_up(&mut cluster, id);
-        load.progress(500).await;
-    }
+    load.progress(500).await;
+    cluster.wait_until_healthy().await;
+    back_up(&mut cluster, 1);
     load.stop().await;
     cluster.iter_mut().for_each(Node::kill);
-    for id in cluster.ids() {
-        restore(&mut cluster, id);
-        cluster.node(id).start();
+    restore(&mut cluster, 1);
+    for id in [2, 3] {
+        std::fs::remove_dir_all(&cluster.node(id).data_dir).unwrap();
     }
-    if cluster.seen_by(3).await.is_none_or(|seen| seen.metadata_leader_id == 0) {
-        cluster.try_run(&["recover", "--metadata", "--node", "3", "--yes"]);
-    }
-    // A partition can lose its leader later, when a node learns that its backup is outdated.
+    cluster.iter_mut().for_each(Node::start);
+    run_until_done(&cluster, &["recover", "--metadata", "--node", "1", "--yes"]).await;
     wait_for("a healthy cluster after the recovery", async || {
         run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
         let ids: Vec<u64> = cluster.ids().collect();
