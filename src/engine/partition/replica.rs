@@ -216,6 +216,7 @@ impl LeaderState {
 #[derive(Debug)]
 pub struct Replica {
     state: State,
+    applied_command: u64,
     leader_state: Option<Box<LeaderState>>,
     /// Appends that wait for a quorum, each with its response.
     awaiting_quorum: Pending<Response>,
@@ -230,6 +231,7 @@ impl Replica {
     fn of(state: State) -> Self {
         Self {
             state,
+            applied_command: 0,
             leader_state: None,
             awaiting_quorum: Pending::default(),
             awaiting_apply: Pending::default(),
@@ -663,6 +665,9 @@ impl Replica {
             let index = self.state.applied_index() + 1;
             let entry = group.entry(index).expect("unapplied entries are in memory");
             let applied = apply_entry(&mut self.state, entry)?;
+            if entry.header.kind == Kind::Control {
+                self.applied_command = index;
+            }
             if let Some(leader_state) = &mut self.leader_state {
                 leader_state.uncommitted.commit(index);
             }
@@ -863,6 +868,10 @@ impl StateMachine for Replica {
         Some(
             undecided.into_iter().chain(unapplied).chain(self.unapplied_skip()).fold(end, u64::min),
         )
+    }
+
+    fn applied_command(&self) -> u64 {
+        self.applied_command
     }
 
     fn skipped(&self) -> Skipped {

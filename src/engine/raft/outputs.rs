@@ -192,6 +192,9 @@ pub struct ReplicaStatus {
     pub has_open_transactions: bool,
     pub archived: Option<Archived>,
     pub skipped: Skipped,
+    /// Index of the last command that the replica has applied since it was opened. A leader with a
+    /// slow disk applies a command after its commit, and tasks that read the state must wake again.
+    pub applied_command: u64,
 }
 
 impl ReplicaStatus {
@@ -210,6 +213,7 @@ impl ReplicaStatus {
             has_open_transactions: false,
             archived: None,
             skipped: Skipped::default(),
+            applied_command: 0,
         }
     }
 }

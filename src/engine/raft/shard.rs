@@ -495,6 +495,7 @@ impl<M: StateMachine> Shard<M> {
             has_open_transactions: slot.machine.has_open_transactions(),
             archived: slot.machine.archived(),
             skipped: slot.machine.skipped(),
+            applied_command: slot.machine.applied_command(),
         };
         if slot.published != Some(published) {
             slot.published = Some(published);

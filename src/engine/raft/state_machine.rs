@@ -129,6 +129,11 @@ pub trait StateMachine: Sized {
         Skipped::default()
     }
 
+    /// See [`ReplicaStatus::applied_command`](super::ReplicaStatus::applied_command).
+    fn applied_command(&self) -> u64 {
+        0
+    }
+
     /// Returns true if transactions are open.
     fn has_open_transactions(&self) -> bool {
         false
