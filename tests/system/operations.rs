@@ -11,6 +11,7 @@ mod hangs;
 mod health;
 mod membership;
 mod recovery;
+mod remedies;
 mod restored;
 mod status;
 mod stored_data;

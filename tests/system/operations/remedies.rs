@@ -1,0 +1,339 @@
+//! Causes problems, and runs the commands that `quipu doctor`, `quipu link status` and the runbooks
+//! print for them. Each problem must end without a further loss.
+
+use std::fs;
+use std::path::Path;
+use std::process::Output;
+use std::time::Duration;
+
+use quipu_testing::{Cluster, Node, command, wait_for};
+use serde_json::Value;
+use tokio::time::sleep;
+
+/// Runs each scenario on one node and on three.
+macro_rules! on_both_sizes {
+    ($($(#[$attribute:meta])* $name:ident,)*) => {$(
+        mod $name {
+            #[tokio::test(flavor = "multi_thread")]
+            $(#[$attribute])*
+            async fn on_one_node() {
+                super::$name(1).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            $(#[$attribute])*
+            async fn on_three_nodes() {
+                super::$name(3).await;
+            }
+        }
+    )*};
+}
+
+on_both_sizes! {
+    lost_tails,
+    queues,
+    link_settings_without_tls,
+    former_owner_without_tls,
+    recovered_origin_without_tls,
+    #[ignore = "the problem appears only after ten minutes"]
+    lost_copy_without_tls,
+}
+
+/// A cluster with the topic `orders`, and the shell of its operator.
+struct Site(Cluster);
+
+impl Site {
+    /// Starts a cluster whose topic has the numbers 1 to 30.
+    async fn start(nodes: u64) -> Self {
+        let site = Self(Cluster::start(nodes).await);
+        site.run("quipu topic create orders --partitions 3");
+        site.produce(1, 30);
+        site
+    }
+
+    /// Starts a cluster that copies `orders` through the link `hq`.
+    async fn copy(&self) -> Self {
+        let copy = Self(Cluster::start(self.0.ids().count() as u64).await);
+        copy.run(&format!("quipu link create hq --from {} --topics orders", self.servers()));
+        copy.expect_numbers(30).await;
+        copy
+    }
+
+    fn servers(&self) -> String {
+        self.0.servers().join(",")
+    }
+
+    fn try_run(&self, script: &str) -> Output {
+        let script = format!(r#"quipu() {{ "$0" "$@"; }}; {script}"#);
+        let mut shell = command("bash");
+        shell.args(["-ec", &script, env!("CARGO_BIN_EXE_quipu")]);
+        shell.env("QUIPU_SERVER", self.servers()).current_dir(self.0.root()).output().unwrap()
+    }
+
+    fn run(&self, script: &str) -> String {
+        let output = self.try_run(script);
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Spreads numbers over all partitions.
+    fn produce(&self, first: u32, last: u32) {
+        for n in 0..3 {
+            self.run(&format!("seq {} 3 {last} | quipu produce orders --partition {n}", first + n));
+        }
+    }
+
+    /// Waits until the topic has each number up to `last` exactly once.
+    async fn expect_numbers(&self, last: u32) {
+        self.wait_for(&format!(
+            "quipu consume orders --until-end | sort -n | diff - <(seq {last})"
+        ))
+        .await;
+    }
+
+    /// Repeats a script until it succeeds. Confirms it if it asks, as an operator would.
+    async fn wait_for(&self, script: &str) {
+        wait_for(script, async || {
+            let mut output = self.try_run(script);
+            if String::from_utf8_lossy(&output.stderr).contains("add --yes") {
+                output = self.try_run(&format!("{script} --yes"));
+            }
+            output.status.success().then_some(()).ok_or(output)
+        })
+        .await;
+    }
+
+    /// Returns the remedy of a finding that mentions `problem`, or else the whole report.
+    fn diagnose(&self, problem: &str) -> Result<String, Value> {
+        let output = self.try_run("quipu -o json doctor --timeout 5s");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let mut findings = report["findings"].as_array().into_iter().flatten();
+        let found = findings.find(|finding| finding.to_string().contains(problem));
+        found.map(|finding| finding["remedy"].as_str().unwrap().to_owned()).ok_or(report)
+    }
+
+    async fn remedy(&self, problem: &str) -> String {
+        wait_for(problem, async || self.diagnose(problem)).await
+    }
+
+    async fn expect_end_of(&self, problem: &str) {
+        wait_for(&format!("the end of {problem:?}"), async || match self.diagnose(problem) {
+            Err(report) if report["findings"].is_array() => Ok(()),
+            other => Err(other),
+        })
+        .await;
+    }
+
+    /// Runs the commands in a text in their order.
+    async fn follow(&self, text: &str) {
+        let text = text.replace("TOPIC", "orders").replace("NAME", "back");
+        let mut commands: Vec<_> =
+            text.split('`').filter(|part| part.starts_with("quipu ")).collect();
+        // A remedy can end with a command without quotes.
+        commands.extend(text.rfind(": quipu ").map(|at| &text[at + 2..]));
+        assert!(!commands.is_empty(), "no command in {text:?}");
+        for command in commands {
+            self.wait_for(command).await;
+        }
+    }
+
+    /// Follows the doctor's remedy up to `alternative`, and waits for the end of the problem.
+    async fn cure_before(&self, problem: &str, alternative: &str) {
+        self.follow(self.remedy(problem).await.split(alternative).next().unwrap()).await;
+        self.expect_end_of(problem).await;
+    }
+
+    async fn cure(&self, problem: &str) {
+        self.cure_before(problem, "\n").await;
+    }
+
+    /// Follows `quipu link status` once that many partitions have diverged.
+    async fn cure_divergence(&self, partitions: usize) {
+        let remedy = self.remedy("--diverged").await;
+        let status = wait_for("the comparison of all partitions", async || {
+            let status = self.try_run(remedy.split('`').nth(1).unwrap()).stdout;
+            let status = String::from_utf8(status).unwrap();
+            if status.matches("differs from").count() == partitions {
+                Ok(status)
+            } else {
+                Err(status)
+            }
+        })
+        .await;
+        let refused = self.try_run("quipu topic delete orders");
+        assert!(!refused.status.success(), "unsaved records were deleted: {refused:?}");
+        self.follow(&status).await;
+        self.expect_end_of("--diverged").await;
+    }
+
+    /// Restarts all nodes, and destroys the log with `text` from there on.
+    async fn damage(&mut self, text: &str) {
+        let logs = |root: &Path| format!("grep -rl {text} {}/logs", root.display());
+        let mut damaged = Vec::new();
+        for node in self.0.iter() {
+            self.wait_for(&logs(&node.data_dir)).await;
+            damaged.push(self.run(&logs(&node.data_dir)));
+        }
+        for (node, file) in self.0.iter_mut().zip(damaged) {
+            // After a crash, the redo log would repair the damage.
+            node.terminate().unwrap();
+            let file = file.lines().next().unwrap();
+            let mut content = fs::read(file).unwrap();
+            let at = content.windows(text.len()).position(|found| found == text.as_bytes());
+            content[at.unwrap()..].fill(0);
+            fs::write(file, content).unwrap();
+        }
+        self.0.iter_mut().for_each(Node::start);
+    }
+}
+
+/// Returns a command of a runbook with its placeholders replaced.
+fn runbook(alert: &str, containing: &str, values: &[(&str, &str)]) -> String {
+    let path = format!("{}/deploy/runbooks/Quipu{alert}.md", env!("CARGO_MANIFEST_DIR"));
+    let text = fs::read_to_string(path).unwrap().replace('\n', " ");
+    let command =
+        text.split('`').find(|part| part.starts_with("quipu ") && part.contains(containing));
+    let command = command.unwrap().replace("TOPIC", "orders").replace("GROUP", "jobs");
+    values.iter().fold(command, |command, (name, value)| command.replace(name, value))
+}
+
+async fn lost_tails(nodes: u64) {
+    let mut site = Site::start(nodes).await;
+    site.run("echo lost-record | quipu produce orders");
+    site.damage("lost-record").await;
+    site.cure("recover --all").await;
+    site.expect_numbers(30).await;
+
+    site.0.wait_until_healthy().await;
+    site.expect_end_of("moving to").await;
+    site.run("quipu exchange create lost-change --type fanout");
+    site.damage("lost-change").await;
+    site.cure("recover --metadata").await;
+    site.0.wait_until_healthy().await;
+    site.produce(31, 60);
+    site.expect_numbers(60).await;
+}
+
+async fn queues(nodes: u64) {
+    let site = Site::start(nodes).await;
+    let work = |queue: &str, job: &str| {
+        format!("quipu consume --queue {queue} --max-records 30 --exec '{job}'")
+    };
+    site.run("quipu queue create jobs --topic orders --from earliest --max-attempts 1");
+    site.try_run(&work("jobs", "false"));
+    site.cure_before("dead letters", ", or").await;
+    site.run(&work("jobs", "echo >> done"));
+    assert_eq!(site.run("wc -l < done").trim(), "30");
+
+    site.produce(31, 60);
+    site.try_run(&work("jobs", "false"));
+    site.remedy("dead letters").await;
+    site.wait_for(&runbook("DeadLetters", "drop", &[("TEXT", "exit")])).await;
+    site.expect_end_of("dead letters").await;
+
+    site.run(
+        "quipu queue create mixed; quipu queue subscribe mixed --topic orders --from earliest",
+    );
+    site.run("quipu queue unsubscribe mixed --topic orders");
+    site.cure("has unsubscribed").await;
+
+    site.run("quipu queue create hook --topic orders --from earliest --webhook https://x.invalid");
+    site.cure("circuit breaker").await;
+    site.run("quipu queue alter hook --pause");
+    site.cure("is paused").await;
+    site.expect_numbers(60).await;
+}
+
+async fn link_settings_without_tls(nodes: u64) {
+    let origin = Site::start(nodes).await;
+    let copy = origin.copy().await;
+    copy.run("quipu link alter hq --pause");
+    origin.produce(31, 60);
+    copy.cure("paused").await;
+
+    copy.run("quipu topic create taken");
+    origin.run("quipu topic create taken; quipu topic create replaced");
+    copy.cure("does not copy these topics").await;
+    copy.cure("its own topic of that name").await;
+    copy.wait_for("quipu topic describe replaced").await;
+    origin.run("quipu topic delete replaced; quipu topic create replaced");
+    copy.cure("deleted and created again").await;
+
+    copy.expect_numbers(60).await;
+    origin.run("quipu topic delete orders");
+    copy.cure_before("only here", ", or").await;
+    copy.produce(61, 90);
+    copy.expect_numbers(90).await;
+}
+
+async fn former_owner_without_tls(nodes: u64) {
+    let mut former = Site::start(nodes).await;
+    let mut owner = former.copy().await;
+    former.run("quipu queue create hook --topic orders --from latest --webhook https://x.invalid");
+    owner.wait_for("quipu link promote hq --dry-run 2>&1 | grep hook").await;
+    owner.run("quipu link alter hq --pause");
+    owner.wait_for("quipu link status hq --partitions | grep -c ^orders.*PAUSED | grep 3").await;
+    former.produce(31, 60);
+    former.0.iter_mut().for_each(Node::kill);
+    let dry_run = runbook("LinkStalled", "--force", &[("LINK", "hq")]);
+    owner.run(&dry_run);
+    owner.wait_for(&dry_run.replace("--dry-run", "")).await;
+    owner.produce(61, 90);
+    owner.run("echo whsec_$(head -c 32 /dev/urandom | base64) > FILE");
+    owner.follow(&owner.remedy("without the URL").await.replace("URL", "https://x.invalid")).await;
+    owner.expect_end_of("without the URL").await;
+
+    former.0.start_all().await;
+    former.cure_before("has no copy", "; if").await;
+    former.cure_divergence(3).await;
+    owner.expect_numbers(90).await;
+    former.expect_numbers(90).await;
+
+    owner.0.iter_mut().for_each(Node::kill);
+    former.wait_for("quipu link delete back --forget").await;
+    former.cure("belongs to a lost cluster").await;
+    former.produce(91, 120);
+    former.expect_numbers(120).await;
+}
+
+/// The origin loses all replicas of a partition, whose records the copy still has.
+async fn recovered_origin_without_tls(nodes: u64) {
+    let mut origin = Site::start(nodes).await;
+    let copy = origin.copy().await;
+    let topic = origin.0.client().describe_topic("orders").await.unwrap();
+    for node in origin.0.iter_mut() {
+        node.terminate().unwrap();
+        fs::remove_dir_all(node.data_dir.join("logs").join(&topic.partitions[0].log_id)).unwrap();
+    }
+    origin.0.iter_mut().for_each(Node::start);
+    origin.remedy("recover --all").await;
+    origin.wait_for(&runbook("PartitionsOffline", "--allow-empty", &[])).await;
+    origin.expect_end_of("offline").await;
+    copy.cure_divergence(1).await;
+    origin.expect_numbers(30).await;
+    copy.expect_numbers(30).await;
+}
+
+/// A cluster that had a copy is gone.
+async fn lost_copy_without_tls(nodes: u64) {
+    let site = Site::start(nodes).await;
+    let copy = site.copy().await;
+    site.wait_for("quipu group list | grep link").await;
+    drop(copy);
+    site.produce(31, 60);
+    sleep(Duration::from_mins(10)).await;
+    site.cure("they are kept for it").await;
+    site.expect_numbers(60).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_empty_and_dead_nodes() {
+    let mut site = Site::start(3).await;
+    site.run("quipu node drain 2");
+    site.cure("after the maintenance").await;
+    site.0.join().await;
+    site.cure("far fewer replicas").await;
+    site.0.node(4).kill();
+    site.cure("--dead").await;
+    site.expect_numbers(30).await;
+}
