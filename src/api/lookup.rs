@@ -182,7 +182,7 @@ impl Context {
     /// records would be told to give up its offset.
     pub(crate) fn check_has_skipped(&self, handle: &Handle) -> Result<(), Error> {
         match self.node().state().due_skips(handle.log()) {
-            Some(due) if handle.status().skipped.count < due.count => Err(Error::NoLeader),
+            Some(due) if handle.status().skipped.losses < due.losses => Err(Error::NoLeader),
             _ => Ok(()),
         }
     }

@@ -151,7 +151,7 @@ Examples:
 const RESTORE_HELP: &str = "\
 Restores topics with their groups and queues as they were at a time, with whole transactions.
 A restore overwrites nothing, and continues if you interrupt the command. Restart the clients
-of restored topics, because later offsets are used again.
+of restored topics. New records get offsets that are at least a billion higher.
 
 If the restore cannot bring something back, it names the loss and stops. Put the objects back,
 choose another --time, or accept the losses with --partial.

@@ -9,7 +9,9 @@ use quipu_api::tasks::{Failures, Task, join_limited};
 use quipu_api::transaction::coordinator::ask_outcome;
 use quipu_api::{Context, Error};
 use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{CommandKind, NoteSkips, topic_of};
 use quipu_engine::partition::{Command, DueSkips, Handle, Rejection, RequestError, SetRole};
+use quipu_protocol::skips;
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
@@ -26,15 +28,24 @@ const TRIES_MAX: usize = 10;
 pub(crate) struct Roles {
     context: Context,
     states: watch::Receiver<Arc<State>>,
-    /// The term, the role version and the skips of partitions that need no change.
-    done: HashMap<LogId, (u64, u64, Option<DueSkips>)>,
+    /// The partitions that need no change.
+    done: HashMap<LogId, Key>,
+}
+
+/// A partition is checked again when one of these changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Key {
+    term: u64,
+    role_version: u64,
+    due: Option<DueSkips>,
+    skipped_end: u64,
 }
 
 /// A partition that may not have its role yet.
 struct DueChange {
     handle: Handle,
     /// The value for [`Roles::done`].
-    key: (u64, u64, Option<DueSkips>),
+    key: Key,
     set: SetRole,
 }
 
@@ -61,15 +72,20 @@ impl Task for Roles {
         let mut due = Vec::new();
         for topic in state.linked_topics() {
             for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
-                let key = (handle.status().term, topic.role.version, state.due_skips(handle.log()));
+                let status = handle.status();
+                let key = Key {
+                    term: status.term,
+                    role_version: topic.role.version,
+                    due: state.due_skips(handle.log()),
+                    skipped_end: status.skipped.end,
+                };
                 if handle.is_leader() && self.done.get(&handle.log()) != Some(&key) {
                     due.push(DueChange { handle, key, set: role_of(topic) });
                 }
             }
         }
         let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
-            let (.., skips) = key;
-            (handle.log(), key, update(context, &handle, set, skips).await)
+            (handle.log(), key, update(context, &handle, set, key.due).await)
         });
         let mut failures = Failures::default();
         for (log, key, changed) in join_limited(CHANGES_MAX, changes).await {
@@ -97,7 +113,7 @@ async fn update(
         set_role(context, handle, set).await?;
     }
     if let Some(due) = skips
-        && handle.status().skipped.count < due.count
+        && handle.status().skipped.losses < due.losses
     {
         match handle.skip(due).await {
             // A log that ends with its seal has lost no record.
@@ -105,7 +121,22 @@ async fn update(
             Err(error) => return Err(error.into()),
         }
     }
-    set_role(context, handle, set).await
+    set_role(context, handle, set).await?;
+    note_skips(context, handle).await
+}
+
+/// Stores the skips that a partition has copied in the metadata.
+///
+/// DURABILITY: a recovery or a restore can return to a log without them, and must pass them again.
+async fn note_skips(context: &Context, handle: &Handle) -> Result<(), Error> {
+    let total = skips::total(&handle.skips().await?);
+    let (topic, partition) = topic_of(handle.log()).expect("a partition has a topic");
+    let state = context.node().state();
+    let known = state.topic(topic).and_then(|topic| topic.partitions[partition as usize].skips);
+    if total > known.map_or(0, |known| known.total) {
+        context.propose(CommandKind::NoteSkips(NoteSkips { topic, partition, total })).await?;
+    }
+    Ok(())
 }
 
 /// Changes the role of a partition, unless it has that role already. Aborts its open transactions

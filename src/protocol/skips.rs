@@ -16,6 +16,11 @@ pub fn needed_for(lost: u64) -> u64 {
     1 + lost.saturating_add(SKIP_OFFSETS / 2) / SKIP_OFFSETS
 }
 
+/// Returns the length of all skips, in units of [`SKIP_OFFSETS`].
+pub fn total(skips: &[OffsetRange]) -> u64 {
+    skips.iter().map(|skip| (skip.end - skip.start) / SKIP_OFFSETS).sum()
+}
+
 /// Returns the number of `offsets` outside the skips, or 0 for an inverted range.
 pub fn count(skips: &[OffsetRange], offsets: Range<u64>) -> u64 {
     let Range { start, end } = offsets;

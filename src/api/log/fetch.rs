@@ -284,24 +284,26 @@ pub async fn read(
     if offset > handle.status().high_watermark {
         context.check_has_skipped(handle)?;
     }
-    let mut fetched = read_stored(context, handle, offsets, bytes_max, bucket_wait).await?;
-    if offset < handle.status().skipped.end
-        && let Some(skip) = skips::next(&handle.skips().await?, offset)
-        && fetched.next_offset > skip.start.max(offset)
-    {
-        if offset >= skip.start {
-            return Ok(Fetched {
-                batches: Vec::new(),
-                next_offset: skip.end,
-                is_skip: true,
-                ..fetched
-            });
-        }
-        fetched.batches.retain(|batch| batch.header.base_offset < skip.start);
-        // Compaction can have merged records from both sides into one batch.
-        let last_end = fetched.batches.last().map_or(0, |last| last.header.end_offset());
-        fetched.next_offset = last_end.max(skip.start);
+    let found = read_stored(context, handle, offsets, bytes_max, bucket_wait).await;
+    // The skips are looked up after the read, so that they are not older than the records.
+    let status = handle.status();
+    if offset >= status.skipped.end {
+        return found;
     }
+    let Some(skip) = skips::next(&handle.skips().await?, offset) else { return found };
+    if offset >= skip.start && status.high_watermark >= skip.end {
+        // Even if the log start has passed the skip: this reader has missed no record in it.
+        return Ok(Fetched {
+            batches: Vec::new(),
+            next_offset: skip.end,
+            high_watermark: status.high_watermark,
+            log_start: handle.log_start(),
+            is_skip: true,
+        });
+    }
+    let mut fetched = found?;
+    fetched.batches.retain(|batch| batch.header.base_offset < skip.start);
+    fetched.next_offset = fetched.next_offset.min(skip.start).max(offset);
     Ok(fetched)
 }
 

@@ -14,6 +14,7 @@ use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{
     FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
 };
+use quipu_protocol::skips;
 use quipu_protocol::types::{NodeId, now_ms};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -226,11 +227,14 @@ async fn look_up_local(
     // An open transaction holds the high watermark back. Records behind it can be acknowledged
     // already, so their offsets are valid although readers do not see them yet.
     let acknowledged_end = status.committed_end.max(high_watermark);
+    let skips = handle.skips().await?;
     let offset = match spec {
         OffsetSpec::Earliest => log_start,
         OffsetSpec::Readable => high_watermark,
         OffsetSpec::Acknowledged => acknowledged_end,
-        OffsetSpec::Offset(requested) if requested < log_start || requested > acknowledged_end => {
+        OffsetSpec::Offset(requested)
+            if skips::pass(&skips, requested) < log_start || requested > acknowledged_end =>
+        {
             return Err(FetchError::OutOfRange { requested, log_start, high_watermark }.into());
         }
         OffsetSpec::Offset(offset) => offset,
@@ -251,7 +255,7 @@ async fn look_up_local(
         high_watermark,
         leader_epoch: status.term,
         acknowledged_end,
-        skips: handle.skips().await?,
+        skips,
     })
 }
 

@@ -154,11 +154,8 @@ impl Outcome<'_> {
             let archived_end = |rows: &Rows| Some(rows.get(&log)?.row.archive?.last.end_offset);
             let last_end = last.and_then(|last| archived_end(&last.rows)).unwrap_or(0);
             let dropped = last_end.saturating_sub(archived_end(&self.moment.rows).unwrap_or(0));
-            let inherited = partition.skips.map_or(0, |due| due.count);
-            all.push(DueSkips {
-                count: (inherited + skips::needed_for(dropped)).max(earlier + 1),
-                inherited,
-            });
+            let total = partition.skips.map_or(0, |due| due.total) + skips::needed_for(dropped);
+            all.push(DueSkips { losses: 1, total: total.max(earlier + 1) });
         }
         all
     }

@@ -439,7 +439,7 @@ impl State {
         topic.role.version = RESTORING_ROLE + 1;
         for (partition, due) in topic.partitions.iter_mut().zip(&hidden.skips) {
             partition.skips = Some(*due);
-            self.skips_max = self.skips_max.max(due.count);
+            self.skips_max = self.skips_max.max(due.total);
         }
         // The first format of a restore knows neither the downtime nor the ends of the logs.
         if let Some(from_ms) = hidden.downtime_start_ms {

@@ -350,6 +350,18 @@ pub struct RecoverPartition {
     pub skips: u64,
 }
 
+/// Raises [`DueSkips::total`](crate::partition::DueSkips::total) to the skips that a partition has
+/// copied from another cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct NoteSkips {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(uint64, tag = "3")]
+    pub total: u64,
+}
+
 /// Allocates producer ids to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct AllocateProducerIds {
@@ -609,6 +621,7 @@ commands! {
         54 DeleteExchange,
         55 SetBinding,
         56 CreateQueue,
+        57 NoteSkips,
     }
 }
 

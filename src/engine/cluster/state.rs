@@ -12,10 +12,10 @@ use uuid::Uuid;
 
 use super::command::{
     AddPartitions, AlterTopic, Bucket, Checkpoint, Command, CommandKind, CompleteReassignment,
-    CreateTopic, Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, Partition,
-    Placement, Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery, RegisterNode,
-    RemoteCluster, ReplaceMetadata, ReplaceReplica, RoleState, SetLevel, SetNodeState,
-    SetRebalance, Topic,
+    CreateTopic, Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, NoteSkips,
+    Partition, Placement, Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery,
+    RegisterNode, RemoteCluster, ReplaceMetadata, ReplaceReplica, RoleState, SetLevel,
+    SetNodeState, SetRebalance, Topic,
 };
 use super::error::Rejection;
 use super::exchanges::Exchanges;
@@ -298,6 +298,7 @@ impl State {
                 self.next_producer_id = first.saturating_add(allocate.count);
                 Ok(first)
             }
+            CommandKind::NoteSkips(note) => self.note_skips(*note),
             CommandKind::NoteGap(gap) => self.note_gap(gap, time_ms),
             CommandKind::SetBucket(set) => self.set_bucket(set),
             CommandKind::RestoreTopic(restore) => self.restore_topic(restore),
@@ -749,10 +750,18 @@ impl State {
         for (number, partition) in (0..).zip(&mut topic.partitions) {
             if count > 0 && only.is_none_or(|only| only == number) {
                 let due = partition.skips.get_or_insert_default();
-                due.count += count;
-                self.skips_max = self.skips_max.max(due.count);
+                due.losses += 1;
+                due.total += count;
+                self.skips_max = self.skips_max.max(due.total);
             }
         }
+    }
+
+    fn note_skips(&mut self, note: NoteSkips) -> Result<CommandResult, Rejection> {
+        let due = self.partition_mut(note.topic, note.partition)?.skips.get_or_insert_default();
+        due.total = due.total.max(note.total);
+        self.skips_max = self.skips_max.max(note.total);
+        Ok(0)
     }
 
     /// Returns the most skips that were ever due in one partition, even of a deleted topic.

@@ -52,7 +52,7 @@ struct Checkpoint {
     #[prost(message, repeated, tag = "14")]
     skips: Vec<OffsetRange>,
     #[prost(uint64, tag = "15")]
-    skip_count: u64,
+    skipped_losses: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -85,7 +85,7 @@ impl From<&State> for Checkpoint {
             transactional_ids: state.coordinator.entries(),
             archive: state.archive(),
             skips: state.skips.clone(),
-            skip_count: state.skip_count,
+            skipped_losses: state.skipped_losses,
         }
     }
 }
@@ -126,7 +126,7 @@ impl TryFrom<Checkpoint> for State {
             coordinator: Coordinator::from_entries(checkpoint.transactional_ids),
             archive: checkpoint.archive.map(Box::new),
             skips: checkpoint.skips,
-            skip_count: checkpoint.skip_count,
+            skipped_losses: checkpoint.skipped_losses,
         })
     }
 }

@@ -362,7 +362,7 @@ impl Replica {
     /// the applied state, so they must wait there.
     fn unapplied_skip(&self) -> Option<u64> {
         let tip = self.leader_state.as_ref()?.uncommitted.tip();
-        if tip.skip_count == self.state.skip_count {
+        if tip.skipped_losses == self.state.skipped_losses {
             return None;
         }
         let applied_end = self.skipped().end;
@@ -876,7 +876,7 @@ impl StateMachine for Replica {
 
     fn skipped(&self) -> Skipped {
         let end = self.state.skips().last().map_or(0, |skip| skip.end);
-        Skipped { count: self.state.skip_count, end }
+        Skipped { losses: self.state.skipped_losses, end }
     }
 
     fn has_open_transactions(&self) -> bool {

@@ -31,8 +31,8 @@ pub struct State {
     pub(super) coordinator: Coordinator,
     pub(super) archive: Option<Box<Archive>>,
     pub(super) skips: Vec<OffsetRange>,
-    /// The [`DueSkips::count`](super::DueSkips::count) of the last skip in this log.
-    pub(super) skip_count: u64,
+    /// The [`DueSkips::losses`](super::DueSkips::losses) of the last skip in this log.
+    pub(super) skipped_losses: u64,
 }
 
 /// The time by which producers expire.
@@ -158,7 +158,7 @@ impl State {
             coordinator: Coordinator::default(),
             archive: None,
             skips: Vec::new(),
-            skip_count: 0,
+            skipped_losses: 0,
         }
     }
 

@@ -38,8 +38,8 @@ pub struct Archived {
 /// The skips of offsets that a log has made after losses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Skipped {
-    /// The number of skips, as the metadata counts them.
-    pub count: u64,
+    /// The last loss for which the log has skipped, as the metadata counts them.
+    pub losses: u64,
     /// The offset after the last skip, or 0.
     pub end: u64,
 }

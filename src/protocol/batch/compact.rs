@@ -17,8 +17,9 @@ use super::{Codec, Error, RecordView, Scratch, verify_stored};
 
 /// The size of a merged batch without compression, in bytes. A larger record gets a separate batch.
 const MERGED_BYTES_MAX: usize = 128 << 10;
-/// The most offsets that a merged batch takes. Kafka's format has signed numbers for them.
-const OFFSETS_MAX: u64 = i32::MAX as u64;
+/// The most offsets that one batch covers. No batch spans a skip, and the number fits into the
+/// `i32` that Kafka has for it.
+const OFFSETS_MAX: u64 = crate::skips::SKIP_OFFSETS;
 
 /// The offset of the latest record of each key, in limited memory.
 ///

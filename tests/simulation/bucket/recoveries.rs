@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quipu::client::{GroupStart, NewTopic, OffsetSpec};
+use quipu::client::{ConsumerConfig, Event, GroupStart, NewTopic, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
@@ -18,8 +18,12 @@ use quipu_testing::members::{self, Member};
 use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
-use super::{Site, content, expect_refusal, of_topic, produce, restore, wait_for_backup};
+use super::{
+    Site, content, expect_refusal, of_topic, produce, restore, start_cluster, wait_for_backup,
+};
 use crate::kafka::connect_to_leader;
+use crate::links::owners::promote;
+use crate::links::{LINK, link_to};
 
 /// A time in which all nodes notice that a node is lost.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
@@ -222,4 +226,34 @@ async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
     sleep(4 * SETTLE_TIME).await;
     let records = &content(&client, "table").await[&0];
     assert_eq!((records.len(), records[5].0 > 1 << 32), (6, true));
+}
+
+#[apply(simulated)]
+async fn a_restore_passes_the_skip_that_another_cluster_has_made() {
+    let mut site = Site::start(1).await;
+    site.keep_history().await;
+    let other = start_cluster(1).await;
+    other.client().create_link(link_to(&site.cluster, &[TOPIC])).await.unwrap();
+    site.client.create_link(link_to(&other, &[TOPIC])).await.unwrap();
+    produce(&site.client, TOPIC, 0..3).await;
+    sleep(SETTLE_TIME).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    site.cluster.node(1).kill();
+    promote(&other.client(), true).await;
+    site.cluster.start_all().await;
+    promote(&site.client, false).await;
+    site.client.delete_link(LINK).await.unwrap();
+    site.client.delete_topic(TOPIC).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    restore(&site.client, of_topic(time_ms)).await;
+    produce(&site.client, TOPIC, 3..4).await;
+    let next = 2 * SKIP_OFFSETS + 3;
+
+    // A reader at the former end has missed nothing if the log starts after the skip.
+    site.client.delete_records(TOPIC, 0, next).await.unwrap();
+    let mut consumer = site.client.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Offset(3)));
+    assert!(matches!(consumer.next().await.unwrap(), Event::Gap(gap) if gap.is_skip));
+    assert!(
+        matches!(consumer.next().await.unwrap(), Event::Record(record) if record.offset == next)
+    );
 }

@@ -60,13 +60,13 @@ fn merged_batches_have_a_limited_size() {
 #[test]
 fn distant_records_get_separate_batches() {
     let mut sources = sources(&[vec![Some(1)], vec![Some(1)], vec![Some(1)]], Codec::None);
-    sources[1].base_offset = i32::MAX as u64 - 1;
-    sources[2].base_offset = i32::MAX as u64;
+    sources[1].base_offset = super::OFFSETS_MAX - 1;
+    sources[2].base_offset = super::OFFSETS_MAX;
     let offsets: Vec<_> = merge(&sources, |_| true)
         .iter()
         .map(|batch| (batch.base_offset, batch.offset_count))
         .collect();
-    assert_eq!(offsets, [(0, i32::MAX as u32), (i32::MAX as u64, 1)]);
+    assert_eq!(offsets, [(0, super::OFFSETS_MAX as u32), (super::OFFSETS_MAX, 1)]);
 }
 
 #[test]
