@@ -44,7 +44,7 @@ pub(super) async fn checked(
         let endpoint = Endpoint::parse(&webhook.url)?;
         if let Err(error) = endpoint.resolve(&context.limits().webhook_allow).await {
             return Err(Error::Precondition(format!(
-                "cannot webhook to {}: {error}",
+                "cannot call the webhook at {}: {error}",
                 endpoint.authority
             )));
         }

@@ -184,7 +184,8 @@ fn newest(
     }
     if !is_whole(newest) {
         return Err(Error::Precondition(format!(
-            "the newest copy of {topic}/{partition}, on node {}, lacks records; select a node",
+            "the newest copy of {topic}/{partition}, on node {0}, lacks records; select a node, \
+             for example with `quipu recover {topic} --partition {partition} --node {0}`",
             newest.node
         )));
     }

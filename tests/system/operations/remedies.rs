@@ -43,9 +43,13 @@ on_both_sizes! {
 struct Site(Cluster);
 
 impl Site {
+    async fn empty(nodes: u64) -> Self {
+        Self(Cluster::start_with(nodes, |node| node.set("--webhook-allow=loopback")).await)
+    }
+
     /// Starts a cluster whose topic has the numbers 1 to 30.
     async fn start(nodes: u64) -> Self {
-        let site = Self(Cluster::start(nodes).await);
+        let site = Self::empty(nodes).await;
         site.run("quipu topic create orders --partitions 3");
         site.produce(1, 30);
         site
@@ -53,7 +57,7 @@ impl Site {
 
     /// Starts a cluster that copies `orders` through the link `hq`.
     async fn copy(&self) -> Self {
-        let copy = Self(Cluster::start(self.0.ids().count() as u64).await);
+        let copy = Self::empty(self.0.ids().count() as u64).await;
         copy.run(&format!("quipu link create hq --from {} --topics orders", self.servers()));
         copy.expect_numbers(30).await;
         copy
@@ -201,7 +205,16 @@ async fn lost_tails(nodes: u64) {
     let mut site = Site::start(nodes).await;
     site.run("echo lost-record | quipu produce orders");
     site.damage("lost-record").await;
-    site.cure("recover --all").await;
+    let remedy = site.remedy("recover --all").await;
+    let command = format!("{} -o json", remedy.rsplit(": ").next().unwrap());
+    // Every copy lacks records, so the command leaves the choice to the operator.
+    let advice = wait_for("the next command", async || {
+        let advice = String::from_utf8(site.try_run(&command).stdout).unwrap();
+        if advice.contains("--node") { Ok(advice) } else { Err(advice) }
+    })
+    .await;
+    site.follow(&advice).await;
+    site.expect_end_of("offline").await;
     site.expect_numbers(30).await;
 
     site.0.wait_until_healthy().await;
@@ -237,7 +250,7 @@ async fn queues(nodes: u64) {
     site.run("quipu queue unsubscribe mixed --topic orders");
     site.cure("has unsubscribed").await;
 
-    site.run("quipu queue create hook --topic orders --from earliest --webhook https://x.invalid");
+    site.run("quipu queue create hook --topic orders --from earliest --webhook http://127.0.0.1:9");
     site.cure("circuit breaker").await;
     site.run("quipu queue alter hook --pause");
     site.cure("is paused").await;
@@ -269,7 +282,7 @@ async fn link_settings_without_tls(nodes: u64) {
 async fn former_owner_without_tls(nodes: u64) {
     let mut former = Site::start(nodes).await;
     let mut owner = former.copy().await;
-    former.run("quipu queue create hook --topic orders --from latest --webhook https://x.invalid");
+    former.run("quipu queue create hook --topic orders --from latest --webhook http://127.0.0.1:9");
     owner.wait_for("quipu link promote hq --dry-run 2>&1 | grep hook").await;
     owner.run("quipu link alter hq --pause");
     owner.wait_for("quipu link status hq --partitions | grep -c ^orders.*PAUSED | grep 3").await;
@@ -280,7 +293,7 @@ async fn former_owner_without_tls(nodes: u64) {
     owner.wait_for(&dry_run.replace("--dry-run", "")).await;
     owner.produce(61, 90);
     owner.run("echo whsec_$(head -c 32 /dev/urandom | base64) > FILE");
-    owner.follow(&owner.remedy("without the URL").await.replace("URL", "https://x.invalid")).await;
+    owner.follow(&owner.remedy("without the URL").await.replace("URL", "http://127.0.0.1:9")).await;
     owner.expect_end_of("without the URL").await;
 
     former.0.start_all().await;
