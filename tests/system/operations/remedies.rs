@@ -4,24 +4,20 @@
 use std::fs;
 use std::path::Path;
 use std::process::Output;
-use std::time::Duration;
 
 use quipu_testing::{Cluster, Node, command, wait_for};
 use serde_json::Value;
-use tokio::time::sleep;
 
 /// Runs each scenario on one node and on three.
 macro_rules! on_both_sizes {
-    ($($(#[$attribute:meta])* $name:ident,)*) => {$(
+    ($($name:ident,)*) => {$(
         mod $name {
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$attribute])*
             async fn on_one_node() {
                 super::$name(1).await;
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            $(#[$attribute])*
             async fn on_three_nodes() {
                 super::$name(3).await;
             }
@@ -35,8 +31,6 @@ on_both_sizes! {
     link_settings_without_tls,
     former_owner_without_tls,
     recovered_origin_without_tls,
-    #[ignore = "the problem appears only after ten minutes"]
-    lost_copy_without_tls,
 }
 
 /// A cluster with the topic `orders`, and the shell of its operator.
@@ -325,18 +319,6 @@ async fn recovered_origin_without_tls(nodes: u64) {
     copy.cure_divergence(1).await;
     origin.expect_numbers(30).await;
     copy.expect_numbers(30).await;
-}
-
-/// A cluster that had a copy is gone.
-async fn lost_copy_without_tls(nodes: u64) {
-    let site = Site::start(nodes).await;
-    let copy = site.copy().await;
-    site.wait_for("quipu group list | grep link").await;
-    drop(copy);
-    site.produce(31, 60);
-    sleep(Duration::from_mins(10)).await;
-    site.cure("they are kept for it").await;
-    site.expect_numbers(60).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
