@@ -17,6 +17,7 @@ use clap::value_parser;
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig, Record};
 use quipu_engine::storage::fs::os::read_whole;
 use quipu_protocol::proto::v1::CreateTopicRequest;
+use quipu_protocol::skips;
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
 
@@ -308,11 +309,12 @@ async fn read_all(client: &Client, start: OffsetSpec) -> anyhow::Result<Vec<Reco
     let mut consumer = client.consumer(ConsumerConfig::new(TOPIC, start));
     let starts: BTreeMap<u32, u64> = consumer.start().await?.collect();
     let missing: u64 =
-        ends.iter().map(|end| end.offset.saturating_sub(starts[&end.partition])).sum();
+        ends.iter().map(|end| skips::count(&end.skips, starts[&end.partition]..end.offset)).sum();
     let mut records = Vec::with_capacity(missing as usize);
     while (records.len() as u64) < missing {
         match consumer.next().await? {
             Event::Record(record) => records.push(record),
+            Event::Gap(gap) if gap.is_skip => {}
             Event::Gap(gap) => bail!("records {}..{} are gone", gap.from_offset, gap.to_offset),
         }
     }
