@@ -34,7 +34,8 @@ pub fn lines() -> Lines {
             ("off,quipu_grpc=debug,quipu_engine::telemetry=error".to_owned(), lines.clone());
         let log = Log { level, format: LogFormat::Json };
         let subscriber = quipu::telemetry::tracing::subscriber(&log, move || writer.clone());
-        tracing::subscriber::set_global_default(subscriber.unwrap()).unwrap();
+        // With a filter, a test with TLS can come first. That must not fail tests without traces.
+        drop(tracing::subscriber::set_global_default(subscriber.unwrap()));
         lines
     };
     LINES.get_or_init(start).clone()
