@@ -4,9 +4,13 @@
 use std::fs;
 use std::path::Path;
 use std::process::Output;
+use std::time::Duration;
 
-use quipu_testing::{Cluster, Node, command, wait_for};
+use quipu_testing::{Cluster, Node, Wait, command, wait_for};
 use serde_json::Value;
+
+/// Some findings take most of the usual time limit to appear or to end.
+const DOCTOR_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Runs each scenario on one node and on three.
 macro_rules! on_both_sizes {
@@ -111,15 +115,24 @@ impl Site {
     }
 
     async fn remedy(&self, problem: &str) -> String {
-        wait_for(problem, async || self.diagnose(problem)).await
+        let wait = Wait::with_limit(problem, DOCTOR_TIMEOUT);
+        loop {
+            match self.diagnose(problem) {
+                Ok(remedy) => return remedy,
+                Err(report) => wait.pause(report).await.unwrap(),
+            }
+        }
     }
 
     async fn expect_end_of(&self, problem: &str) {
-        wait_for(&format!("the end of {problem:?}"), async || match self.diagnose(problem) {
-            Err(report) if report["findings"].is_array() => Ok(()),
-            other => Err(other),
-        })
-        .await;
+        let end = format!("the end of {problem:?}");
+        let wait = Wait::with_limit(&end, DOCTOR_TIMEOUT);
+        loop {
+            match self.diagnose(problem) {
+                Err(report) if report["findings"].is_array() => return,
+                other => wait.pause(other).await.unwrap(),
+            }
+        }
     }
 
     /// Runs the commands in a text in their order.
