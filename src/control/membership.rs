@@ -65,8 +65,14 @@ impl Task for Controller {
         if group.role != Role::Leader {
             return Ok(());
         }
-        let mut failures = Failures::default();
         let state = node.state();
+        if state.node(node.id()).is_some_and(|own| own.incarnation < node.identity().incarnation) {
+            // The metadata was just recovered here, and still names the former replicas. One that
+            // heard from this leader would conclude that the former majority is intact, and would
+            // not give up its copy.
+            return Ok(());
+        }
+        let mut failures = Failures::default();
         if let Some(operations) = next_operations(&state, &group, |id| is_alive(node, id.node())) {
             tracing::info!(?operations, "changing the metadata's replicas");
             let log = node.metadata_log();
