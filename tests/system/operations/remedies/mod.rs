@@ -8,26 +8,34 @@ use std::time::Duration;
 
 use quipu_testing::{Cluster, Node, Wait, command, wait_for};
 use serde_json::Value;
+use tokio::time::sleep;
 
 /// Some findings take most of the usual time limit to appear or to end.
 const DOCTOR_TIMEOUT: Duration = Duration::from_mins(3);
+/// Each attempt starts a process, so frequent attempts would slow down the nodes.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs each scenario on one node and on three.
 macro_rules! on_both_sizes {
-    ($($name:ident,)*) => {$(
+    ($($(#[$attribute:meta])? $name:ident,)*) => {$(
         mod $name {
             #[tokio::test(flavor = "multi_thread")]
+            $(#[$attribute])?
             async fn on_one_node() {
                 super::$name(1).await;
             }
 
             #[tokio::test(flavor = "multi_thread")]
+            $(#[$attribute])?
             async fn on_three_nodes() {
                 super::$name(3).await;
             }
         }
     )*};
 }
+
+mod groups;
+mod storage;
 
 on_both_sizes! {
     lost_tails,
@@ -95,14 +103,18 @@ impl Site {
 
     /// Repeats a script until it succeeds. Confirms it if it asks, as an operator would.
     async fn wait_for(&self, script: &str) {
-        wait_for(script, async || {
+        let wait = Wait::with_limit(script, DOCTOR_TIMEOUT);
+        loop {
             let mut output = self.try_run(script);
             if String::from_utf8_lossy(&output.stderr).contains("add --yes") {
                 output = self.try_run(&format!("{script} --yes"));
             }
-            output.status.success().then_some(()).ok_or(output)
-        })
-        .await;
+            if output.status.success() {
+                return;
+            }
+            wait.pause(output).await.unwrap();
+            sleep(PAUSE).await;
+        }
     }
 
     /// Returns the remedy of a finding that mentions `problem`, or else the whole report.
@@ -111,7 +123,10 @@ impl Site {
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let mut findings = report["findings"].as_array().into_iter().flatten();
         let found = findings.find(|finding| finding.to_string().contains(problem));
-        found.map(|finding| finding["remedy"].as_str().unwrap().to_owned()).ok_or(report)
+        let Some(found) = found else { return Err(report) };
+        let [what, remedy] = ["what", "remedy"].map(|field| found[field].as_str().unwrap());
+        // The error of a background task contains its own remedy.
+        Ok(if what.contains("`quipu ") { what } else { remedy }.to_owned())
     }
 
     async fn remedy(&self, problem: &str) -> String {
@@ -121,6 +136,7 @@ impl Site {
                 Ok(remedy) => return remedy,
                 Err(report) => wait.pause(report).await.unwrap(),
             }
+            sleep(PAUSE).await;
         }
     }
 
@@ -132,6 +148,7 @@ impl Site {
                 Err(report) if report["findings"].is_array() => return,
                 other => wait.pause(other).await.unwrap(),
             }
+            sleep(PAUSE).await;
         }
     }
 
@@ -179,6 +196,10 @@ impl Site {
 
     /// Restarts all nodes, and destroys the log with `text` from there on.
     async fn damage(&mut self, text: &str) {
+        self.damage_with(text, |rest| rest.fill(0)).await;
+    }
+
+    async fn damage_with(&mut self, text: &str, change: fn(&mut [u8])) {
         let logs = |root: &Path| format!("grep -rl {text} {}/logs", root.display());
         let mut damaged = Vec::new();
         for node in self.0.iter() {
@@ -191,7 +212,7 @@ impl Site {
             let file = file.lines().next().unwrap();
             let mut content = fs::read(file).unwrap();
             let at = content.windows(text.len()).position(|found| found == text.as_bytes());
-            content[at.unwrap()..].fill(0);
+            change(&mut content[at.unwrap()..]);
             fs::write(file, content).unwrap();
         }
         self.0.iter_mut().for_each(Node::start);
@@ -270,6 +291,10 @@ async fn link_settings_without_tls(nodes: u64) {
     copy.run("quipu link alter hq --pause");
     origin.produce(31, 60);
     copy.cure("paused").await;
+    copy.run("quipu link alter hq --topics 'orders*'");
+    copy.run(&runbook("LinkBehind", "--topics", &[("LINK", "hq")]));
+    let addresses = origin.servers();
+    copy.run(&runbook("LinkStalled", "alter", &[("LINK", "hq"), ("HOST:7401", &addresses)]));
 
     copy.run("quipu topic create taken");
     origin.run("quipu topic create taken; quipu topic create replaced");
