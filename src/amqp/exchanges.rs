@@ -5,7 +5,6 @@
 
 use quipu_api::exchange::message::comparable;
 use quipu_api::exchange::names::RESERVED_PREFIX;
-use quipu_api::exchange::suspension;
 use quipu_api::gate::{Caller, to};
 use quipu_api::{Error, exchange};
 use quipu_engine::cluster::Rejection;
@@ -52,17 +51,13 @@ pub(super) async fn declare(
     let request =
         api::CreateExchangeRequest { exchange: Some(exchange_of(client, &stored, declare)?) };
     if let Some(present) = present {
-        let mut declared = exchange::exchange_of(request.exchange.clone())?;
-        declared.users = suspension::users_of(caller.route_user());
+        let declared = exchange::exchange_of(request.exchange.clone())?;
         if let Err(error) = present.check_same(&declared) {
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
-        // A client that could create the exchange becomes a user of the route to its alternate.
-        let is_new_user = !exchange::is_created(&state, &declared) && caller.may(&request);
-        if !is_new_user {
-            return Ok(ExchangeDeclareOk {});
-        }
-    } else if name.starts_with(RESERVED_PREFIX) {
+        return Ok(ExchangeDeclareOk {});
+    }
+    if name.starts_with(RESERVED_PREFIX) {
         return Err(Code::AccessRefused
             .because(format!("exchange name '{name}' contains reserved prefix 'amq.*'")));
     }
@@ -213,9 +208,8 @@ impl BindingChange<'_> {
         let state = allowed.newest_state().await?;
         let queue =
             if self.is_to_exchange { None } else { client.find_queue(&state, self.destination)? };
-        let mut stored = exchange::binding_of(binding.clone())?;
-        stored.users = suspension::users_of(caller.route_user());
-        if exchange::is_set(&state, &stored, self.is_removed) {
+        let stored = exchange::binding_of(binding.clone())?;
+        if state.exchanges().has_binding(&stored) != self.is_removed {
             return Ok(());
         }
 

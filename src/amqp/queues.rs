@@ -52,10 +52,7 @@ pub(super) async fn declare(
         return Ok(QueueDeclareOk { queue: name, messages: 0, consumers: 0 });
     };
     if !declare.passive {
-        let wanted = check_same(client, &queue, &name, declare)?;
-        if let Some(route) = &wanted.dead_letter_route {
-            allowed.take_over_route(&queue, route).await?;
-        }
+        check_same(client, &queue, &name, declare)?;
     }
     allowed.renew(&queue).await?;
     let messages = if declare.no_wait { 0 } else { allowed.measure(&queue, call()).await?.waiting };
@@ -66,14 +63,13 @@ pub(super) async fn declare(
     })
 }
 
-/// Fails unless a declaration describes a queue as it was declared first. Returns the queue that
-/// the declaration describes.
+/// Fails unless a declaration describes a queue as it was declared first.
 fn check_same(
     client: &Client,
     queue: &Group,
     name: &str,
     declare: &QueueDeclare,
-) -> Result<Group, Exception> {
+) -> Result<(), Exception> {
     let described = client.describe("queue", name);
     if declare.exclusive != queue.is_temporary() {
         return Err(Code::ResourceLocked.because(format!(
@@ -85,7 +81,7 @@ fn check_same(
     let Some((setting, new, present)) =
         difference(queue, &new.declaration.clone().unwrap_or_default())
     else {
-        return Ok(new);
+        return Ok(());
     };
     Err(Code::PreconditionFailed.because(format!(
         "inequivalent arg '{setting}' for {described}: received {new} but current is {present}"
@@ -99,10 +95,10 @@ pub(super) async fn create(
     name: &str,
     declare: &QueueDeclare,
 ) -> Result<(), Exception> {
-    let mut queue = queue_of(&client.agreement.virtual_host, name, declare)?;
+    let queue = queue_of(&client.agreement.virtual_host, name, declare)?;
 
     let owner = declare.exclusive.then(|| client.member(client.id, QueueRole::Owner, ""));
-    let membership = match caller.create_queue(&mut queue, owner, call()).await {
+    let membership = match caller.create_queue(&queue, owner, call()).await {
         Ok(membership) => membership,
         Err(Error::Metadata(Rejection::GroupExists(_) | Rejection::TopicExists(_))) => {
             return Err(name_is_taken(&caller.authorize(&queue.name).await?, &queue));

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use quipu_client::{Client, Token};
 use quipu_protocol::proto::v1::{
     AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, Quota,
-    User,
+    RouteAction, User,
 };
 use quipu_protocol::tls::token_id;
 use quipu_protocol::types::{Unit, unix_ms};
@@ -56,6 +56,8 @@ enum Subcommand {
         /// Ids of tokens, which `quipu user list` shows
         #[arg(long = "token-id", value_name = "ID", value_delimiter = ',')]
         tokens: Vec<String>,
+        #[command(flatten)]
+        routes: RouteArgs,
     },
     /// Print another token for a user
     Token {
@@ -80,8 +82,31 @@ enum Subcommand {
         #[arg(add = completions::users())]
         name: String,
         #[command(flatten)]
+        routes: RouteArgs,
+        #[command(flatten)]
         confirmation: Confirmation,
     },
+}
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+struct RouteArgs {
+    /// Also remove the bindings, alternate exchanges and dead-letter routes that need the lost
+    /// permissions. Without this option or the next, the command lists them and changes nothing
+    #[arg(long)]
+    unbind: bool,
+    /// Let these routes keep delivering records
+    #[arg(long, conflicts_with = "unbind")]
+    keep_routes: bool,
+}
+
+impl RouteArgs {
+    fn action(self) -> RouteAction {
+        match (self.unbind, self.keep_routes) {
+            (true, _) => RouteAction::Unbind,
+            (_, true) => RouteAction::Keep,
+            _ => RouteAction::Unspecified,
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -300,14 +325,15 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             let add_identities = permissions.identities.clone();
             alter(client, AlterUserRequest { grant, add_identities, ..of(name) }, output).await
         }
-        Subcommand::Revoke { name, permissions, tokens } => {
+        Subcommand::Revoke { name, permissions, tokens, routes } => {
+            let routes = routes.action().into();
             let revoke = permissions.grants();
             check_grants(client, name, &revoke).await?;
             let revoke_tokens = tokens.clone();
             let revoke_identities = permissions.identities.clone();
             alter(
                 client,
-                AlterUserRequest { revoke, revoke_tokens, revoke_identities, ..of(name) },
+                AlterUserRequest { revoke, revoke_tokens, revoke_identities, routes, ..of(name) },
                 output,
             )
             .await
@@ -339,7 +365,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             client.call(AlterUserRequest { add_tokens, ..of(name) }).await?;
             created.print(output)
         }
-        Subcommand::Delete { name, confirmation } => {
+        Subcommand::Delete { name, routes, confirmation } => {
             let loss = async || {
                 let users = client.list_users().await?;
                 let user = users.iter().find(|user| user.name == *name);
@@ -347,7 +373,8 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
                 Ok(tokens.map(|tokens| format!("{name} will be deleted, with {tokens}.")))
             };
             confirmation.request(loss).await?;
-            client.call(DeleteUserRequest { name: name.clone() }).await?;
+            let request = DeleteUserRequest { name: name.clone(), routes: routes.action().into() };
+            report_routes(routes.action(), &client.call(request).await?.routes);
             output.result(&json!({"name": name}), &format!("deleted {name}"))
         }
     }
@@ -388,20 +415,22 @@ async fn alter(
     request: AlterUserRequest,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    if request == of(&request.name) {
+    let action = request.routes();
+    if request == (AlterUserRequest { routes: request.routes, ..of(&request.name) }) {
         connection::usage_error("name at least one permission: see `quipu user --help`");
     }
     let response = client.call(request).await?;
     let user = response.user.unwrap_or_default();
-    if response.has_suspended_routes {
-        eprintln!(
-            "warning: bindings or other routes that {} has made are suspended, so queues can miss \
-             records: see `quipu doctor`",
-            user.name
-        );
-    }
+    report_routes(action, &response.routes);
     let text = format!("{}: {}", user.name, options(&user));
     output.result(&ApiMessage::of(&user), &text)
+}
+
+fn report_routes(action: RouteAction, routes: &[String]) {
+    let verb = if action == RouteAction::Unbind { "removed" } else { "kept" };
+    for route in routes {
+        eprintln!("{verb}: {route}");
+    }
 }
 
 /// Describes the permissions, identities and quota of a user, as the options that set them.

@@ -14,6 +14,7 @@ mod login;
 mod oidc;
 mod permission;
 pub mod refused;
+pub(crate) mod routes;
 pub mod user;
 mod view;
 

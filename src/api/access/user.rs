@@ -5,13 +5,13 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::user_of_generated;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::v1::RouteAction;
 use quipu_protocol::tls::{ADMIN, Scram, token_id};
 use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 
-use super::{AccessError, View};
+use super::{AccessError, View, routes};
 use crate::convert::{check_group_name, check_name};
-use crate::exchange::suspension::{has_route, has_suspended_route, suspended_by_new};
 use crate::limits::quota::RATE_MIN;
 use crate::page::Page;
 use crate::peer::RequestContext;
@@ -22,6 +22,8 @@ const TOKENS_MAX: usize = 10;
 const IDENTITIES_MAX: usize = 100;
 const IDENTITY_BYTES_MAX: usize = 300;
 const HASH_BYTES: usize = 32;
+/// Maximum number of routes that an error lists.
+const LISTED_ROUTES_MAX: usize = 20;
 
 /// Serves a CreateUser request: validates the user, and stores it in the metadata. A retry of a
 /// request with a token or an identity succeeds, although the user exists by then.
@@ -50,7 +52,7 @@ pub async fn create(
         Some(known) => Err(AccessError::UserExists(known.name).into()),
         None => Ok(Some(user.clone())),
     };
-    let created = change(context, &request.name, call, create).await?;
+    let (created, _) = change(context, &request.name, RouteAction::Keep, call, create).await?;
     Ok(api::CreateUserResponse { user: created.as_ref().map(shown) })
 }
 
@@ -88,6 +90,7 @@ pub async fn alter(
         add_identities,
         revoke_identities,
         quota,
+        routes,
     } = request;
     let add_identities = identities(add_identities)?;
     let granted = grants(grant)?;
@@ -128,11 +131,8 @@ pub async fn alter(
         check_counts(&user)?;
         Ok(Some(user))
     };
-    let altered = change(context, &name, call, alter).await?;
-    // The user has changed, so an error in the search for its routes must not fail the call.
-    context.try_catch_up().await;
-    let has_suspended_routes = has_suspended_route(&context.node().state(), &name);
-    Ok(api::AlterUserResponse { user: altered.as_ref().map(shown), has_suspended_routes })
+    let (altered, routes) = change(context, &name, action_of(routes)?, call, alter).await?;
+    Ok(api::AlterUserResponse { user: altered.as_ref().map(shown), routes })
 }
 
 /// Serves a DeleteUser request: removes the user from the metadata. Fails if the user is unknown.
@@ -147,13 +147,17 @@ pub async fn delete(
         Some(_) => Ok(None),
         None => Err(AccessError::UnknownUser(name.clone()).into()),
     };
-    change(context, &name, call, delete).await?;
-    Ok(api::DeleteUserResponse {})
+    let (_, routes) = change(context, &name, action_of(request.routes)?, call, delete).await?;
+    Ok(api::DeleteUserResponse { routes })
+}
+
+fn action_of(value: i32) -> Result<RouteAction, Error> {
+    RouteAction::try_from(value).map_err(|_| Error::field("routes", "0 to 2"))
 }
 
 /// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
-/// this function creates a missing user, and deletes a user without grants, logins, quota and
-/// routes.
+/// this function creates a missing user, and deletes a user without grants, logins and quota. Such a
+/// tool cannot be asked about routes, so they stay.
 pub async fn edit(
     context: &Context,
     name: &str,
@@ -170,34 +174,35 @@ pub async fn edit(
         let mut user = known.unwrap_or_else(|| empty.clone());
         edit(&mut user)?;
         check_counts(&user)?;
-        // The routes of a deleted user would pass records in spite of the revocation.
-        let is_unused = user == empty && !has_route(&context.node().state(), name);
-        if is_unused { Ok(None) } else { Ok(Some(user)) }
+        if user == empty { Ok(None) } else { Ok(Some(user)) }
     };
-    change(context, name, call, edited).await.map(drop)
+    change(context, name, RouteAction::Keep, call, edited).await.map(drop)
 }
 
-/// Changes a user, and returns it. Begins again if another request has changed it in the meantime.
+/// Changes a user, and returns it with the routes to which `action` has applied. Begins again if
+/// another request has changed the user in the meantime.
 ///
 /// `change` gets the current user, or `None` if there is none. It returns the new user, or `None`
 /// to delete the user.
 async fn change(
     context: &Context,
     name: &str,
+    action: RouteAction,
     call: RequestContext,
     change: impl Fn(Option<User>) -> Result<Option<User>, Error>,
-) -> Result<Option<User>, Error> {
+) -> Result<(Option<User>, Vec<String>), Error> {
     loop {
         let state = context.state(Freshness::Linearizable).await?;
         let before = state.user(name).cloned();
         let after = change(before.clone())?;
-        if after.is_none() && has_suspended_route(&state, name) {
-            return Err(Error::Precondition(format!(
-                "deleting the user {name} would resume its suspended routes; first remove the \
-                 routes that `quipu doctor` names. The user can still log in: see `quipu user \
-                 revoke --help`"
-            )));
+        let (routes, described) = match &before {
+            Some(before) => routes::outliving(&state, before, after.as_ref()),
+            None => Default::default(),
+        };
+        if action == RouteAction::Unspecified && !described.is_empty() {
+            return Err(undecided_routes(name, &described));
         }
+        let removed_routes = (action == RouteAction::Unbind).then_some(routes);
         if before.is_none()
             && let Some(user) = &after
         {
@@ -207,16 +212,32 @@ async fn change(
             Some(user) => new_identities_of(&state, user)?,
             None => Vec::new(),
         };
-        let set = SetUser { name: name.to_owned(), before, after: after.clone(), new_identities };
+        let set = SetUser {
+            name: name.to_owned(),
+            before,
+            after: after.clone(),
+            new_identities,
+            removed_routes,
+        };
         match context.propose(CommandKind::SetUser(set)).await {
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {}
-            changed => return changed.map(|_| after),
+            changed => return changed.map(|_| (after, described)),
         }
     }
 }
 
-/// Fails if a new user would get messages of a former user of the same name without a permission,
-/// or would suspend a route of that user.
+fn undecided_routes(user: &str, routes: &[String]) -> Error {
+    let mut list = routes[..routes.len().min(LISTED_ROUTES_MAX)].join(", ");
+    if routes.len() > LISTED_ROUTES_MAX {
+        list += &format!(" and {} more", routes.len() - LISTED_ROUTES_MAX);
+    }
+    Error::Precondition(format!(
+        "nothing was changed, because these routes would keep delivering records without the \
+         permissions of {user}: {list}; add --unbind to remove them, or --keep-routes"
+    ))
+}
+
+/// Fails if a new user would get messages of a former user of the same name without a permission.
 fn check_former_user(state: &State, user: &User) -> Result<(), Error> {
     let name = &user.name;
     // No other connection can use an exclusive queue.
@@ -232,13 +253,7 @@ fn check_former_user(state: &State, user: &User) -> Result<(), Error> {
             )));
         }
     }
-    if let Some((source, destination)) = suspended_by_new(state, user) {
-        return Err(Error::Precondition(format!(
-            "the new user would suspend a route that a former user {name} has made; choose another \
-             name, remove the route, or use `quipu user create` with --read '{source}' --write \
-             '{destination}'"
-        )));
-    }
+
     Ok(())
 }
 

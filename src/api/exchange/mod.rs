@@ -8,13 +8,11 @@
 //! | `names` | the names that queues and exchanges of AMQP clients have in the cluster |
 //! | `publish` | finds the queues for a record, and serves Publish |
 //! | `publisher` | stores the copies of records, in order and without duplicates |
-//! | `suspension` | suspends the routes whose users have lost a permission |
 
 pub mod message;
 pub mod names;
 pub mod publish;
 pub mod publisher;
-pub mod suspension;
 
 use std::sync::Arc;
 
@@ -28,7 +26,6 @@ use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;
 use crate::access::View;
-use crate::gate::Caller;
 use crate::page::{Page, page_size};
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness, convert};
@@ -36,35 +33,26 @@ use crate::{Context, Error, Freshness, convert};
 /// Maximum size of the arguments of a binding. Every node keeps them in memory.
 const ARGUMENTS_BYTES_MAX: usize = 4 << 10;
 
-/// Serves a CreateExchange request. The caller becomes a user of the route to the alternate.
+/// Serves a CreateExchange request.
 pub async fn create(
     context: &Context,
-    caller: &Caller,
+
     request: api::CreateExchangeRequest,
     call: RequestContext,
 ) -> Result<api::CreateExchangeResponse, Error> {
-    let mut exchange = exchange_of(request.exchange)?;
-    if !exchange.alternate.is_empty() {
-        exchange.users = suspension::users_of(caller.route_user());
-    }
+    let exchange = exchange_of(request.exchange)?;
     let state = context.state(Freshness::Linearizable).await?;
     if let Some(known) = state.exchanges().get(&exchange.name) {
         known.check_same(&exchange)?;
     }
-    let exists = |state: &State| is_created(state, &exchange);
+    let exists = |state: &State| {
+        state.exchanges().get(&exchange.name).is_some_and(|known| *known == exchange)
+    };
     if !exists(&state) {
         let create = CommandKind::CreateExchange(exchange.clone());
         context.propose_until(call.deadline, create, exists).await?;
     }
     Ok(api::CreateExchangeResponse { exchange: Some(shown(&exchange)) })
-}
-
-/// Returns true if an equal exchange exists, whose route is active and has the same users already.
-pub fn is_created(state: &State, exchange: &Exchange) -> bool {
-    let Some(known) = state.exchanges().get(&exchange.name) else { return false };
-    known.check_same(exchange).is_ok()
-        && suspension::has_users(&known.users, &exchange.users)
-        && suspension::of_alternate(state, &known).is_none()
 }
 
 /// Serves a DeleteExchange request.
@@ -88,17 +76,14 @@ pub async fn delete(
     Ok(api::DeleteExchangeResponse {})
 }
 
-/// Serves a Bind request. The caller becomes a user of the binding.
+/// Serves a Bind request.
 pub async fn bind(
     context: &Context,
-    caller: &Caller,
+
     request: api::BindRequest,
     call: RequestContext,
 ) -> Result<api::BindResponse, Error> {
-    let binding = Binding {
-        users: suspension::users_of(caller.route_user()),
-        ..binding_of(request.binding)?
-    };
+    let binding = binding_of(request.binding)?;
     let state = context.state(Freshness::Linearizable).await?;
     if !binding.is_to_exchange
         && let Some(queue) = state.groups().named(&binding.destination)
@@ -128,24 +113,12 @@ async fn set_binding(
     set: SetBinding,
     call: RequestContext,
 ) -> Result<bool, Error> {
-    let is_done = |state: &State| is_set(state, &set.binding, set.is_removed);
+    let is_done = |state: &State| state.exchanges().has_binding(&set.binding) != set.is_removed;
     if is_done(&state) {
         return Ok(false);
     }
     context.propose_until(call.deadline, CommandKind::SetBinding(set.clone()), is_done).await?;
     Ok(true)
-}
-
-/// Returns true if a binding to add is active and has its users, or a binding to remove is gone.
-pub fn is_set(state: &State, binding: &Binding, is_removed: bool) -> bool {
-    match state.exchanges().find_binding(binding) {
-        Some(stored) => {
-            !is_removed
-                && suspension::has_users(&stored.users, &binding.users)
-                && suspension::of_binding(state, stored).is_none()
-        }
-        None => is_removed,
-    }
 }
 
 /// Serves a ListExchanges request: returns a page of the exchanges that the user may see, by name.
@@ -187,8 +160,8 @@ pub async fn list_bindings(
             && (view.has_topic(&binding.source) || view.has_topic(&binding.destination))
     });
     let mut response = api::ListBindingsResponse::default();
-    let (bindings, next) = Page::beside(&response)
-        .take(found.map(Binding::without_users), page_size(request.page_size));
+    let (bindings, next) =
+        Page::beside(&response).take(found.cloned(), page_size(request.page_size));
     response.bindings = bindings.into_iter().map(shown_binding).collect();
     if let Some(next) = next {
         response.next_page_token = BASE64_URL_SAFE_NO_PAD.encode(next.encode_to_vec());

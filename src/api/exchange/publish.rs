@@ -18,7 +18,6 @@ use tokio::time::timeout_at;
 
 use super::names::stored_name;
 use super::publisher::{Publisher, Target};
-use super::suspension;
 use crate::counters::add;
 use crate::limits::quota::Throttle;
 use crate::peer::RequestContext;
@@ -50,8 +49,6 @@ pub struct Routed<'a> {
     pub queues: Vec<&'a Arc<Group>>,
     /// True if the header [`DELAY`] has its effect.
     pub is_delayed: bool,
-    /// True if a suspended binding or alternate exchange would have passed the record on.
-    pub(crate) has_suspended: bool,
 }
 
 /// Fails unless a client may publish to the exchange with this name in the cluster.
@@ -78,12 +75,10 @@ pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<
         return routed;
     }
     let exchange = stored_name(address.virtual_host, address.exchange);
-    let route = state.exchanges().route(&exchange, address.keys, header, |users, from, to| {
-        suspension::of(state, users, from, to).is_some()
-    });
+    let route = state.exchanges().route(&exchange, address.keys, header);
     routed.queues.extend(route.queues.iter().filter_map(|name| state.groups().named(name)));
     routed.is_delayed = route.is_delayed;
-    routed.has_suspended = route.has_suspended;
+
     routed
 }
 

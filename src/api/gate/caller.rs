@@ -168,12 +168,6 @@ impl Caller {
         self.gate().access().is_some() && !matches!(self.login.origin, Origin::Node)
     }
 
-    /// Returns the user on whose permissions the new routes of a client depend. The name is empty
-    /// for a client that may do everything: an administrator, or any client unless TLS is required.
-    pub fn route_user(&self) -> String {
-        if self.has(Permission::Admin, "") { String::new() } else { self.user_name().to_owned() }
-    }
-
     /// Returns the user or IP address whose call limit applies.
     pub fn holder(&self) -> Holder {
         self.user().map_or(Holder::Address(self.login.address), Principal::holder)

@@ -59,9 +59,9 @@ calls! {
     AckRequest => settle::ack,
     NackRequest => settle::nack,
     ExtendRequest => settle::extend,
-    CreateExchangeRequest => exchange::create with caller,
+    CreateExchangeRequest => exchange::create,
     DeleteExchangeRequest => exchange::delete,
-    BindRequest => exchange::bind with caller,
+    BindRequest => exchange::bind,
     UnbindRequest => exchange::unbind,
 }
 
@@ -143,7 +143,11 @@ impl Authorized<to::ChangeUsers> {
     ) -> Result<(), Error> {
         // One request can change many users, among them the client itself.
         self.caller.authorize_user_changes().await?;
-        let change = self.caller.begin_change(logged);
+        let mut logged = logged.clone();
+        if !logged.revoke.is_empty() {
+            logged.set_routes(api::RouteAction::Keep);
+        }
+        let change = self.caller.begin_change(&logged);
         Change::end(change, user::edit(self.context(), &logged.name, call, edit).await)
     }
 }

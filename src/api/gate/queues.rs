@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::group::{
-    DeadLetterRoute, Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX, Sessions,
-};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX, Sessions};
 use quipu_engine::wait;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
@@ -16,7 +14,7 @@ use super::Call;
 use super::authorized::need;
 use super::to::OnGroup;
 use crate::access::audit::Change;
-use crate::exchange::suspension;
+use crate::access::routes;
 use crate::gate::{Authorized, Caller, to};
 use crate::group::admin::shown_route;
 use crate::group::partitions;
@@ -52,7 +50,7 @@ impl Caller {
     /// Creates a queue with its topics. Returns the membership of the `owner`, if there is one.
     pub async fn create_queue(
         &self,
-        queue: &mut Group,
+        queue: &Group,
         owner: Option<Member>,
         call: RequestContext,
     ) -> Result<Option<Membership>, Error> {
@@ -61,11 +59,11 @@ impl Caller {
             // Another cluster can need this name for its group, and could then copy no topic.
             self.check(&need::<to::UseGroup>(&queue.name)).await?;
         }
-        if let Some(route) = &mut queue.dead_letter_route {
+        if let Some(route) = &queue.dead_letter_route {
             // The cluster reads and publishes the dead letters on behalf of this client.
-            route.user = self.route_user();
+
             self.check(&need::<to::Read>(&queue.name)).await?;
-            self.check(&need::<to::Write>(&suspension::destination_of(route))).await?;
+            self.check(&need::<to::Write>(&routes::destination_of(route))).await?;
         }
         let logged = api::CreateGroupRequest {
             name: queue.name.clone(),
@@ -140,38 +138,6 @@ impl<A: OnGroup> Authorized<A> {
     /// Postpones the expiry of the queue.
     pub async fn renew(&self, queue: &Group) -> Result<(), Error> {
         unless_deleted(self.context(), queue, declared::renew(self.context(), queue)).await
-    }
-
-    /// Makes the client the user of the queue's dead-letter route, if that route is suspended, is
-    /// the `wanted` one, and the client could create the queue with it.
-    pub async fn take_over_route(
-        &self,
-        queue: &Group,
-        wanted: &DeadLetterRoute,
-    ) -> Result<(), Error> {
-        let Some(present) = &queue.dead_letter_route else { return Ok(()) };
-        let state = self.state();
-        if suspension::of_dead_letters(&state, queue, present).is_none() {
-            return Ok(());
-        }
-        if shown_route(wanted) != shown_route(present) {
-            // The route was changed after the first declaration, so this client does not know it.
-            return Ok(());
-        }
-        let caller = &self.caller;
-        let route = DeadLetterRoute { user: caller.route_user(), ..present.clone() };
-        let may_create = caller.has(Permission::Manage, &queue.name)
-            || caller.has(Permission::Create, &queue.name);
-        if !may_create || suspension::of_dead_letters(&state, queue, &route).is_some() {
-            return Ok(());
-        }
-        let logged = api::AlterGroupRequest {
-            group: queue.name.clone(),
-            dead_letter_route: Some(shown_route(&route)),
-            ..api::AlterGroupRequest::default()
-        };
-        let change = caller.begin_queue_change(queue, &logged);
-        Change::end(change, declared::set_route(self.context(), queue.id, route).await)
     }
 }
 

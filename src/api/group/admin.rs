@@ -24,7 +24,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::exchange::names::stored_name;
 use crate::exchange::publish::KEY_BYTES_MAX;
-use crate::gate::Caller;
 use crate::lookup::PartitionRef;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
@@ -40,19 +39,16 @@ const ATTEMPTS_MAX: u32 = 1_000;
 
 /// Serves a CreateGroup request: validates the group, resolves its start to an offset in each
 /// existing partition, and stores the group in the metadata. With `validate_only`, returns the
-/// group without storing it. `user` becomes the user of the dead-letter route.
+/// group without storing it.
 pub async fn create(
     context: &Context,
-    caller: &Caller,
+
     request: api::CreateGroupRequest,
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
-    let user = caller.route_user();
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
     let mut group = group_of(&request, start.clone())?;
-    if let Some(route) = &mut group.dead_letter_route {
-        route.user = user;
-    }
+
     if let Some(webhook) = request.webhook {
         // A new group has no earlier webhook, hence `None`.
         group.webhook = Some(webhook::checked(context, webhook, None).await?);
@@ -431,16 +427,14 @@ pub async fn list(
 }
 
 /// Serves an AlterGroup request: changes the settings of a queue that the request has set, and
-/// leaves the others. Fails for a group that is not a queue. `user` becomes the user of a
-/// dead-letter route in the request.
+/// leaves the others. Fails for a group that is not a queue.
 pub async fn alter(
     context: &Context,
-    caller: &Caller,
+
     request: api::AlterGroupRequest,
 
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
-    let user = caller.route_user();
     let (state, group) = find(context, &request.group).await?;
     if !group.mode().is_queue() {
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
@@ -461,13 +455,8 @@ pub async fn alter(
         // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
         breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
     }
-    let mut dead_letter_route = route_of(request.dead_letter_route)?;
-    // The empty route removes the present route, and must stay empty.
-    if let Some(route) = &mut dead_letter_route
-        && *route != DeadLetterRoute::default()
-    {
-        route.user = user;
-    }
+    let dead_letter_route = route_of(request.dead_letter_route)?;
+
     if dead_letter_route.is_some() {
         check_route(&*context.state(Freshness::Linearizable).await?, dead_letter_route.as_ref())?;
     }

@@ -80,11 +80,7 @@ async fn try_subscribe(
     let is_ending = subscription.ends.is_some();
     // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
     // the cluster sign any body for the webhook, or send records that the filter holds back.
-    // The same holds for the dead-letter route of another user. That route would pass on records of
-    // the topic after the caller has lost the permission to read them.
-    let route = group.dead_letter_route.as_ref();
-    let has_foreign_route = route.is_some_and(|route| route.user != caller.route_user());
-    if group.webhook.is_some() || has_foreign_route {
+    if group.webhook.is_some() {
         // The permission `Admin` is not for a particular object, so the name is empty.
         caller.check(&Need::new(Permission::Admin, Object::Name, "")).await?;
     }

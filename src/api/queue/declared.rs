@@ -10,8 +10,8 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, Id, TopicConfig};
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::group::{
-    AlterGroup, CreateGroup, DeadLetterRoute, DeleteGroup, Group, JoinGroup, LeaveGroups,
-    LeavingMember, Member, Session, Sessions,
+    AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Member,
+    Session, Sessions,
 };
 use quipu_engine::partition::Settlement;
 use quipu_protocol::proto::error::Effect;
@@ -153,16 +153,6 @@ pub async fn delete(
         flush_all(context, call).await;
     }
     applied(context, is_deleted, call).await
-}
-
-/// Replaces the dead-letter route of a queue.
-pub(crate) async fn set_route(
-    context: &Context,
-    id: Id,
-    route: DeadLetterRoute,
-) -> Result<(), Error> {
-    let alter = AlterGroup { id, dead_letter_route: Some(route), ..AlterGroup::default() };
-    context.propose(CommandKind::AlterGroup(alter)).await.map(drop)
 }
 
 /// Postpones the expiry of a queue that a client uses without being its consumer.

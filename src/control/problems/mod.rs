@@ -9,7 +9,6 @@ mod links;
 mod nodes;
 mod partitions;
 mod queues;
-mod routes;
 mod silence;
 mod subscriptions;
 mod summary;
@@ -144,7 +143,6 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
         links::of_topic_elsewhere(&topic.name, &owner_of(&state, topic)?, &links)
     }));
     findings.extend(groups::check(state.groups()));
-    findings.extend(routes::check(&state));
     findings.extend(of_offsets(context, &state, call).await?);
     let all = View::complete(state.clone());
     let open =

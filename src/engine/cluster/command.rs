@@ -13,7 +13,9 @@ pub use quipu_protocol::types::Id;
 use quipu_protocol::types::{Level, NodeId, ReplicaId};
 
 pub use super::bucket::{Bucket, FinishPartitions, FinishRestore, RestoreTopic, SetBucket};
-pub use super::exchanges::{Binding, DeleteExchange, Exchange, ExchangeKind, SetBinding, Topology};
+pub use super::exchanges::{
+    Binding, DeleteExchange, Exchange, ExchangeKind, Routes, SetBinding, Topology,
+};
 pub use super::links::{Gap, Link, LinkAccess, SetOriginGroups};
 pub use super::queues::CreateQueue;
 pub use super::role::{

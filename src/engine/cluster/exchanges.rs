@@ -22,6 +22,7 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::error::Rejection;
 use super::state::{CommandResult, State};
+use crate::cluster::command::Id;
 
 /// Maximum size of all exchanges and bindings, in bytes. That is about 30,000 bindings. They must
 /// fit into one command, because a restore and a link bring them back together with their queues.
@@ -60,8 +61,7 @@ pub enum ExchangeKind {
     Headers = 3,
 }
 
-/// An exchange. As a command, creates the exchange unless one with equal settings exists, and adds
-/// its users.
+/// An exchange. As a command, creates the exchange unless one with equal settings exists.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Exchange {
     #[prost(string, tag = "1")]
@@ -84,7 +84,7 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
-    /// Like [`Binding::users`], for the route to the alternate exchange. Empty without that route.
+    /// Ignored. Only old logs contain this field.
     #[prost(string, repeated, tag = "8")]
     pub users: Vec<String>,
 }
@@ -106,14 +106,12 @@ pub struct Binding {
     /// The headers for [`ExchangeKind::Headers`], and [`MATCH_ARGUMENT`].
     #[prost(btree_map = "string, string", tag = "5")]
     pub arguments: BTreeMap<String, String>,
-    /// The users who have declared the binding. It needs the permissions of one of them, unless the
-    /// list is empty. The other fields identify the binding, so this field must be the last one.
+    /// Ignored. Only old logs contain this field.
     #[prost(string, repeated, tag = "6")]
     pub users: Vec<String>,
 }
 
 /// Adds or removes a binding. Succeeds if the binding is there already, or is gone already.
-/// Adding a binding again adds its users.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetBinding {
     #[prost(message, required, tag = "1")]
@@ -141,6 +139,19 @@ pub struct Topology {
     pub bindings: Vec<Binding>,
 }
 
+/// Routes that are removed together with a permission.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Routes {
+    #[prost(message, repeated, tag = "1")]
+    pub bindings: Vec<Binding>,
+    /// The exchanges that lose their alternate exchange.
+    #[prost(string, repeated, tag = "2")]
+    pub alternates_of: Vec<String>,
+    /// The queues that lose their dead-letter route.
+    #[prost(message, repeated, tag = "3")]
+    pub dead_letters_of: Vec<Id>,
+}
+
 /// The result of [`Exchanges::route`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Route<'a> {
@@ -148,14 +159,11 @@ pub struct Route<'a> {
     pub queues: BTreeSet<&'a str>,
     /// True if the record has passed an exchange with [`Exchange::is_delayed`].
     pub is_delayed: bool,
-    /// True if a suspended binding or alternate exchange would have passed the record on.
-    pub has_suspended: bool,
 }
 
 /// All exchanges and bindings. Clones share them.
 ///
 /// * The source and the destination of each binding exist.
-/// * No two bindings differ only in their users.
 /// * `by_destination` has the same bindings as `by_source`, and `patterns` has those with
 ///   wildcards.
 /// * `bytes` is the size of the [`Topology`].
@@ -216,8 +224,7 @@ impl Binding {
     }
 
     /// Returns the fields that identify the binding.
-    #[must_use]
-    pub fn without_users(&self) -> Self {
+    fn without_users(&self) -> Self {
         Self { users: Vec::new(), ..self.clone() }
     }
 
@@ -323,14 +330,8 @@ impl Exchanges {
         found
     }
 
-    /// Returns the stored binding that differs from `binding` at most in its users.
-    pub fn find_binding(&self, binding: &Binding) -> Option<&Binding> {
-        let wanted = binding.without_users();
-        self.bindings_from(wanted.clone()).next().filter(|next| next.without_users() == wanted)
-    }
-
     pub fn has_binding(&self, binding: &Binding) -> bool {
-        self.find_binding(binding).is_some()
+        self.by_source.contains(&binding.without_users())
     }
 
     pub fn topology(&self) -> Topology {
@@ -343,16 +344,8 @@ impl Exchanges {
     /// Returns the queues that get a record which is published to `exchange`. A binding matches if
     /// it matches one of the routing `keys`.
     ///
-    /// Each exchange sees the record once, so bindings may form a cycle. The record passes no
-    /// binding and reaches no alternate exchange for which `is_suspended(users, source,
-    /// destination)` is true.
-    pub fn route(
-        &self,
-        exchange: &str,
-        keys: &[&str],
-        header: &HeaderLookup<'_>,
-        is_suspended: impl Fn(&[String], &str, &str) -> bool,
-    ) -> Route<'_> {
+    /// Each exchange sees the record once, so bindings may form a cycle.
+    pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
         let mut route = Route::default();
         let mut visited = BTreeSet::new();
         let mut pending = vec![exchange];
@@ -363,16 +356,9 @@ impl Exchanges {
                 continue;
             }
             route.is_delayed |= exchange.is_delayed;
-            let mut matching = self.matching(exchange, keys, header);
-            let count = matching.len();
-            matching.retain(|binding| !is_suspended(&binding.users, name, &binding.destination));
-            route.has_suspended |= matching.len() < count;
+            let matching = self.matching(exchange, keys, header);
             if matching.is_empty() {
-                if is_suspended(&exchange.users, name, &exchange.alternate) {
-                    route.has_suspended = true;
-                } else {
-                    pending.push(&exchange.alternate);
-                }
+                pending.push(&exchange.alternate);
             }
             for binding in matching {
                 if binding.is_to_exchange {
@@ -433,17 +419,8 @@ impl Exchanges {
     }
 
     pub(super) fn create(&mut self, exchange: &Exchange) -> Result<CommandResult, Rejection> {
-        match self.get(&exchange.name).map(Cow::into_owned) {
-            Some(known) => {
-                known.check_same(exchange)?;
-                let users = joined_users(&known.users, &exchange.users);
-                if users != known.users {
-                    self.check_space(exchange)?;
-                    self.by_name.remove_mut(&known.name);
-                    self.bytes -= size_of(&known);
-                    self.insert(Exchange { users, ..known });
-                }
-            }
+        match self.get(&exchange.name) {
+            Some(known) => known.check_same(exchange)?,
             None => {
                 self.check_space(exchange)?;
                 self.insert(exchange.clone());
@@ -500,6 +477,7 @@ impl Exchanges {
 
     /// Adds an exchange, unless an exchange has its name.
     fn insert(&mut self, exchange: Exchange) {
+        let exchange = Exchange { users: Vec::new(), ..exchange };
         if !self.by_name.contains_key(&exchange.name) {
             self.bytes += size_of(&exchange);
             self.by_name.insert_mut(exchange.name.clone(), exchange);
@@ -516,6 +494,7 @@ impl Exchanges {
     }
 
     fn insert_binding(&mut self, binding: Binding) {
+        let binding = Binding { users: Vec::new(), ..binding };
         if self.has_binding(&binding) {
             return;
         }
@@ -529,9 +508,11 @@ impl Exchanges {
 
     /// Returns false if there is no such binding.
     fn remove_binding(&mut self, binding: &Binding) -> bool {
-        let Some(stored) = self.find_binding(binding).cloned() else { return false };
+        let stored = binding.without_users();
+        if !self.by_source.remove_mut(&stored) {
+            return false;
+        }
         self.bytes -= size_of(&stored);
-        self.by_source.remove_mut(&stored);
         self.patterns.remove_mut(&stored);
         self.by_destination.remove_mut(&(stored.destination.clone(), stored));
         true
@@ -559,21 +540,32 @@ impl State {
         } else if self.groups.named(&binding.destination).is_none() {
             return Err(Rejection::UnknownGroup(binding.destination.clone()));
         }
-        let mut joined = binding.clone();
-        if let Some(known) = self.exchanges.find_binding(binding) {
-            joined.users = joined_users(&known.users, &binding.users);
-            if joined == *known {
-                return Ok(0);
-            }
+        if self.exchanges.has_binding(binding) {
+            return Ok(0);
         }
         self.exchanges.check_space(binding)?;
-        self.exchanges.remove_binding(binding);
         // This stores a predeclared exchange at its first binding.
         for exchange in exchanges {
             self.exchanges.insert(exchange);
         }
-        self.exchanges.insert_binding(joined);
+        self.exchanges.insert_binding(binding.clone());
         Ok(0)
+    }
+
+    /// Removes those of the routes that still exist.
+    pub(super) fn remove_routes(&mut self, routes: &Routes) {
+        self.exchanges.unbind(routes.bindings.clone());
+        for name in &routes.alternates_of {
+            let Some(exchange) = self.exchanges.by_name.get_mut(name) else { continue };
+            self.exchanges.bytes -= size_of(exchange);
+            exchange.alternate.clear();
+            self.exchanges.bytes += size_of(exchange);
+        }
+        for id in &routes.dead_letters_of {
+            if let Ok(queue) = self.groups.group_mut(*id) {
+                queue.dead_letter_route = None;
+            }
+        }
     }
 
     /// Adds the exchanges and bindings that arrive with `queues`, from another cluster or from the
@@ -632,19 +624,6 @@ fn matches_words(pattern: &str, key: &str) -> bool {
     }
 }
 
-/// Returns the users of a route that is declared again.
-///
-/// DURABILITY: a route remembers all its users. Otherwise, a service that has moved to a new user
-/// would miss records as soon as the former user loses its permissions.
-fn joined_users(known: &[String], added: &[String]) -> Vec<String> {
-    if known.is_empty() || added.is_empty() {
-        // An administrator has declared the route, so it depends on no permission.
-        return Vec::new();
-    }
-    let all: BTreeSet<&String> = known.iter().chain(added).collect();
-    all.into_iter().cloned().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
@@ -667,7 +646,7 @@ mod tests {
     }
 
     fn queues<'a>(all: &'a Exchanges, exchange: &str, key: &str) -> Vec<&'a str> {
-        all.route(exchange, &[key], &|_| None, |_, _, _| false).queues.into_iter().collect()
+        all.route(exchange, &[key], &|_| None).queues.into_iter().collect()
     }
 
     /// Follows the definition of a pattern, in exponential time.

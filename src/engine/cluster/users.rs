@@ -9,6 +9,7 @@ use quipu_protocol::tls::Scram;
 use quipu_protocol::types::NAME_BYTES_MAX;
 
 use super::error::Rejection;
+use super::exchanges::Routes;
 use super::state::{CommandResult, State};
 use crate::group::subscription::{is_pattern, matches};
 use crate::group::{CreateGroup, PRIORITY_INFIX, user_of_generated};
@@ -135,6 +136,8 @@ pub struct SetUser {
     /// in the commands of older versions, which must keep their effect.
     #[prost(string, repeated, tag = "4")]
     pub new_identities: Vec<String>,
+    #[prost(message, optional, tag = "5")]
+    pub removed_routes: Option<Routes>,
 }
 
 /// All users, by name. Each command copies the state, so copies share them.
@@ -359,7 +362,7 @@ impl State {
     }
 
     pub(super) fn set_user(&mut self, set: &SetUser) -> Result<CommandResult, Rejection> {
-        let SetUser { name, before, after, new_identities } = set;
+        let SetUser { name, before, after, new_identities, removed_routes } = set;
         if self.users.get(name) != before.as_ref() {
             // Another command has changed the user since the proposer has read it. Applying this
             // command would undo that change, and could bring back a revoked token.
@@ -377,6 +380,9 @@ impl State {
             Some(user) => users.insert(name.clone(), user.clone()),
             None => users.remove(name),
         };
+        if let Some(routes) = removed_routes {
+            self.remove_routes(routes);
+        }
         Ok(0)
     }
 }

@@ -43,7 +43,7 @@ pub struct DeadLetterRoute {
     /// The virtual host to which these names belong. Empty for names in the cluster.
     #[prost(string, tag = "3")]
     pub virtual_host: String,
-    /// The user on whose permissions the route depends. Empty for none.
+    /// Ignored. Only old logs contain this field.
     #[prost(string, tag = "4")]
     pub user: String,
 }

@@ -390,7 +390,10 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
             &[Admin],
             &api::AlterUserRequest { name: "nobody".to_owned(), ..Default::default() },
         ),
-        Method::DeleteUser => one(&[Admin], &api::DeleteUserRequest { name: "nobody".to_owned() }),
+        Method::DeleteUser => one(
+            &[Admin],
+            &api::DeleteUserRequest { name: "nobody".to_owned(), ..Default::default() },
+        ),
         // Clients cannot make these calls.
         Method::ApplyCommands
         | Method::CheckBucket
@@ -568,7 +571,10 @@ pub(super) async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorRe
     admin.call(api::AlterUserRequest { revoke, add_tokens, ..of(&revoked) }).await.unwrap();
     let revoke_tokens = vec![quipu::tls::token_id(without_token.hash().bytes())];
     admin.call(api::AlterUserRequest { revoke_tokens, ..of(&without_token) }).await.unwrap();
-    admin.call(api::DeleteUserRequest { name: deleted.user().to_owned() }).await.unwrap();
+    admin
+        .call(api::DeleteUserRequest { name: deleted.user().to_owned(), ..Default::default() })
+        .await
+        .unwrap();
     let invalid = [expired, without_token, deleted].map(|token| (token, ErrorReason::InvalidToken));
     invalid.into_iter().chain([(revoked, ErrorReason::PermissionDenied)]).collect()
 }
@@ -838,7 +844,7 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
     assert_eq!(offsets[0].offset, 2);
 
     // A cluster that refuses the token of the link is not lost.
-    admins[0].call(api::DeleteUserRequest { name: name() }).await.unwrap();
+    admins[0].call(api::DeleteUserRequest { name: name(), ..Default::default() }).await.unwrap();
     wait_for("the refusal", async || admins[1].describe_link("hq").await.ok()?.origin_error).await;
     let forget = api::DeleteLinkRequest { name: "hq".to_owned(), forget: true };
     let refused = admins[1].call(forget).await.unwrap_err().to_string();

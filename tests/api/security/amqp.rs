@@ -11,14 +11,14 @@ use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, Descri
 use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, CreateUserRequest, DeleteUserRequest, FindProblemsRequest,
-    Grant, LogRecord, MaxLength, OffsetSpec, Permission, PublishRequest, SubscribeRequest,
+    AlterGroupRequest, AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, LogRecord,
+    MaxLength, OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
 use quipu_testing::tls::{admin_token, files};
 use quipu_testing::users::create_user;
-use quipu_testing::{Servers, kafka, queues, temp_dir, wait_for};
+use quipu_testing::{Servers, kafka, queues, temp_dir};
 
 use super::tls::client;
 
@@ -65,6 +65,15 @@ pub(super) fn rows() -> Vec<Row> {
     ]
 }
 
+fn revocation(
+    user: &str,
+    (permission, name): (Permission, &str),
+    routes: RouteAction,
+) -> AlterUserRequest {
+    let revoke = vec![Grant { permission: permission.into(), name: name.to_owned() }];
+    AlterUserRequest { name: user.to_owned(), revoke, routes: routes.into(), ..Default::default() }
+}
+
 struct Site {
     cluster: Servers,
     tls: TlsConfig,
@@ -99,15 +108,8 @@ impl Site {
         self.log_in(&token).await.unwrap()
     }
 
-    async fn revoke(&self, user: &str, (permission, name): (Permission, &str)) {
-        let revoke = vec![Grant { permission: permission.into(), name: name.to_owned() }];
-        let request = AlterUserRequest { name: user.to_owned(), revoke, ..Default::default() };
-        self.admin.call(request).await.unwrap();
-    }
-
-    async fn wait_for_finding(&self, text: &str) {
-        let problems = async || format!("{:?}", self.admin.call(FindProblemsRequest {}).await);
-        wait_for(text, async || problems().await.contains(text)).await;
+    async fn revoke(&self, user: &str, lost: (Permission, &str)) {
+        self.admin.call(revocation(user, lost, RouteAction::Keep)).await.unwrap();
     }
 }
 
@@ -160,20 +162,15 @@ async fn a_generated_queue_belongs_to_its_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_user_needs_the_permissions_for_the_queues_and_routes_of_its_name() {
+async fn a_new_user_needs_the_permissions_for_the_queues_of_its_name() {
     let mut site = Site::start().await;
-    let to_bind = [(Read, "x"), (Write, "q")];
-    site.user(&to_bind).await.call(bind("x", "", "q")).await.unwrap();
-    site.user(&to_bind).await.declare(QueueDeclare::default()).await.unwrap();
-    let to_consume = [(Read, "amq.gen-*"), (Group, "amq.gen-*")];
-    for (name, text, needs) in [("user-1", "suspend", to_bind), ("user-2", "amq.gen-", to_consume)]
-    {
-        site.admin.call(DeleteUserRequest { name: name.to_owned() }).await.unwrap();
-        let request = CreateUserRequest { name: name.to_owned(), ..Default::default() };
-        let refused = site.admin.call(request).await.unwrap_err();
-        assert!(refused.to_string().contains(text), "{refused}");
-        create_user(&site.admin, name, &needs).await;
-    }
+    site.user(&[(Read, "x")]).await.declare(QueueDeclare::default()).await.unwrap();
+    let name = "user-1".to_owned();
+    site.admin.call(DeleteUserRequest { name: name.clone(), ..Default::default() }).await.unwrap();
+    let refused =
+        site.admin.call(CreateUserRequest { name, ..Default::default() }).await.unwrap_err();
+    assert!(refused.to_string().contains("amq.gen-"), "{refused}");
+    create_user(&site.admin, "user-1", &[(Read, "amq.gen-*"), (Group, "amq.gen-*")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,60 +248,51 @@ async fn a_consumer_ends_when_its_user_loses_the_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_suspends_bindings_and_alternates_until_another_user_repeats_them() {
+async fn a_revocation_needs_a_decision_about_bindings_and_alternates() {
     let mut site = Site::start().await;
     let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
     let mut with_alternate = exchange("z", "direct");
     with_alternate.arguments.set("alternate-exchange", "x");
     let needs = [(Read, "z"), (Write, "x"), (Read, "x"), (Write, "q")];
     for lost in needs {
-        let mut user = site.user(&[&needs[..], &[(Manage, "z")][..]].concat()).await;
-        // The administrator repeats active routes, which changes nothing.
-        for client in [&mut user, &mut admin] {
-            client.call(with_alternate.clone()).await.unwrap();
-            client.call(bind("x", "", "q")).await.unwrap();
+        for (action, expected) in
+            [(RouteAction::Keep, Confirm::Stored), (RouteAction::Unbind, Confirm::Returned)]
+        {
+            let mut user = site.user(&[&needs[..], &[(Manage, "z")][..]].concat()).await;
+            user.call(with_alternate.clone()).await.unwrap();
+            user.call(bind("x", "", "q")).await.unwrap();
+            let name = format!("user-{}", site.user_count);
+            let refused = site
+                .admin
+                .call(revocation(&name, lost, RouteAction::Unspecified))
+                .await
+                .unwrap_err();
+            let routes = site.admin.call(revocation(&name, lost, action)).await.unwrap().routes;
+            assert!(routes.len() == 1 && refused.to_string().contains(&routes[0]), "{refused}");
+            assert_eq!(admin.publish("z", "", "").await, Ok(expected), "{lost:?}");
+            admin
+                .call(ExchangeDelete { exchange: "z".into(), ..Default::default() })
+                .await
+                .unwrap();
         }
-        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Stored));
-        let name = format!("user-{}", site.user_count);
-        site.revoke(&name, lost).await;
-        user.call(with_alternate.clone()).await.unwrap();
-        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Returned), "{lost:?}");
-        site.wait_for_finding(&format!("quipu user grant {name}")).await;
-        let refused = site.admin.call(DeleteUserRequest { name }).await.unwrap_err();
-        assert!(refused.to_string().contains("suspended"), "{refused}");
-
-        admin.call(with_alternate.clone()).await.unwrap();
-        admin.call(bind("x", "", "q")).await.unwrap();
-        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Stored), "{lost:?}");
-        admin.call(unbind("x", "", "q")).await.unwrap();
-        assert_eq!(admin.publish("z", "", "").await, Ok(Confirm::Returned), "{lost:?}");
-        admin.call(ExchangeDelete { exchange: "z".into(), ..Default::default() }).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_stay_while_their_route_or_their_binding_is_suspended() {
-    for lost in [(Read, "r"), (Write, "q")] {
-        let mut site = Site::start().await;
-        let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
-        let needs = [(Manage, "r"), (Read, "r"), (Write, "x"), (Read, "x"), (Write, "q")];
-        let mut user = site.user(&needs).await;
-        let queue = || durable("r", Table::default().with("x-dead-letter-exchange", "x"));
-        user.declare(queue()).await.unwrap();
-        user.call(bind("x", "r", "q")).await.unwrap();
-        site.revoke("user-1", lost).await;
-        user.declare(queue()).await.unwrap();
-        admin.publish("", "r", "letter").await.unwrap();
-        let delivery = admin.get("r").await.unwrap().unwrap();
-        admin.reject(&delivery, false).await.unwrap();
-        site.wait_for_finding("quipu user grant user-1").await;
-        site.wait_for_finding("has 1 dead letter").await;
-        assert!(admin.get("q").await.unwrap().is_none(), "{lost:?}");
-
-        admin.declare(queue()).await.unwrap();
-        admin.call(bind("x", "r", "q")).await.unwrap();
-        admin.consume("q", 1).await.unwrap();
-        assert_eq!(admin.delivery().await.unwrap().body, "letter");
+async fn deleting_a_user_needs_a_decision_about_its_dead_letter_routes() {
+    let mut site = Site::start().await;
+    for action in [RouteAction::Keep, RouteAction::Unbind] {
+        let mut user = site.user(&[(Manage, "r"), (Read, "r"), (Write, "x")]).await;
+        user.declare(durable("r", Table::default().with("x-dead-letter-exchange", "x")))
+            .await
+            .unwrap();
+        let mut delete = DeleteUserRequest { name: format!("user-{}", site.user_count), routes: 0 };
+        let refused = site.admin.call(delete.clone()).await.unwrap_err();
+        assert!(refused.to_string().contains("dead letters of r to x"), "{refused}");
+        delete.set_routes(action);
+        site.admin.call(delete).await.unwrap();
+        let route = site.admin.describe_group("r").await.unwrap().dead_letter_route;
+        assert_eq!(route.is_some(), action == RouteAction::Keep);
     }
 }
 
@@ -330,7 +318,7 @@ async fn a_service_cannot_take_the_name_that_stands_for_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleting_the_last_acls_of_a_user_suspends_its_bindings() {
+async fn deleting_the_last_acls_of_a_user_keeps_its_bindings() {
     let mut site = Site::start().await;
     site.user(&[(Read, "x"), (Write, "q")]).await.call(bind("x", "", "q")).await.unwrap();
     let mut alter = AlterUserRequest { name: "user-1".to_owned(), ..Default::default() };
@@ -346,43 +334,5 @@ async fn deleting_the_last_acls_of_a_user_suspends_its_bindings() {
     let request = DeleteAclsRequest { filters: vec![filter] };
     let done: DeleteAclsResponse = tool.call(Api::DeleteAcls, 2, &request).await.unwrap();
     let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
-    assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Returned), "{done:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_user_cannot_add_a_topic_to_the_dead_letter_route_of_another_user() {
-    let site = Site::start().await;
-    let grants = [(Manage, "*"), (Read, "*"), (Write, "*"), (Group, "*")];
-    let token = create_user(&site.admin, "team", &grants).await;
-    let config = ClientConfig { token: Some(token.clone()), ..site.admin.config().clone() };
-    let team = quipu::client::Client::new(config).unwrap();
-    for (queue, creator) in [("own", token), ("foreign", admin_token(&site.tls))] {
-        let route = Table::default().with("x-dead-letter-exchange", "x");
-        site.log_in(&creator).await.unwrap().declare(durable(queue, route)).await.unwrap();
-        let request = SubscribeRequest {
-            group: queue.to_owned(),
-            topic: "q".to_owned(),
-            start: Some(OffsetSpec { spec: Some(Spec::Offset(0)), allow_future_time: false }),
-            ..Default::default()
-        };
-        let result = team.call(request).await;
-        assert_eq!(result.is_ok(), queue == "own", "{result:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_route_stays_active_while_one_of_its_users_has_the_permissions() {
-    let mut site = Site::start().await;
-    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
-    let mut with_alternate = exchange("z", "direct");
-    with_alternate.arguments.set("alternate-exchange", "x");
-    for _ in 0..2 {
-        let mut user = site.user(&[(Manage, "*"), (Read, "*"), (Write, "*")]).await;
-        user.call(with_alternate.clone()).await.unwrap();
-        user.call(bind("x", "", "q")).await.unwrap();
-    }
-    for (user, expected) in [("user-1", Confirm::Stored), ("user-2", Confirm::Returned)] {
-        site.revoke(user, (Read, "*")).await;
-        assert_eq!(admin.publish("z", "", "").await, Ok(expected));
-    }
+    assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Stored), "{done:?}");
 }

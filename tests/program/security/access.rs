@@ -62,10 +62,11 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     as_admin(&["user", "grant", "shop", "--write", "orders.x"]);
     let bind = ["exchange", "bind", "orders.x", "--exchange", "orders.x", &ca, &shop];
     assert_eq!(quipu(&node, &bind).0, Some(0));
-    let (_, _, warned) =
-        quipu(&node, &["user", "revoke", "shop", "--write", "orders.x", &ca, &admin]);
-    assert!(warned.contains("suspended"), "{warned}");
-    as_admin(&["exchange", "unbind", "orders.x", "--exchange", "orders.x"]);
+    let revoke = ["user", "revoke", "shop", "--write", "orders.x", &ca, &admin];
+    let (code, _, refused) = quipu(&node, &revoke);
+    assert!(code == Some(1) && refused.contains("--keep-routes"), "{refused}");
+    let (_, _, removed) = quipu(&node, &[&revoke[..], &["--unbind"]].concat());
+    assert!(removed.contains("removed: binding orders.x"), "{removed}");
     as_admin(&["user", "revoke", "shop", "--token-id", id]);
     let (code, _, refused) = quipu(&node, &["topic", "list", &ca, &shop]);
     assert!(code == Some(5) && refused.contains("the token is not valid"), "{refused}");

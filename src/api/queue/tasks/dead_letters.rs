@@ -24,7 +24,6 @@ use crate::exchange::message::{
 use crate::exchange::names::{RESERVED_PREFIX, name_of};
 use crate::exchange::publish::{Address, delivery_time, route, target};
 use crate::exchange::publisher::{Publisher, Target};
-use crate::exchange::suspension;
 use crate::group::admin::ends_in_origin;
 use crate::group::partitions::GroupPartition;
 use crate::peer::{CallSource, RequestContext};
@@ -79,7 +78,7 @@ impl DeadLetterRouter {
         let Some(to) = &queue.dead_letter_route else { return Ok(false) };
         let oldest = self.read(context, queue, partition, 0).await?;
         let Some(oldest_end) = end_of(&oldest) else { return Ok(false) };
-        let state = routing_state(context, queue, to).await?;
+        let state = routing_state(context, to).await?;
         let result =
             self.publish(context, &state, queue, partition, oldest, &BTreeSet::new()).await;
         if result.is_ok() {
@@ -91,7 +90,7 @@ impl DeadLetterRouter {
         let later = self.read(context, queue, partition, from).await?;
         if let Some(end) = end_of(&later) {
             // DURABILITY: these letters can be younger than `state`, and need a newer binding.
-            let state = routing_state(context, queue, to).await?;
+            let state = routing_state(context, to).await?;
             self.scan.next_offset = end;
             let refusing = self.scan.refusing.clone();
             self.publish(context, &state, queue, partition, later, &refusing).await?;
@@ -192,11 +191,7 @@ impl DeadLetterRouter {
 }
 
 /// Returns the metadata by which to route dead letters. Fails if the route cannot be used now.
-async fn routing_state(
-    context: &Context,
-    queue: &Group,
-    to: &DeadLetterRoute,
-) -> Result<Arc<State>, Error> {
+async fn routing_state(context: &Context, to: &DeadLetterRoute) -> Result<Arc<State>, Error> {
     // DURABILITY: with older metadata, a binding could be missing, and the letters would be
     // dropped.
     let state = context.state(Freshness::Linearizable).await?;
@@ -206,10 +201,7 @@ async fn routing_state(
                     here with `quipu link promote`";
         return Err(Error::Precondition(text.to_owned()));
     }
-    if let Some(denial) = suspension::of_dead_letters(&state, queue, to) {
-        let text = format!("the dead-letter route is suspended, because {denial}");
-        return Err(Error::Precondition(text));
-    }
+
     Ok(state)
 }
 
@@ -260,11 +252,7 @@ fn copies_of(
     };
     let mut targets = Vec::new();
     let routed = route(state, &address, &|name| message.header(name).map(comparable));
-    if routed.queues.is_empty() && routed.has_suspended {
-        // DURABILITY: a revocation must not delete the letter.
-        let text = "a dead letter needs a binding or an alternate exchange that is suspended";
-        return Err(Error::Precondition(text.to_owned()));
-    }
+
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
     // copies of its own dead letters, and each further copy would cause another one.
