@@ -169,16 +169,7 @@ pub(super) async fn delete(
     let allowed = topic.authorize_deletion(&queue).await?;
     allowed.check_cluster(&queue)?;
     let described = client.describe("queue", &delete.queue);
-    if queue.declaration.is_some()
-        && let Some(reader) =
-            queue.topics.iter().find_map(|topic| state.other_reader(&queue, topic))
-    {
-        return Err(Code::PreconditionFailed.because(format!(
-            "{described} in use: the queue or group '{}' also reads its messages; delete that \
-             first",
-            reader.name
-        )));
-    }
+
     if delete.if_empty {
         allowed.wait_for_transactions(&queue, call()).await?;
     }

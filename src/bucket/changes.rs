@@ -10,10 +10,9 @@
 use bytes::Bytes;
 use prost::Message;
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind};
+use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind, Topic};
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, seal};
 use quipu_engine::storage::{Entry, Kind};
-use quipu_protocol::types::Id;
 
 /// Consecutive entries of the metadata log.
 #[derive(Clone, PartialEq, Message)]
@@ -44,9 +43,10 @@ pub(super) struct MetadataReplay {
 
 impl Changes {
     /// Returns the time at which a client began to delete a topic, if that is among the changes.
-    pub(super) fn deletion_of(&self, topic: Id) -> Option<i64> {
+    pub(super) fn deletion_of(&self, topic: &Topic) -> Option<i64> {
         self.entries.iter().find_map(|change| match change.command.as_ref()?.kind.as_ref()? {
-            CommandKind::DeleteTopic(delete) if delete.id == topic => delete.began_ms,
+            CommandKind::DeleteTopic(delete) if delete.id == topic.id => delete.began_ms,
+            CommandKind::DeleteGroup(delete) if Some(delete.id) == topic.owner => delete.began_ms,
             _ => None,
         })
     }
@@ -61,7 +61,7 @@ impl Changes {
                 let applied = Command::from_payload(payload);
                 command = Some(applied.expect("this node has applied the command"));
             }
-            if let Some(Command { kind: Some(CommandKind::SetLink(set)) }) = &mut command {
+            if let Some(Command { kind: Some(CommandKind::SetLink(set)), .. }) = &mut command {
                 // `access` has the token for the other cluster, which must stay out of the bucket.
                 for link in std::iter::once(&mut set.link).chain(&mut set.previous) {
                     link.access = None;

@@ -320,7 +320,7 @@ impl History {
                 && let Some(index) = self.index(*tail).await?
                 && let Some(changes) = self.changes(*tail, &index).await?
             {
-                began_ms = began_ms.or(changes.deletion_of(topic.id));
+                began_ms = began_ms.or(changes.deletion_of(topic));
             }
         }
         while exists_ms + 1 < gone_ms {

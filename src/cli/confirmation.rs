@@ -18,6 +18,11 @@ pub(super) struct Confirmation {
 pub(super) struct Declined;
 
 impl Confirmation {
+    /// Returns false if [`Self::request`] succeeds although nobody has agreed.
+    pub(super) fn is_explicit(self) -> bool {
+        self.yes || has_terminal()
+    }
+
     /// Returns true if the user confirms a plan that the command has printed. Without a terminal,
     /// the command must be repeated with `--yes`.
     ///

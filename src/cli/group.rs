@@ -6,9 +6,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use quipu_client::{Client, ErrorReason, GroupStart};
+use quipu_engine::group::subscription::matches;
 use quipu_protocol::proto::v1::{
-    CreateGroupRequest, Group, GroupMode, GroupOffset, GroupSummary, OffsetReset, SubscribeRequest,
-    TopicPartitions,
+    CreateGroupRequest, DeleteGroupRequest, Group, GroupMode, GroupOffset, GroupSummary,
+    OffsetReset, SubscribeRequest, TopicPartitions,
 };
 use quipu_protocol::skips;
 use serde_json::json;
@@ -295,7 +296,12 @@ impl Delete {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
         self.confirmation.request(async || loss_of_group(client, name).await).await?;
-        let id = with_group_hint(client, name, client.delete_group(name, self.force)).await?;
+        let request = DeleteGroupRequest {
+            group: name.clone(),
+            force: self.force,
+            with_shared_topics: self.confirmation.is_explicit(),
+        };
+        let id = with_group_hint(client, name, client.call(request)).await?.group_id;
         output.result(&json!({"group": name, "id": id}), &format!("deleted {name} ({id})"))
     }
 }
@@ -329,9 +335,18 @@ async fn loss_of_group(client: &Client, group: &str) -> anyhow::Result<Option<St
         }
         _ => count(described.members.len() as u64, "member"),
     };
-    Ok(Some(format!(
+    let mut loss = format!(
         "{group} will be deleted, with its committed offsets in {partitions}. It has {contents}."
-    )))
+    );
+    for topic in &described.own_topics {
+        loss += &format!(" Its topic {topic} will be deleted with all records.");
+        for other in client.list_groups("").await? {
+            if other.name != group && other.topics.iter().any(|entry| matches(entry, topic)) {
+                loss += &format!(" {} also reads that topic.", other.name);
+            }
+        }
+    }
+    Ok(Some(loss))
 }
 
 /// Fails if a partition does not have the offset of a reset. The cluster would otherwise reset only

@@ -10,9 +10,9 @@ mod subscribe;
 use std::collections::HashMap;
 
 use anyhow::{bail, ensure};
-use quipu_client::{Client, ErrorReason, GroupStart, OffsetSpec};
+use quipu_client::{Client, ErrorReason, GroupStart};
 use quipu_protocol::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, CreateTopicRequest, Group, GroupMode, Partition,
+    AlterGroupRequest, CreateGroupRequest, Group, GroupMode, OwnTopic,
 };
 use serde_json::json;
 
@@ -56,7 +56,7 @@ enum Subcommand {
     Purge(Purge),
     /// Replay or skip records: deliver all records from an offset or a time on
     Reset(group::Reset),
-    /// Delete a queue; its topics stay
+    /// Delete a queue, and the topic that was created with it
     Delete(group::Delete),
 }
 
@@ -155,6 +155,10 @@ Capitals stand for messages of the API: see the files in proto/quipu/v1.";
 const CREATE_HELP: &str = "\
 Without --topic, the queue gets a topic of the same name. That topic deletes a record after all
 its queues and groups have finished the record. With --keep forever, you can replay such records.
+The queue owns that topic: they are deleted together.
+
+--max-length, --returned-first and --dead-letter-exchange require a closed queue: one without
+--topic, --from, --keyed, --filter, --breaker and further partitions.
 
 Examples:
   quipu queue create jobs --max-attempts 5
@@ -185,11 +189,8 @@ pub(super) async fn run(
             return reset.run(client, output).await;
         }
         Subcommand::Delete(delete) => {
-            let queue = find(client, &delete.name).await?;
+            find(client, &delete.name).await?;
             delete.run(client, output).await?;
-            if queue.declaration.is_some() {
-                name_remaining_topics(client, &queue).await;
-            }
         }
     }
     Ok(ExitStatus::Good)
@@ -206,17 +207,6 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Group> {
         "{name} is a consumer group, not a queue: see `quipu group --help`"
     );
     Ok(found)
-}
-
-/// Names the topics that a deleted queue has left. AMQP clients cannot declare the queue again
-/// while its own topics exist.
-async fn name_remaining_topics(client: &Client, queue: &Group) {
-    for topic in &queue.topics {
-        // The queue is deleted already, so an error costs only this hint.
-        if client.describe_topic(topic).await.is_ok() {
-            eprintln!("the topic {topic} stays; `quipu topic delete {topic}` deletes it");
-        }
-    }
 }
 
 impl Create {
@@ -241,51 +231,33 @@ impl Create {
         };
         let mut text = format!("{} queue {name}", if self.dry_run { "valid" } else { "created" });
         if self.topics.is_empty() && self.from.is_none() {
-            let retention = self.create_topic(client).await?;
-            text += &format!(" on topic {name}, which keeps records {retention}");
-            request.start = Some(OffsetSpec::Earliest.into());
+            let limits = if self.keep.is_empty() { &[Keep::UntilConsumed][..] } else { &self.keep };
+            let config = HashMap::from_iter(keep::settings(limits, &[]));
+            text += &format!(" on topic {name}, which keeps records {}", keep::describe(&config));
+            request.own_topic =
+                Some(OwnTopic { partition_count: self.partitions.unwrap_or(0), config });
         } else {
             request.start = Some(group::start(self.from.clone(), self.consent).into());
+            if request.topics.is_empty() {
+                request.topics.push(name.clone());
+            }
         }
-        if request.topics.is_empty() {
-            request.topics.push(name.clone());
+        let created = client.create_group(request).await;
+        match created.as_ref().map_err(quipu_client::Error::reason) {
+            Err(ErrorReason::GroupExists) => {
+                bail!("{name} exists already: see `quipu queue describe {name}`")
+            }
+            Err(ErrorReason::TopicExists) => bail!(
+                "the topic {name} exists already; add `--from earliest` to deliver its records, or \
+                 `--from latest` for new records only"
+            ),
+            _ => {}
         }
-        let topic = request.topics[0].clone();
-        let queue = with_topic_hint(client, &topic, client.create_group(request)).await?;
+        let queue =
+            with_topic_hint(client, self.topics.first().unwrap_or(name), async { created }).await?;
         // A dry run creates no webhook, so its secret would never sign a request.
         let secret = if self.dry_run { None } else { secret };
         print::changed(&queue, secret, &text, output)
-    }
-
-    /// Creates the topic of the queue. Returns the retention of the topic in words.
-    async fn create_topic(&self, client: &Client) -> anyhow::Result<String> {
-        let name = &self.name;
-        if client.describe_group(name).await.is_ok() {
-            bail!("{name} exists already: see `quipu queue describe {name}`");
-        }
-        let limits = if self.keep.is_empty() { &[Keep::UntilConsumed][..] } else { &self.keep };
-        let request = CreateTopicRequest {
-            name: name.clone(),
-            partition_count: self.partitions.unwrap_or(0),
-            config: HashMap::from_iter(keep::settings(limits, &[])),
-            ..CreateTopicRequest::default()
-        };
-        match client.create_topic(request).await {
-            Err(error) if error.reason() == ErrorReason::TopicExists => {}
-            created => return Ok(keep::describe(&created?.config)),
-        }
-        // An unused topic may be left from an earlier attempt, whose queue the cluster has refused.
-        let topic = client.describe_topic(name).await?;
-        let is_unused = |partition: &Partition| partition.high_watermark == Some(0);
-        ensure!(
-            topic.partitions.iter().all(is_unused),
-            "the topic {name} exists already; add `--from earliest` to deliver its records, or \
-             `--from latest` for new records only"
-        );
-        if self.partitions.is_some() || !self.keep.is_empty() {
-            eprintln!("warning: the topic {name} exists, and keeps its partitions and retention");
-        }
-        Ok(keep::describe(&topic.config))
     }
 }
 

@@ -316,7 +316,7 @@ impl Coordinator {
             if !is_expired(group, |age| time.before(age)) {
                 continue;
             }
-            if group.declaration.is_some() && !state.owns_topics(group) {
+            if group.declaration.is_some() && !state.hosts(group) {
                 continue;
             }
             let return_time =
@@ -347,7 +347,8 @@ impl Coordinator {
             tracing::info!(group = %group.name, "deleting an idle group");
             // With the generation, the metadata rejects the command if the group has changed since.
             let generation = Some(group.generation);
-            let delete = DeleteGroup { id: group.id, force: false, generation, with_topics };
+            let delete =
+                DeleteGroup { id: group.id, generation, with_topics, ..DeleteGroup::default() };
             let delete = CommandKind::DeleteGroup(delete);
             let deleted = self.context.proposer().propose(delete, Instant::now() + DEADLINE).await;
             match deleted {

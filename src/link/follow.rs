@@ -501,8 +501,16 @@ async fn create(
     convert::check_name(&name)?;
     tracing::info!(link = link.name, topic = topic.name, "copying a topic of another cluster");
     let root = Uuid::try_parse(&topic.root_id).map(Id::from);
+    let queue = Uuid::try_parse(&topic.queue_id).ok().map(Id::from);
     let create = CreateMirror {
-        topic: CreateTopic { id, name, config, partitions, settings },
+        topic: CreateTopic {
+            id,
+            name,
+            config,
+            partitions,
+            settings,
+            owner: if origin.is_renamed { None } else { queue },
+        },
         origin,
         owner_epoch: topic.owner_epoch,
         root: root.map_err(|_| Error::Unexpected("the origin sent an invalid topic id"))?,

@@ -52,8 +52,7 @@ pub async fn keep_records(
     if topics.is_empty() {
         let state = context.state(Freshness::Linearizable).await?;
         if let Some(group) = state.groups().named(&name) {
-            let delete =
-                DeleteGroup { id: group.id, force: true, generation: None, with_topics: false };
+            let delete = DeleteGroup::forced(group.id, false);
             context.propose(CommandKind::DeleteGroup(delete)).await?;
         }
         return Ok(api::KeepRecordsResponse {});

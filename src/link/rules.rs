@@ -42,6 +42,7 @@ pub(crate) fn describe_topic(topic: &Topic) -> api::OriginTopic {
         role_version: topic.role.version,
         owner_epoch: topic.role.owner_epoch,
         root_id: text(topic.root()),
+        queue_id: topic.owner.map(text).unwrap_or_default(),
         owner_cluster_id: owner.map(|owner| text(owner.cluster)).unwrap_or_default(),
         owner_topic_id: owner.map(|owner| text(owner.topic)).unwrap_or_default(),
         additions: additions.collect(),
@@ -564,7 +565,7 @@ mod tests {
             remember(OTHER),
         ];
         for (index, kind) in create.into_iter().chain(events.map(change)).enumerate() {
-            let applied = state.apply(index as u64 + 1, 0, &Command { kind: Some(kind) });
+            let applied = state.apply(index as u64 + 1, 0, &Command::from(kind));
             assert_eq!(applied.unwrap().err(), None);
         }
         state

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{KafkaAcl, User};
+use quipu_engine::group::link_group_name;
 use quipu_engine::group::subscription::matches;
-use quipu_engine::group::{Group, link_group_name};
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::types::NAME_BYTES_MAX;
 use uuid::Uuid;
@@ -56,7 +56,9 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
         Object::TopicsOfGroup => match state.groups().named(&need.name) {
             Some(group) => {
                 // The topics for the priorities of a queue count as the queue.
-                let name_of = |topic| if group.is_own_topic(topic) { &*group.name } else { topic };
+                let name_of = |topic| {
+                    if state.own_topic(group, topic).is_some() { &*group.name } else { topic }
+                };
                 let mut names = group.topics.iter().map(String::as_str).map(name_of);
                 names.find(|name| !user.may(need.permission, name)).map(str::to_owned)
             }
@@ -66,6 +68,12 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             None if user.may(Permission::Admin, "") => None,
             // The metadata on this node may be stale. Another node could know the group, and
             // serve its topics.
+            None => Some(String::new()),
+        },
+        Object::OwnTopics if user.may(need.permission, &need.name) => None,
+        Object::OwnTopics => match state.groups().named(&need.name) {
+            Some(group) => state.own_topics(group).next().map(|_| group.name.clone()),
+            None if is_newest => None,
             None => Some(String::new()),
         },
         Object::OwnQueue => {
@@ -78,7 +86,8 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             }
             // This node has found the queue before the check, so a missing queue was deleted.
             let queue = state.groups().named(&need.name)?;
-            let mut further = queue.topics.iter().filter(|topic| !queue.is_own_topic(topic));
+            let mut further =
+                queue.topics.iter().filter(|topic| state.own_topic(queue, topic).is_none());
             further.find(|topic| !user.may(Permission::Read, topic)).cloned()
         }
         _ => match name_of(state, need) {
@@ -131,12 +140,7 @@ fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
         return true;
     }
     // The senders of an SQS queue ask whether the queue exists, and how long it is.
-    may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| is_sqs_queue(group))
-}
-
-/// Returns true for a queue with a topic of the same name, to which its senders write.
-pub(super) fn is_sqs_queue(group: &Group) -> bool {
-    group.mode().is_queue() && group.topics.contains(&group.name)
+    may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| group.has_inbox())
 }
 
 /// Describes a missing permission, with the command that grants it.
@@ -179,6 +183,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
         Object::Name
         | Object::NewTopic
         | Object::Sufficient
+        | Object::OwnTopics
         | Object::OwnQueue
         | Object::Described
         | Object::TopicsOfGroup => Some((&*need.name).into()),

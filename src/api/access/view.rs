@@ -11,7 +11,7 @@ use quipu_engine::group::subscription::{is_pattern, matches};
 use quipu_protocol::proto::access::Permission::{self, Manage};
 use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
 
-use super::permission::{is_sqs_queue, may_use_topic};
+use super::permission::may_use_topic;
 
 /// The part of a cluster that a client sees.
 #[derive(Debug)]
@@ -126,7 +126,7 @@ impl View {
             return true;
         }
         // The senders of an SQS queue have permissions only for its topic, but see the queue.
-        is_sqs_queue(group) && may_use_topic(&view.user, &group.name)
+        group.has_inbox() && may_use_topic(&view.user, &group.name)
     }
 
     /// Returns true if the client sees a user. With a limited view, a user sees only itself.

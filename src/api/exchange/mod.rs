@@ -88,7 +88,7 @@ pub async fn bind(
     if !binding.is_to_exchange
         && let Some(queue) = state.groups().named(&binding.destination)
     {
-        publish::check_own_topic(&state, queue)?;
+        publish::inbox_of(&state, queue)?;
     }
     let changed = set_binding(context, state, SetBinding { binding, is_removed: false }, call);
     Ok(api::BindResponse { changed: changed.await? })

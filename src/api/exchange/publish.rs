@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use prost::Message as _;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{HeaderLookup, Rejection, State};
-use quipu_engine::group::{Group, PRIORITY_ARGUMENT, priority_topic};
+use quipu_engine::group::{Group, priority_topic};
 use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
@@ -93,15 +93,12 @@ pub fn target(
     key: impl AsRef<[u8]>,
     priority: u8,
 ) -> Result<Target, Error> {
-    let mut topic = check_own_topic(state, queue)?;
-    let arguments = queue.declaration.as_ref().map(|declaration| &declaration.arguments);
-    if priority > 0 && arguments.is_some_and(|all| all.contains_key(PRIORITY_ARGUMENT)) {
-        // A message above the highest priority of its queue gets that priority.
-        let names = (1..=priority.min(queue.topics.len() as u8))
-            .rev()
-            .map(|n| priority_topic(&queue.name, n));
-        let mut own = names.filter(|name| queue.is_own_topic(name) && queue.topics.contains(name));
-        topic = own.find_map(|name| state.topic_named(&name)).unwrap_or(topic);
+    let mut topic = inbox_of(state, queue)?;
+    for level in (1..=priority.min(queue.priority_max())).rev() {
+        if let Some(found) = state.own_topic(queue, &priority_topic(&queue.name, level)) {
+            topic = found;
+            break;
+        }
     }
     let partition = partition_of(key.as_ref(), topic.partitions.len() as u32);
     Ok(Target { topic: topic.id, partition })
@@ -109,10 +106,10 @@ pub fn target(
 
 /// Returns the topic that has the name of a queue. A record in any other topic of the queue would
 /// also reach the other readers of that topic.
-pub fn check_own_topic<'a>(state: &'a State, queue: &Group) -> Result<&'a Topic, Error> {
+pub fn inbox_of<'a>(state: &'a State, queue: &Group) -> Result<&'a Topic, Error> {
     let name = &queue.name;
     match state.topic_named(name) {
-        Some(topic) if queue.mode().is_queue() && queue.topics.contains(name) => Ok(topic),
+        Some(topic) if queue.has_inbox() => Ok(topic),
         _ => Err(Error::Precondition(format!(
             "{name:?} is not a queue with a topic of the same name, so it cannot get published \
              records; use a queue that `quipu queue create` has created without --topic"

@@ -161,7 +161,11 @@ impl Authorized<to::UseGroup> {
             return Vec::new();
         }
         // No call of the API deletes offsets. The audit log shows the group, as for its deletion.
-        let logged = api::DeleteGroupRequest { group: group.name.clone(), force: false };
+        let logged = api::DeleteGroupRequest {
+            group: group.name.clone(),
+            force: false,
+            ..Default::default()
+        };
         let change = self.caller.begin_change(&logged);
         let deleted = cleanup::delete_offsets(self.context(), group, logs, is_read, call).await;
         Change::end(change, Ok(deleted)).unwrap_or_default()

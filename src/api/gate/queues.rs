@@ -78,7 +78,8 @@ impl Caller {
             ..api::CreateGroupRequest::default()
         };
         let change = self.begin_queue_change(queue, &logged);
-        Change::end(change, declared::create(self.context(), queue, owner, call).await)
+        let topic = api::OwnTopic::default();
+        Change::end(change, declared::create(self.context(), queue, &topic, owner, call).await)
     }
 
     /// Returns true if a queue for direct replies exists. Its random name is the permission.
@@ -198,14 +199,14 @@ impl Authorized<to::Work> {
 }
 
 impl Authorized<to::Manage> {
-    /// Checks that the client may delete the queue with the name of this topic. A queue that no
-    /// AMQP client has declared also needs the permission for its group.
+    /// Checks that the client may delete the queue with the name of this topic. A queue that does
+    /// not own that topic also needs the permission for its group.
     pub async fn authorize_deletion(
         &self,
         queue: &Group,
     ) -> Result<Authorized<to::DeleteQueue>, Error> {
         assert_eq!(queue.name, self.name(), "another queue was authorized");
-        if queue.declaration.is_none() {
+        if self.state().own_topic(queue, &queue.name).is_none() {
             self.caller.check(&need::<to::UseGroup>(&queue.name)).await?;
         }
         Ok(Authorized::new(&self.caller, &queue.name))
@@ -225,9 +226,13 @@ impl Authorized<to::DeleteQueue> {
         force: bool,
         call: RequestContext,
     ) -> Result<(), Error> {
-        let logged = api::DeleteGroupRequest { group: queue.name.clone(), force };
+        let logged =
+            api::DeleteGroupRequest { group: queue.name.clone(), force, ..Default::default() };
         let change = self.caller.begin_queue_change(queue, &logged);
-        Change::end(change, declared::delete(self.context(), queue, force, call).await)
+        Change::end(
+            change,
+            declared::delete(self.context(), queue, &logged, call.deadline, call).await,
+        )
     }
 }
 

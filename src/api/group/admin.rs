@@ -6,12 +6,11 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
-    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, DeleteGroup, Group,
-    MaxLength, Mode, Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets,
-    UNLIMITED_FAILURES, subscription,
+    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, Group, MaxLength, Mode,
+    Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets, UNLIMITED_FAILURES,
+    subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
-use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
@@ -27,6 +26,7 @@ use crate::exchange::publish::KEY_BYTES_MAX;
 use crate::lookup::PartitionRef;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
+use crate::queue::declared;
 use crate::{Freshness, convert, measurements};
 
 pub const SESSION_TIMEOUT_MS: u32 = 30_000;
@@ -43,10 +43,18 @@ const ATTEMPTS_MAX: u32 = 1_000;
 pub async fn create(
     context: &Context,
 
-    request: api::CreateGroupRequest,
+    mut request: api::CreateGroupRequest,
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
-    let start = partitions::parse_start_offset(request.start.clone(), "start")?;
+    let start = if request.own_topic.is_some() {
+        if !request.topics.is_empty() || request.start.is_some() || request.validate_only {
+            return Err(Error::field("own_topic", "given without topics, start and validate_only"));
+        }
+        request.topics.push(request.name.clone());
+        StartOffset::Earliest(true)
+    } else {
+        partitions::parse_start_offset(request.start.clone(), "start")?
+    };
     let mut group = group_of(&request, start.clone())?;
 
     if let Some(webhook) = request.webhook {
@@ -54,22 +62,26 @@ pub async fn create(
         group.webhook = Some(webhook::checked(context, webhook, None).await?);
     }
     group.check_subscriptions()?;
-    group.check_max_length()?;
+
     let find = || {
         let state = context.local_state()?;
         if state.groups().named(&group.name).is_some() {
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
-        check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
-        check_topics(&state, &group)?;
+        if request.own_topic.is_none() {
+            check_topics(&state, &group)?;
+        }
         check_route(&state, group.dead_letter_route.as_ref())?;
         state.check_group_quotas(&group.name)?;
         Ok(state)
     };
     let state = context.find_newest(find).await?;
-    let starts = starts(context, &state, &group, &start, call).await?;
-    let group = Group { starts, ..group };
-    if !request.validate_only {
+    if let Some(topic) = &request.own_topic {
+        declared::create(context, &group, topic, None, call).await?;
+    } else {
+        group.starts = starts(context, &state, &group, &start, call).await?;
+    }
+    if request.own_topic.is_none() && !request.validate_only {
         let create = CommandKind::CreateGroup(CreateGroup { group: group.clone() });
         let exists = |state: &State| state.groups().get(group.id).is_some();
         context.propose_until(call.deadline, create, exists).await?;
@@ -160,6 +172,9 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
         let expected = "a queue, because a consumer group has no returned records, maximum length \
                         or dead letters";
         return Err(Error::field("mode", expected));
+    }
+    if !mode.is_queue() && request.own_topic.is_some() {
+        return Err(Error::field("mode", "a queue, because a consumer group owns no topic"));
     }
     let failures_max = request.max_attempts;
     check_attempts(mode, failures_max)?;
@@ -280,7 +295,8 @@ fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that the topics exist and that the patterns can match a name.
+/// Checks that the topics exist, that the patterns can match a name, and that the settings allow
+/// topics which the group does not own.
 fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
     for topic in &group.topics {
         // A wildcard may stand for a valid character.
@@ -291,7 +307,10 @@ fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
             return Err(Error::UnknownTopic(topic.clone()));
         }
     }
-    Ok(())
+    match state.conflicts_of(group).pop() {
+        Some(conflict) => Err(Rejection::Invalid(conflict).into()),
+        None => Ok(()),
+    }
 }
 
 /// Looks up the start offsets of the group in all existing partitions.
@@ -435,13 +454,12 @@ pub async fn alter(
 
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
-    let (state, group) = find(context, &request.group).await?;
+    let (_, group) = find(context, &request.group).await?;
     if !group.mode().is_queue() {
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
         return Err(Error::WrongGroupMode(text));
     }
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
-    check_redrive_policy(&state, &group.name, request.dead_letter_route.as_ref())?;
     let webhook = match request.webhook {
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
@@ -476,24 +494,6 @@ pub async fn alter(
     Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
 }
 
-/// Fails if a route would take the dead letters that a dead-letter queue of SQS should show.
-fn check_redrive_policy(
-    state: &State,
-    queue: &str,
-    route: Option<&api::DeadLetterRoute>,
-) -> Result<(), Error> {
-    // An empty route removes the route.
-    let sets_route = route.is_some_and(|route| *route != api::DeadLetterRoute::default());
-    let topic = state.topic_named(queue);
-    if sets_route && topic.is_some_and(|topic| topic.settings.contains_key(REDRIVE_POLICY_KEY)) {
-        return Err(Error::Precondition(format!(
-            "queue {queue:?} has a RedrivePolicy of SQS, whose dead-letter queue would stay empty; \
-             remove the policy first"
-        )));
-    }
-    Ok(())
-}
-
 /// Describes a group without its partitions.
 pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Group, Error> {
     let (state, group) = find(context, name).await?;
@@ -502,19 +502,31 @@ pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Gr
 }
 
 /// Serves a DeleteGroup request. Without `force`, refuses a group with members, and a queue with
-/// unfinished records such as leased ones or dead letters. Unread records do not count.
+/// unfinished records such as leased ones or dead letters. Unread records count only in the topics
+/// that are deleted with the queue.
 pub async fn delete(
     context: &Context,
     request: api::DeleteGroupRequest,
     call: RequestContext,
 ) -> Result<api::DeleteGroupResponse, Error> {
     let (state, group) = find(context, &request.group).await?;
+    if group.dead_letter_route.is_some() {
+        declared::wait_for_dead_letters(context, vec![group.id], call).await;
+    }
     let mut deadline = call.deadline;
     if group.mode().is_queue() && !request.force {
-        let starts = partitions::starts(&group, &partitions::all(&state, &group));
+        let partitions = partitions::all(&state, &group);
+        let found =
+            lag::inspect(context, group.id, partitions::starts(&group, &partitions), call).await;
         let mut records = 0;
-        for found in lag::inspect(context, group.id, starts, call).await {
-            records += lag::unfinished(&found?);
+        for (partition, found) in partitions.iter().zip(found) {
+            let found = found?;
+            records += lag::unfinished(&found);
+            if partition.target.accepts_records
+                && state.own_topic(&group, &partition.topic).is_some()
+            {
+                records += lag::unread(&found);
+            }
         }
         if records > 0 {
             return Err(Error::QueueNotEmpty { group: request.group, records });
@@ -523,12 +535,7 @@ pub async fn delete(
         // would miss them. With a deadline that has passed, `propose_until` makes only one attempt.
         deadline = Instant::now();
     }
-    // The metadata checks for members itself. Nothing would ever delete the topic of a temporary
-    // queue that stayed.
-    let delete =
-        DeleteGroup { force: request.force, ..DeleteGroup::forced(group.id, group.is_temporary()) };
-    let is_deleted = |state: &State| state.groups().get(group.id).is_none();
-    context.propose_until(deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
+    declared::delete(context, &group, &request, deadline, call).await?;
     Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
 }
 
@@ -559,6 +566,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),
         topics: group.topics.clone(),
+        own_topics: state.own_topics(group).map(|topic| topic.name.clone()).collect(),
         start: group.start.offset.clone().map(to_offset_spec),
         session_timeout_ms: group.session_timeout_ms,
         idle_expiry_ms: group.expire_after_idle_ms,

@@ -1,7 +1,6 @@
-//! Creates and deletes the queues that AMQP clients declare, and registers their consumers.
+//! Creates and deletes queues together with their topics, and registers their AMQP consumers.
 //!
-//! A declared queue has topics of its own, with one partition each: one topic for each priority.
-//! Its consumers are members of its group. So all nodes know the consumers, and the coordinator of
+//! These consumers are members of the queue's group. So all nodes know them, and the coordinator of
 //! groups notices when their node fails.
 
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use quipu_engine::group::{
 };
 use quipu_engine::partition::Settlement;
 use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::{DeleteGroupRequest, OwnTopic};
 use quipu_protocol::types::now_ms;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -27,6 +27,7 @@ use crate::group::{lag, partitions};
 use crate::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::peer::{Backoff, RequestContext};
 use crate::topic::lock_placement;
+use crate::topic::settings::Settings;
 use crate::{Context, Error, Freshness, convert, topic};
 
 /// A use of a queue postpones its expiry by this fraction of its idle time in addition. So not each
@@ -51,17 +52,18 @@ pub struct Membership {
 pub async fn create(
     context: &Context,
     queue: &Group,
+    own: &OwnTopic,
     owner: Option<Member>,
     call: RequestContext,
 ) -> Result<Option<Membership>, Error> {
     convert::check_name(&queue.name)?;
-    queue.check_max_length()?;
+
     // The session begins first, so that the owner never counts as disconnected.
     let membership = owner.as_ref().map(|owner| Membership::begin(context, queue.id, owner.id, 0));
     let placing = lock_placement(context).await;
     topic::wait_for_seeds(context, call.deadline).await;
     let topics = loop {
-        let topics = place_topics(context, queue)?;
+        let topics = place_topics(context, queue, own)?;
         let create = CreateQueue {
             queue: CreateGroup { group: queue.clone() },
             topics: topics.clone(),
@@ -89,7 +91,11 @@ pub async fn create(
 }
 
 /// Chooses the ids and the nodes for the topics of a new queue.
-fn place_topics(context: &Context, queue: &Group) -> Result<Vec<CreateTopic>, Error> {
+fn place_topics(
+    context: &Context,
+    queue: &Group,
+    own: &OwnTopic,
+) -> Result<Vec<CreateTopic>, Error> {
     let state = context.local_state()?;
     // DURABILITY: the defaults of the server do not apply. A limit of size would delete messages
     // that no consumer has seen.
@@ -102,45 +108,62 @@ fn place_topics(context: &Context, queue: &Group) -> Result<Vec<CreateTopic>, Er
         batch_bytes_max: Some(BATCH_BYTES_MAX),
         ..TopicConfig::default()
     };
+    let Settings { config, texts } = Settings::new(config).with(&own.config)?;
+    let count = topic::partitions_of(match own.partition_count {
+        0 if queue.closed_settings().is_empty() => context.limits().topic_partitions,
+        requested => requested.max(1),
+    })?;
     let slots = context.node().all_replica_slots();
     let replicas = topic::replicas_of(0, &state)?;
-    let placements = placement::place(&state, &slots, &[], queue.topics.len(), replicas)?;
+    let placements = placement::place(&state, &slots, &[], queue.topics.len() * count, replicas)?;
     let mut topics = Vec::new();
-    for (name, placement) in queue.topics.iter().zip(placements) {
+    for (name, partitions) in queue.topics.iter().zip(placements.chunks(count)) {
         topics.push(CreateTopic {
             id: state.next_topic_id(Uuid::new_v4()),
             name: name.clone(),
             config,
-            partitions: vec![placement],
-            ..CreateTopic::default()
+            partitions: partitions.to_vec(),
+            settings: texts.clone(),
+            owner: Some(queue.id),
         });
     }
     Ok(topics)
 }
 
-/// Returns true if the topics of a queue exist only for that queue, and end with it: in a declared
-/// queue, and in a queue that `quipu queue create` or SQS has created together with its topic.
-pub(crate) fn has_own_topics(state: &State, queue: &Group) -> bool {
-    if queue.declaration.is_some() {
-        return true;
-    }
-    let topic = state.topic_named(&queue.name);
-    queue.topics == [&*queue.name] && topic.is_some_and(|topic| topic.config.is_kept_until_consumed)
-}
-
-/// Deletes a queue with its bindings, and with its topics if they are [its own](has_own_topics).
-/// Succeeds if the queue is gone already. Call [`wait_for_dead_letters`] first.
+/// Deletes a group with its bindings and the topics that it owns. Succeeds if the group is gone
+/// already. Call [`wait_for_dead_letters`] first. Repeats the command until `retry_until`.
 ///
 /// # Errors
-/// [`Rejection::GroupNotEmpty`] if the queue has consumers, unless `force` is true.
+/// The group has members, or other groups read its topics, and the request does not accept that.
 pub async fn delete(
     context: &Context,
     queue: &Group,
-    force: bool,
+    request: &DeleteGroupRequest,
+    retry_until: Instant,
     call: RequestContext,
 ) -> Result<(), Error> {
-    let with_topics = has_own_topics(&*context.local_state()?, queue);
-    let delete = DeleteGroup { id: queue.id, force, generation: None, with_topics };
+    let DeleteGroupRequest { force, with_shared_topics, .. } = *request;
+    let state = context.local_state()?;
+    let mut with_topics = false;
+    // The topics of a queue that has moved are copies, which belong to their link.
+    for topic in state.own_topics(queue).filter(|topic| topic.remote_owner().is_none()) {
+        with_topics = true;
+        let readers = state.other_readers(queue, &topic.name);
+        if !readers.is_empty() && !with_shared_topics {
+            return Err(Error::Precondition(format!(
+                "queue {0} is in use: its topic would be deleted with it, but is also read by {1}; \
+                 delete these groups first, or run `quipu queue delete {0} --yes`",
+                queue.name,
+                readers.join(", ")
+            )));
+        }
+    }
+    let delete = DeleteGroup {
+        force,
+        with_shared_topics,
+        began_ms: Some(now_ms()),
+        ..DeleteGroup::forced(queue.id, with_topics)
+    };
     let is_deleted = |state: &State| state.groups().get(queue.id).is_none();
     // DURABILITY: as for any topic, the bucket gets the last records, and then the time of the
     // deletion. A temporary queue has no backup.
@@ -148,7 +171,7 @@ pub async fn delete(
     if has_backup {
         flush_all(context, call).await;
     }
-    context.propose_until(call.deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
+    context.propose_until(retry_until, CommandKind::DeleteGroup(delete), is_deleted).await?;
     if has_backup {
         flush_all(context, call).await;
     }

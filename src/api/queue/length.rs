@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::log_of;
-use quipu_engine::group::{Group, MaxLength, PRIORITY_INFIX};
+use quipu_engine::group::{Group, MaxLength};
 use quipu_engine::partition::{Command, QueueCounts, TrimQueue};
 use quipu_engine::storage::Entry;
 use quipu_protocol::proto::internal::GroupOffset;
@@ -135,18 +135,9 @@ pub(super) async fn check_redrive(
 
 /// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
 fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
-    let name = &state.topic(topic)?.name;
-    // The topics of further priorities have the name of their queue and a suffix.
-    let main_topic = name.rsplit_once(PRIORITY_INFIX).map(|(queue, _)| queue);
-    for queue in [Some(&**name), main_topic].into_iter().flatten() {
-        if let Some(queue) = state.groups().named(queue)
-            && let Some(MaxLength { records, rejects_new: true }) = queue.max_length
-            && queue.topics.contains(name)
-        {
-            return Some((queue, records));
-        }
-    }
-    None
+    let queue = state.owner_of(state.topic(topic)?)?;
+    let MaxLength { records, rejects_new } = queue.max_length?;
+    rejects_new.then_some((queue, records))
 }
 
 /// Returns the number of records that a partition accepts now, which is `u64::MAX` unless a queue

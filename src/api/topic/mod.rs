@@ -133,7 +133,8 @@ async fn create_named(
     // This id is a placeholder. `propose` chooses the real one.
     let id = Id::default();
     let Settings { config, texts: settings } = settings;
-    let create = CreateTopic { id, name: request.name, config, partitions: placed, settings };
+    let create =
+        CreateTopic { id, name: request.name, config, partitions: placed, settings, owner: None };
     let id = propose(context, create, call.deadline).await?;
     drop(placing);
     // A slow node applies the command late. It must not answer that the topic does not exist.
@@ -498,7 +499,7 @@ pub async fn describe(
     Ok(api::DescribeTopicResponse { topic: Some(topic) })
 }
 
-fn partitions_of(requested: u32) -> Result<usize, Error> {
+pub(super) fn partitions_of(requested: u32) -> Result<usize, Error> {
     let max = TOPIC_PARTITIONS_MAX.min(PARTITIONS_MAX);
     match requested.max(1) as usize {
         count if count <= max => Ok(count),

@@ -301,12 +301,14 @@ impl Job {
             replicas_of(&state, source),
         )?;
         let id = state.next_topic_id(Uuid::new_v4());
+        let owner = self.sources.moment.metadata.owner_of(source).map(|queue| queue.id);
         let topic = CreateTopic {
             id,
             name: format!("__quipu.restore.{}", id.uuid().simple()),
             config: outcome::config_of(source, &target.name),
             partitions,
             settings: source.settings.clone(),
+            owner: if target.name == source.name { owner } else { None },
         };
         let restore = TopicRestore {
             target: target.clone(),

@@ -59,7 +59,7 @@ impl Outcome<'_> {
     /// Returns true if a restore of single topics has only some priorities of a queue. Each
     /// priority is a topic, which the application and its operator may not know.
     fn lacks_priorities(&self, queue: &Group) -> bool {
-        let own: Vec<_> = queue.topics.iter().filter(|name| queue.is_own_topic(name)).collect();
+        let own: Vec<_> = self.moment.metadata.own_topics(queue).map(|it| &it.name).collect();
         if self.restore.is_whole || own.len() < 2 || !own.iter().any(|name| self.restores(name)) {
             return false;
         }
@@ -68,9 +68,8 @@ impl Outcome<'_> {
     }
 
     /// Returns true if the topic in which a queue stores published records will not exist.
-    fn lacks_own_topic(&self, queue: &Group) -> bool {
-        queue.mode().is_queue()
-            && queue.topics.contains(&queue.name)
+    fn lacks_inbox(&self, queue: &Group) -> bool {
+        queue.has_inbox()
             && self.state.topic_named(&queue.name).is_none()
             && self.leaves_out(&queue.name)
     }
@@ -103,8 +102,8 @@ impl Outcome<'_> {
                 // The queue belongs to a connection that has ended.
                 return false;
             }
-            if group.declaration.is_some() && group.topics.len() == 1 && self.lacks_own_topic(group)
-            {
+            let is_owner = self.moment.metadata.own_topic(group, &group.name).is_some();
+            if is_owner && group.topics.len() == 1 && self.lacks_inbox(group) {
                 // The queue ends with its topic, so that its application can declare both again.
                 return false;
             }
@@ -182,7 +181,7 @@ impl Outcome<'_> {
     /// whole restore, and otherwise those that lead to restored queues.
     fn selected_topology(&self) -> Topology {
         // One bound queue without its topic would make an exchange refuse the records of all.
-        let usable = self.groups().filter(|group| !self.lacks_own_topic(group));
+        let usable = self.groups().filter(|group| !self.lacks_inbox(group));
         let queues: BTreeSet<_> = usable.map(|group| &*group.name).collect();
         let mut all = self.moment.metadata.exchanges().topology();
         if self.restore.is_whole {
@@ -354,7 +353,7 @@ impl Outcome<'_> {
                     );
                 }
             }
-            if self.lacks_own_topic(former) {
+            if self.lacks_inbox(former) {
                 notes.add(
                     "these queues lack the topic of their name, so they get no bindings back",
                     &former.name,

@@ -1,9 +1,8 @@
 //! Administrative calls for consumer groups and their offsets.
 
-use quipu_protocol::proto::Idempotency;
-use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::offset_commit_outcome::Outcome;
 use quipu_protocol::proto::v1::offset_spec::Spec;
+use quipu_protocol::proto::{Idempotency, v1 as api};
 
 use super::PAGE_SIZE;
 use crate::call::Target;
@@ -155,7 +154,8 @@ impl Client {
     /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it has members,
     /// [`Error::OutcomeUnknown`], [`Error::Unavailable`].
     pub async fn delete_group(&self, group: &str, force: bool) -> Result<String, Error> {
-        let request = api::DeleteGroupRequest { group: group.to_owned(), force };
+        let request =
+            api::DeleteGroupRequest { group: group.to_owned(), force, ..Default::default() };
         Ok(self.call(request).await?.group_id)
     }
 

@@ -321,6 +321,7 @@ async fn of_offsets(
     }
     for group in &others {
         findings.extend(subscriptions::check(group, &lag(group)));
+        findings.extend(queues::of_conflicts(state, group));
         findings.extend(queues::of_bindings(state, group));
         findings.extend(queues::of_dead_letter_route(state, group));
         findings.extend(queues::of_dead_letters(

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quipu_api::exchange::publish::check_own_topic;
+use quipu_api::exchange::publish::inbox_of;
 use quipu_api::group::admin::{dead_end_of, ends_in_origin};
 use quipu_engine::cluster::State;
 use quipu_engine::group::Group;
@@ -73,9 +73,16 @@ pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Findi
     Some(Finding::note(&format!("group {}", queue.name), what, remedy))
 }
 
+/// Returns a problem if a queue combines settings that the cluster now refuses.
+pub(super) fn of_conflicts(state: &State, queue: &Group) -> Option<Finding> {
+    let conflict = state.conflicts_of(queue).into_iter().next()?;
+    let remedy = "change the queue: see `quipu queue alter --help`";
+    Some(Finding::problem(&format!("group {}", queue.name), conflict, remedy))
+}
+
 /// Returns a problem if a binding leads to a queue that cannot get published records.
 pub(super) fn of_bindings(state: &State, queue: &Group) -> Option<Finding> {
-    if check_own_topic(state, queue).is_ok() {
+    if inbox_of(state, queue).is_ok() {
         return None;
     }
     let exchange = state.exchanges().bindings_to(&queue.name, false).pop()?.source;

@@ -232,6 +232,9 @@ pub struct CreateTopic {
     /// See [`Topic::settings`].
     #[prost(btree_map = "string, string", tag = "5")]
     pub settings: BTreeMap<String, String>,
+    /// See [`Topic::owner`].
+    #[prost(message, optional, tag = "6")]
+    pub owner: Option<Id>,
 }
 
 /// Changes the configuration of a topic.
@@ -549,6 +552,9 @@ macro_rules! commands {
             /// The command. Missing if a newer version wrote it.
             #[prost(oneof = "CommandKind", tags($($($tag,)+)+))]
             pub kind: Option<CommandKind>,
+            /// False in old logs, whose queues have their topics by name: see `former_queues`.
+            #[prost(bool, tag = "1000")]
+            pub has_owners: bool,
         }
 
         impl Command {
@@ -644,7 +650,7 @@ impl Command {
 
 impl From<CommandKind> for Command {
     fn from(kind: CommandKind) -> Self {
-        Self { kind: Some(kind) }
+        Self { kind: Some(kind), has_owners: true }
     }
 }
 
@@ -709,6 +715,9 @@ pub struct Checkpoint {
     /// See [`State::skips_max`](super::State::skips_max).
     #[prost(uint64, tag = "21")]
     pub skips_max: u64,
+    /// True after the first command with [`Command::has_owners`].
+    #[prost(bool, tag = "22")]
+    pub has_owners: bool,
 }
 
 /// Incarnations of nodes and replicas.

@@ -36,6 +36,7 @@ mod copies;
 mod directories;
 mod error;
 mod exchanges;
+mod former_queues;
 mod health;
 mod identity;
 mod links;

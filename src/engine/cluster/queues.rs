@@ -1,14 +1,19 @@
-//! Queues that are created and deleted together with their topics, as AMQP clients declare them.
+//! The topics that queues own, and the settings that a queue may combine.
 //!
-//! With two commands, a failure in between would leave a topic without its queue. Nothing would
-//! ever delete such a topic, and applications create thousands of temporary queues.
+//! One command creates a queue with its topics, and one deletes them. With two, a failure in
+//! between would leave a topic that nothing ever deletes.
+//!
+//! RabbitMQ's settings exist only on a *closed* queue, which has the shape of an AMQP declaration:
+//! see [`State::conflicts_of`].
 
 use std::sync::Arc;
 
 use prost::Message;
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 
 use super::command::{CreateTopic, Id, Topic};
 use super::error::Rejection;
+use super::former_queues::was_refused;
 use super::state::{CommandResult, State};
 use crate::group::{CreateGroup, DeleteGroup, Group, LeaveGroups, Member, Mode};
 
@@ -25,44 +30,131 @@ pub struct CreateQueue {
 }
 
 impl State {
+    /// Returns the queue that owns a topic.
+    pub fn owner_of(&self, topic: &Topic) -> Option<&Arc<Group>> {
+        let id = if self.has_owners { topic.owner } else { self.owner_by_name(topic) };
+        // A queue gives a topic up by unsubscribing.
+        self.groups.get(id?).filter(|queue| queue.topics.contains(&topic.name))
+    }
+
+    /// Returns the topic with this name, if the queue owns it.
+    pub fn own_topic(&self, queue: &Group, name: &str) -> Option<&Topic> {
+        let topic = self.topic_named(name)?;
+        (self.owner_of(topic)?.id == queue.id).then_some(topic)
+    }
+
+    pub fn own_topics<'a>(&'a self, queue: &'a Group) -> impl Iterator<Item = &'a Topic> {
+        queue.topics.iter().filter_map(|name| self.own_topic(queue, name))
+    }
+
+    /// Describes each pair of settings that a queue may not combine, and the alternative. Only a
+    /// queue from an old log, or one that has lost a topic, can have such a pair.
+    pub fn conflicts_of(&self, queue: &Group) -> Vec<String> {
+        let mut conflicts = Vec::new();
+        for (setting, alternative) in queue.closed_settings() {
+            for other in self.open_settings(queue) {
+                let name = &queue.name;
+                conflicts.push(format!(
+                    "queue {name} cannot combine {setting} with {other}; do without the latter, or \
+                     {alternative}"
+                ));
+            }
+        }
+        conflicts
+    }
+
+    /// Returns the settings that keep a queue from being closed.
+    fn open_settings(&self, queue: &Group) -> Vec<String> {
+        let any_topic = |has: fn(&Topic) -> bool| self.own_topics(queue).any(has);
+        let mut settings = Vec::new();
+        for (is_set, setting) in [
+            (queue.mode() == Mode::KeyedQueue, "--keyed"),
+            (queue.has_filter(), "--filter or an ending subscription"),
+            (queue.breaker_failures > 0, "--breaker above 0"),
+            (any_topic(|topic| topic.partitions.len() > 1), "--partitions above 1"),
+            (any_topic(Topic::is_compacted), "cleanup.policy=compact"),
+            (any_topic(|topic| topic.settings.contains_key(REDRIVE_POLICY_KEY)), "a RedrivePolicy"),
+        ] {
+            if is_set {
+                settings.push(setting.to_owned());
+            }
+        }
+        for name in queue.topics.iter().filter(|name| self.own_topic(queue, name).is_none()) {
+            settings.push(format!("--topic {name}, which it does not own"));
+        }
+        settings
+    }
+
+    /// Applies a change, unless it adds a [conflict](Self::conflicts_of) to the group `id`.
+    pub(super) fn change_group(
+        &mut self,
+        id: Id,
+        change: impl FnOnce(&mut Self) -> Result<CommandResult, Rejection>,
+    ) -> Result<CommandResult, Rejection> {
+        // The steps change a copy, so that a rejected command changes nothing.
+        let mut next = self.clone();
+        let result = change(&mut next)?;
+        let group = next.groups.get(id).expect("the change has succeeded");
+        if self.has_owners {
+            let known = self.groups.get(id).map(|it| self.conflicts_of(it)).unwrap_or_default();
+            if let Some(new) = next.conflicts_of(group).into_iter().find(|it| !known.contains(it)) {
+                return Err(Rejection::Invalid(new));
+            }
+        } else if was_refused(group) {
+            return Err(Rejection::Stale);
+        }
+        *self = next;
+        Ok(result)
+    }
+
+    /// Like [`Self::change_group`], for the owner of a topic. A copy follows its origin unchecked.
+    pub(super) fn change_topic(
+        &mut self,
+        id: Id,
+        change: impl FnOnce(&mut Self) -> Result<CommandResult, Rejection>,
+    ) -> Result<CommandResult, Rejection> {
+        let topic = self.topic(id).filter(|topic| self.has_owners && topic.origin().is_none());
+        match topic.and_then(|topic| self.owner_of(topic)) {
+            Some(queue) => self.change_group(queue.id, change),
+            None => change(self),
+        }
+    }
+
     pub(super) fn create_queue(
         &mut self,
         create: &CreateQueue,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        // The steps change a copy, so that a rejected command changes nothing.
-        let mut next = self.clone();
-        next.create_group(&create.queue, time_ms)?;
-        for topic in &create.topics {
-            next.create_topic(topic)?;
-        }
-        next.groups.group_mut(create.queue.group.id)?.members.extend(create.owner.clone());
-        *self = next;
-        Ok(0)
+        let queue = &create.queue.group;
+        self.change_group(queue.id, |next| {
+            next.create_group(&create.queue, time_ms)?;
+            for topic in &create.topics {
+                next.check_partition_quotas(&queue.name, topic.partitions.len())?;
+                next.create_topic(topic)?;
+            }
+            next.groups.group_mut(queue.id)?.members.extend(create.owner.clone());
+            Ok(0)
+        })
     }
 
     /// Deletes a group, and the bindings that lead to it.
     pub(super) fn delete_group(&mut self, delete: DeleteGroup) -> Result<CommandResult, Rejection> {
-        if delete.with_topics && self.groups.get(delete.id).is_some_and(|it| !self.owns_topics(it))
-        {
+        if delete.with_topics && self.groups.get(delete.id).is_some_and(|it| !self.hosts(it)) {
             let text = "the queue is moving to another cluster, or has moved; delete it there";
             return Err(Rejection::Invalid(text.to_owned()));
         }
+        let own = self.groups.get(delete.id).into_iter().flat_map(|group| self.own_topics(group));
+        let own: Vec<_> = own.map(|topic| (topic.id, topic.name.clone())).collect();
         let group = self.groups.delete(delete)?;
         self.exchanges.forget_queue(&group.name);
-        if delete.with_topics {
-            for name in group.topics.iter().filter(|topic| group.is_own_topic(topic)) {
-                // DURABILITY: another group still needs the records of such a topic.
-                let is_shared = self.other_reader(&group, name).is_some();
-                if !is_shared && let Some(id) = self.topic_named(name).map(|topic| topic.id) {
-                    self.delete_topic(id)?;
-                }
-            }
-        }
-        if group.is_local() {
-            // A topic that outlives its queue is an ordinary topic, which links must copy.
-            for name in group.topics.iter().filter(|topic| group.is_own_topic(topic)) {
-                let Some(id) = self.topic_named(name).map(|topic| topic.id) else { continue };
+        for (id, name) in own {
+            // DURABILITY: without the operator's consent, another group keeps its records.
+            let is_needed =
+                !delete.with_shared_topics && !self.other_readers(&group, &name).is_empty();
+            if delete.with_topics && !is_needed {
+                self.delete_topic(id)?;
+            } else {
+                // A topic that outlives its queue is an ordinary topic, which links must copy.
                 self.topics.get_mut(&id).expect("the topic was just found").config.is_local = false;
             }
         }
@@ -77,24 +169,21 @@ impl State {
     ) -> Result<CommandResult, Rejection> {
         for id in self.groups.leave(leave, time_ms) {
             let Some(queue) = self.groups.get(id) else { continue };
-            if queue.has_ended() && self.owns_topics(queue) {
+            if queue.has_ended() && self.hosts(queue) {
                 self.delete_group(DeleteGroup::forced(id, true))?;
             }
         }
         Ok(0)
     }
 
-    /// Returns another group that names a topic of a queue, and so keeps the topic from ending with
-    /// the queue. The topic of a temporary queue ends in any case.
-    pub fn other_reader(&self, queue: &Group, topic: &str) -> Option<&Arc<Group>> {
+    /// Returns the other groups that name a topic of a queue, and so keep the topic from ending
+    /// with the queue. The topic of a temporary queue ends in any case.
+    pub fn other_readers(&self, queue: &Group, topic: &String) -> Vec<&str> {
         if queue.is_temporary() {
-            return None;
+            return Vec::new();
         }
-        self.groups.iter().find(|other| {
-            other.id != queue.id
-                && other.mode() != Mode::Link
-                && other.topics.iter().any(|name| name == topic)
-        })
+        let others = self.groups.iter().filter(|it| it.id != queue.id && it.mode() != Mode::Link);
+        others.filter(|other| other.topics.contains(topic)).map(|other| &*other.name).collect()
     }
 
     /// Checks that the queue with this name, if there is one, may lose the topic of the same name.
@@ -113,27 +202,30 @@ impl State {
     /// Deletes a topic, unless that would leave a bound queue without its topic.
     pub(super) fn delete_unbound_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         if let Some(topic) = self.topic(id)
-            && self.queue_of_topic(&topic.name).is_none()
+            && self.queue_ending_with(id).is_none()
         {
             self.check_unbound(&topic.name)?;
         }
         self.delete_topic(id)
     }
 
-    /// Returns the declared queue that has only this topic, and cannot work without it.
-    pub(super) fn queue_of_topic(&self, topic: &str) -> Option<Id> {
-        let queue = self.groups.named(topic)?;
-        if queue.declaration.is_none() || queue.topics != [topic] {
+    /// Returns the owner of a topic, if it has no other topic and so cannot work without this one.
+    pub(super) fn queue_ending_with(&self, topic: Id) -> Option<Id> {
+        let queue = self.owner_of(self.topic(topic)?)?;
+        if !self.has_owners && queue.declaration.is_none() {
             return None;
         }
-        Some(queue.id)
+        (queue.topics == [&*queue.name]).then_some(queue.id)
     }
 
-    /// Returns true if this cluster accepts the records of all topics that a queue names.
+    /// Returns true if this cluster accepts the records of all topics that a queue owns.
     ///
     /// DURABILITY: consumers leave a queue when it moves to another cluster. That must not delete
     /// records which the other cluster has yet to copy.
-    pub fn owns_topics(&self, queue: &Group) -> bool {
+    pub fn hosts(&self, queue: &Group) -> bool {
+        if self.has_owners {
+            return self.own_topics(queue).all(Topic::accepts_records);
+        }
         let mut topics = queue.topics.iter().filter_map(|name| self.topic_named(name));
         topics.all(Topic::accepts_records)
     }

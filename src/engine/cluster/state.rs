@@ -74,6 +74,8 @@ pub struct State {
     pub(super) users: Users,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) skips_max: u64,
+    /// See [`Checkpoint::has_owners`].
+    pub(super) has_owners: bool,
 }
 
 /// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
@@ -102,6 +104,7 @@ impl State {
             users: Users::default(),
             bucket: None,
             skips_max: 0,
+            has_owners: false,
         }
     }
 
@@ -267,6 +270,9 @@ impl State {
         }
         self.skip(index);
         let earlier = self.topics.clone();
+        if command.has_owners && !self.has_owners {
+            self.assign_owners();
+        }
         let result = match kind {
             CommandKind::SetLevel(set) => self.set_level(*set),
             CommandKind::RegisterNode(register) => self.register(register),
@@ -275,8 +281,12 @@ impl State {
             CommandKind::RecoverMetadata(recover) => self.recover(*recover),
             CommandKind::ReplaceMetadata(replace) => self.replace_metadata(*replace),
             CommandKind::CreateTopic(create) => self.create_topic(create),
-            CommandKind::AlterTopic(alter) => self.alter_topic(alter),
-            CommandKind::AddPartitions(add) => self.add_partitions(add),
+            CommandKind::AlterTopic(alter) => {
+                self.change_topic(alter.id, |next| next.alter_topic(alter))
+            }
+            CommandKind::AddPartitions(add) => {
+                self.change_topic(add.id, |next| next.add_partitions(add))
+            }
             CommandKind::DeleteTopic(delete) => self.delete_unbound_topic(delete.id),
             CommandKind::MovePartition(r#move) => self.move_partition(r#move),
             CommandKind::ReplaceReplica(replace) => self.replace_replica(*replace),
@@ -305,15 +315,21 @@ impl State {
             CommandKind::FinishPartitions(finish) => self.finish_partitions(finish),
             CommandKind::FinishRestore(finish) => self.finish_restore(finish, time_ms),
             CommandKind::SetUser(set) => self.set_user(set),
-            CommandKind::CreateGroup(create) => self.create_group(create, time_ms),
+            CommandKind::CreateGroup(create) => {
+                self.change_group(create.group.id, |next| next.create_group(create, time_ms))
+            }
             CommandKind::SetClassicMembers(set) => {
                 let done = self.groups.set_classic(set, time_ms);
                 self.groups.limit_topics(set.group, |name| self.topics.named(name).is_some());
                 done
             }
             CommandKind::SetLinkGroup(set) => self.groups.set_link(set, time_ms),
-            CommandKind::AlterGroup(alter) => self.groups.alter(alter),
-            CommandKind::SetSubscription(set) => self.groups.set_subscription(set),
+            CommandKind::AlterGroup(alter) => {
+                self.change_group(alter.id, |next| next.groups.alter(alter))
+            }
+            CommandKind::SetSubscription(set) => {
+                self.change_group(set.group, |next| next.groups.set_subscription(set))
+            }
             CommandKind::DeleteRetiredTopic(delete) => self.delete_retired_topic(delete.id),
             CommandKind::DeleteGroup(delete) => self.delete_group(*delete),
             CommandKind::LeavePartitions(leave) => self.groups.leave_partitions(leave),
@@ -582,8 +598,8 @@ impl State {
         }
         self.check_partition_quotas(&create.name, count)?;
         let partitions = self.new_partitions(&create.partitions)?;
-        let CreateTopic { id, name, config, settings, .. } = create.clone();
-        let topic = Topic { id, name, config, partitions, settings, ..Topic::default() };
+        let CreateTopic { id, name, config, settings, owner, .. } = create.clone();
+        let topic = Topic { id, name, config, partitions, settings, owner, ..Topic::default() };
         self.topics.insert(topic);
         Ok(0)
     }
@@ -627,9 +643,10 @@ impl State {
 
     /// Removes a topic from the metadata. Each node then deletes its logs of the topic.
     pub(super) fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
+        let ending_queue = self.queue_ending_with(id);
         let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
         self.note_deleted_copy(&topic);
-        if let Some(queue) = self.queue_of_topic(&topic.name) {
+        if let Some(queue) = ending_queue {
             self.delete_group(DeleteGroup::forced(queue, false))?;
         }
         self.groups.forget_topic(id, &topic.name);
@@ -809,6 +826,7 @@ impl State {
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
             skips_max: self.skips_max,
+            has_owners: self.has_owners,
             topology: self.exchanges.topology().unless_empty(),
         };
         checkpoint.encode_to_vec().into()
@@ -852,6 +870,7 @@ impl State {
             lost_incarnations: checkpoint.lost_incarnations,
             bucket: checkpoint.bucket.map(Arc::new),
             skips_max: checkpoint.skips_max,
+            has_owners: checkpoint.has_owners,
         })
     }
 }

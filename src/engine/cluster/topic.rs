@@ -189,6 +189,11 @@ pub struct Topic {
     /// the topic was gone.
     #[prost(message, optional, tag = "11")]
     pub downtime: Option<ClockJump>,
+    /// The queue with which the topic was created, and is deleted. Copies and restored topics keep
+    /// it, because a queue has the same id everywhere. Read it with
+    /// [`State::owner_of`](super::State::owner_of).
+    #[prost(message, optional, tag = "12")]
+    pub owner: Option<Id>,
 }
 
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.

@@ -12,7 +12,7 @@ use super::error::Rejection;
 use super::exchanges::Routes;
 use super::state::{CommandResult, State};
 use crate::group::subscription::{is_pattern, matches};
-use crate::group::{CreateGroup, PRIORITY_INFIX, user_of_generated};
+use crate::group::{CreateGroup, user_of_generated};
 
 /// Maximum number of users.
 const USERS_MAX: usize = 1_000;
@@ -312,9 +312,8 @@ impl State {
         if user.owns(Permission::Manage, topic) {
             return true;
         }
-        let Some((name, _)) = topic.rsplit_once(PRIORITY_INFIX) else { return false };
-        let is_priority = self.groups.named(name).is_some_and(|queue| queue.is_own_topic(topic));
-        is_priority && user.owns(Permission::Manage, name)
+        let owner = self.topic_named(topic).and_then(|topic| self.owner_of(topic));
+        owner.is_some_and(|queue| user.owns(Permission::Manage, &queue.name))
     }
 
     /// Fails if a new group with this name would exceed the quota of a user.

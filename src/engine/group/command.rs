@@ -492,15 +492,21 @@ pub struct DeleteGroup {
     /// generation.
     #[prost(uint64, optional, tag = "3")]
     pub generation: Option<u64>,
-    /// Also deletes the topics that the group names.
+    /// Also deletes the topics that the group owns, unless another group names them.
     #[prost(bool, tag = "4")]
     pub with_topics: bool,
+    /// Extends `with_topics` to the topics that another group names.
+    #[prost(bool, tag = "5")]
+    pub with_shared_topics: bool,
+    /// See [`DeleteTopic::began_ms`](crate::cluster::command::DeleteTopic::began_ms).
+    #[prost(int64, optional, tag = "6")]
+    pub began_ms: Option<i64>,
 }
 
 impl DeleteGroup {
     /// Creates the command that deletes a group in any generation, even if the group has members.
     pub fn forced(id: Id, with_topics: bool) -> Self {
-        Self { id, force: true, generation: None, with_topics }
+        Self { id, force: true, with_topics, ..Self::default() }
     }
 }
 

@@ -115,13 +115,37 @@ impl Group {
         self.declaration.as_ref().is_some_and(|it| it.is_exclusive || it.is_auto_deleted)
     }
 
-    /// Returns true for the topic with the name of this queue, and for the topics of its
-    /// priorities. An operator can have subscribed the queue to further topics.
-    pub fn is_own_topic(&self, topic: &str) -> bool {
+    /// Returns the highest priority that a client has declared for the queue, or 0.
+    pub fn priority_max(&self) -> u8 {
         let arguments = self.declaration.as_ref().map(|declaration| &declaration.arguments);
-        let priority_max = arguments.and_then(|all| all.get(PRIORITY_ARGUMENT)?.parse().ok());
-        (0..=priority_max.unwrap_or(0))
-            .any(|priority| priority_topic(&self.name, priority) == topic)
+        arguments.and_then(|all| all.get(PRIORITY_ARGUMENT)?.parse().ok()).unwrap_or(0)
+    }
+
+    /// Returns true for a queue that reads the topic of its own name. Senders address the queue
+    /// through that topic, whether or not the queue owns it.
+    pub fn has_inbox(&self) -> bool {
+        self.mode().is_queue() && self.topics.contains(&self.name)
+    }
+
+    /// Returns the settings of the queue that need a closed queue, each with its alternative.
+    pub fn closed_settings(&self) -> Vec<(&'static str, &'static str)> {
+        let mut settings = Vec::new();
+        if self.max_length.is_some() {
+            settings.push(("--max-length", "use --max-length 0, and limit the backlog with --ttl"));
+        }
+        if self.dead_letter_route.is_some() {
+            let alternative =
+                "use --dead-letter-exchange '', which keeps dead letters for a redrive";
+            settings.push(("--dead-letter-exchange", alternative));
+        }
+        if self.mode().is_queue() && self.expire_after_idle_ms > 0 {
+            settings.push(("x-expires", "create a queue without it, and delete that explicitly"));
+        }
+        if self.returns_first {
+            let alternative = "use --returned-first=false, so that old and new records take turns";
+            settings.push(("--returned-first", alternative));
+        }
+        settings
     }
 
     /// Returns true if a queue that a member has just left must be deleted.
@@ -132,27 +156,6 @@ impl Group {
             return true;
         }
         declaration.is_auto_deleted && !self.has_consumers()
-    }
-
-    /// Checks that the maximum length can have its effect.
-    ///
-    /// # Errors
-    /// [`Rejection::Invalid`].
-    pub fn check_max_length(&self) -> Result<(), Rejection> {
-        let Some(max_length) = self.max_length else { return Ok(()) };
-        let reason = if self.has_filter() {
-            // The length would include the records that the filter has yet to skip.
-            "a queue with a maximum length can have no filter, and cannot unsubscribe from a topic \
-             without force"
-        } else if max_length.rejects_new && !self.topics.contains(&self.name) {
-            "only a queue with a topic of the same name can reject records"
-        } else if max_length.rejects_new && !self.topics.iter().all(|it| self.is_own_topic(it)) {
-            "a queue that rejects records can read only the topic of the same name, because other \
-             topics would have no limit"
-        } else {
-            return Ok(());
-        };
-        Err(Rejection::Invalid(reason.to_owned()))
     }
 
     /// Fails if a new consumer and a present consumer exclude each other.

@@ -104,8 +104,7 @@ impl Groups {
     }
 
     pub(crate) fn alter(&mut self, alter: &AlterGroup) -> Result<u64, Rejection> {
-        let known = self.group_mut(alter.id)?;
-        let mut group = known.clone();
+        let group = self.group_mut(alter.id)?;
         group.failures_max = alter.failures_max.unwrap_or(group.failures_max);
         group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
         group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
@@ -131,8 +130,7 @@ impl Groups {
             // DURABILITY: the new generation rejects a deletion that was decided before.
             group.generation += 1;
         }
-        group.check_max_length()?;
-        *known = group;
+
         Ok(0)
     }
 

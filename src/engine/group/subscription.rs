@@ -278,7 +278,7 @@ impl Groups {
             )));
         }
         group.check_subscriptions()?;
-        group.check_max_length()?;
+
         group.generation += 1;
         *known = group;
         Ok(known.generation)

@@ -314,10 +314,6 @@ impl Groups {
         found.map_or(none, |queue| queue.counts(cursor, self.queues.limit(queue), leader))
     }
 
-    pub(super) fn is_breaker_open(&self, queue: &GroupId) -> bool {
-        self.queues.get(queue).is_some_and(Queue::is_breaker_open)
-    }
-
     /// Returns open records of a queue.
     pub(super) fn open_records(
         &self,

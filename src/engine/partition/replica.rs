@@ -767,21 +767,7 @@ impl StateMachine for Replica {
             })) if let Some(response) = self.still_open(ask, group) => Some(response),
             Request::Command(mut command) => {
                 command.set_time(now);
-                if let Command::LeaseRecords(lease) = &mut command
-                    && lease.returns_first
-                    && self.state.groups().is_breaker_open(&lease.group)
-                {
-                    // Otherwise, each probe would be one of the records that have opened the
-                    // breaker. If these records are bad, the breaker would never close.
-                    lease.returns_first = false;
-                }
-                if let Command::SettleRecords(settle) = &mut command
-                    && settle.returns_first
-                    && self.state.groups().is_breaker_open(&settle.group)
-                {
-                    // Otherwise, a failed probe would keep its place before all other keys.
-                    settle.returns_first = false;
-                }
+
                 let mut entry = proposal(Kind::Control, command.to_payload());
                 if let Command::EndTransaction(end) = &command {
                     end.mark(&mut entry.header);

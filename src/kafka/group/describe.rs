@@ -361,7 +361,8 @@ pub(crate) async fn delete(client: Client, request: DeleteGroupsRequest) -> Dele
             results.push(DeletableGroupResult { group_id, error_code: refusal.code });
             continue;
         }
-        let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
+        let delete =
+            DeleteGroupRequest { group: group_id.clone(), force: false, ..Default::default() };
         let deleted = client.caller.call(delete, call(TIMEOUT_MS)).await;
         let error_code = match deleted {
             Ok(_) => NONE,

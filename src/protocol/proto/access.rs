@@ -41,6 +41,8 @@ pub enum Object {
     Sufficient,
     /// The name of a group, which stands for all its topics.
     TopicsOfGroup,
+    /// The name of a group, for which the permission is needed only if the group owns topics.
+    OwnTopics,
     /// The name that the server has generated for a queue of this user. Any permission to publish
     /// or to consume is enough, except to read further topics to which the queue has subscribed.
     OwnQueue,
@@ -86,7 +88,7 @@ pub(super) mod kinds {
 
     use super::{Need, Object, Permission, REDRIVE_POLICY_KEY};
     use crate::proto::v1::offset_spec::Spec;
-    use crate::proto::v1::{DeadLetterRoute, Exchange, MaxLength};
+    use crate::proto::v1::{DeadLetterRoute, Exchange, MaxLength, OwnTopic};
 
     type Visit<'a> = &'a mut dyn FnMut(Need<'_>);
 
@@ -132,6 +134,25 @@ pub(super) mod kinds {
 
     pub(crate) fn topics_of(permission: Permission, group: &str, visit: Visit<'_>) {
         visit(Need::new(permission, Object::TopicsOfGroup, group));
+    }
+
+    pub(crate) fn owned_by(permission: Permission, group: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::OwnTopics, group));
+    }
+
+    /// The topic that is created with a queue has the name of the queue.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn own_topic(
+        permission: Permission,
+        queue: &str,
+        topic: &Option<OwnTopic>,
+        visit: Visit<'_>,
+    ) {
+        match (topic, permission) {
+            (None, _) => {}
+            (_, Permission::Manage) => new_topic(permission, queue, visit),
+            _ => name(permission, queue, visit),
+        }
     }
 
     pub(crate) fn topic_id(permission: Permission, id: &str, visit: Visit<'_>) {

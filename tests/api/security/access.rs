@@ -228,9 +228,14 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::TraceRecord => {
             one(&[Read, Manage], &api::TraceRecordRequest { topic: t(), ..Default::default() })
         }
-        Method::DeleteGroup => {
-            one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false })
-        }
+        Method::DeleteGroup => one(
+            &[Group],
+            &api::DeleteGroupRequest {
+                group: "g-unknown".to_owned(),
+                force: false,
+                ..Default::default()
+            },
+        ),
         Method::CommitOffsets => {
             one(&[Group, Read], &api::CommitOffsetsRequest { group: g(), ..Default::default() })
         }

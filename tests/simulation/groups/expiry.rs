@@ -36,7 +36,8 @@ async fn offset(client: &mut Groups) -> GroupOffset {
 }
 
 async fn delete(client: &mut Groups, group: &str) {
-    let request = DeleteGroupRequest { group: group.to_owned(), force: false };
+    let request =
+        DeleteGroupRequest { group: group.to_owned(), force: false, ..Default::default() };
     client.delete_group(request).await.unwrap();
 }
 

@@ -30,7 +30,8 @@ async fn all_nodes_can_create_describe_list_and_delete_groups() {
     assert_eq!(reason(&error), "GROUP_EXISTS");
 
     let _member = Member::join(cluster.nodes[2].address()).await;
-    let delete = |force| DeleteGroupRequest { group: GROUP.to_owned(), force };
+    let delete =
+        |force| DeleteGroupRequest { group: GROUP.to_owned(), force, ..Default::default() };
     let error = groups(&cluster, 1).delete_group(delete(false)).await.unwrap_err();
     assert_eq!(reason(&error), "GROUP_NOT_EMPTY");
     groups(&cluster, 1).delete_group(delete(true)).await.unwrap();
@@ -80,7 +81,7 @@ async fn a_new_group_does_not_get_the_offsets_of_a_deleted_one() {
     member.wait_for_partitions(1).await;
     let assignment = member.assignment_of(0);
     assert_eq!(outcome(&member.commit(&[(assignment, 7)]).await[0]), Ok(7));
-    let delete = DeleteGroupRequest { group: GROUP.to_owned(), force: true };
+    let delete = DeleteGroupRequest { group: GROUP.to_owned(), force: true, ..Default::default() };
     groups(&cluster, 0).delete_group(delete).await.unwrap();
     let error = wait_for("the end of the stream", async || member.next().await.err()).await;
     assert_eq!(reason(&error), "UNKNOWN_GROUP");

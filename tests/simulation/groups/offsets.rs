@@ -138,7 +138,7 @@ async fn a_member_of_a_deleted_group_cannot_commit_in_a_new_group_of_that_name()
     late.member_id.clone_from(&former.joined.member_id);
     late.offsets[0].generation = former.assigned.values().next().unwrap().generation;
 
-    let delete = DeleteGroupRequest { group: GROUP.to_owned(), force: true };
+    let delete = DeleteGroupRequest { group: GROUP.to_owned(), force: true, ..Default::default() };
     client.delete_group(delete).await.unwrap();
     client.create_group(group()).await.unwrap();
     let mut member = Member::join(cluster.nodes[0].address()).await;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::gate::to;
-use quipu_engine::group::subscription::reads_name;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::proto::{Method, v1 as api};
@@ -74,55 +73,42 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
     check_dead_letter_queue(caller, &changes, is_fifo).await?;
     let url = QueueUrl { queue_url: caller.url(&name) };
     let max_attempts = changes.max_attempts_or_default();
-    let queue = match describe(caller, &name).await {
-        // A topic of its name would get messages that the queue does not deliver.
+    match describe(caller, &name).await {
+        // Such a queue has no topic for its attributes.
         Ok(queue) if !queue.topics.contains(&name) => return Ok(url),
-        Ok(queue) => Some(queue),
-        Err(Fault { kind: FaultKind::NotFound, .. }) => None,
+        Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
         Err(fault) => return Err(fault),
-    };
+    }
     let mut config = changes.set.clone();
     config.extend(settings::tags(request.tags, &BTreeMap::new())?);
-    config.insert("retention".to_owned(), "consumed".to_owned());
     config.insert(CREATED.to_owned(), (now_ms() / 1_000).to_string());
-    let topic = api::CreateTopicRequest {
-        name: name.clone(),
-        partition_count: 1,
-        config,
-        ..api::CreateTopicRequest::default()
-    };
+
     let mode = if is_fifo { GroupMode::KeyedQueue } else { GroupMode::Queue };
     let mut group = api::CreateGroupRequest {
         name: name.clone(),
-        topics: vec![name.clone()],
         mode: mode.into(),
-        start: Some(at(LogBoundary::Earliest)),
+        own_topic: Some(api::OwnTopic { partition_count: 1, config }),
         max_attempts,
         ..api::CreateGroupRequest::default()
     };
-    let allowed = caller.check(&group).await?;
-    // A topic without its queue would accept messages that no worker gets.
-    if let Err(rejection) = allowed.state().check_group_quotas(&name) {
-        return Err(Fault::new(FaultKind::InvalidParameterValue, rejection.to_string()));
+    let Err(status) = caller.call(group.clone()).await else { return Ok(url) };
+    let reason = reason_of(&status);
+    if !matches!(reason, Some(ErrorReason::GroupExists | ErrorReason::TopicExists)) {
+        return Err(status.into());
     }
-    match caller.call(topic).await {
-        Ok(_) => {}
-        Err(status) if reason_of(&status) == Some(ErrorReason::TopicExists) => {
-            let state = allowed.state();
-            let known = Settings(state.topic_named(&name));
-            if !known.is_created_here() {
-                group.start = Some(at(LogBoundary::Latest));
-            }
-            if !known.include(&changes.set) {
-                if known.is_created_here() || queue.is_some() {
-                    let message = format!("the queue {name:?} exists with other attributes");
-                    return Err(Fault::new(FaultKind::QueueNameExists, message));
-                }
-                alter(caller, &name, changes.set, Vec::new()).await?;
-            }
+    if !Settings(caller.metadata(&name).await?.topic_named(&name)).include(&changes.set) {
+        if reason == Some(ErrorReason::GroupExists) {
+            let message = format!("the queue {name:?} exists with other attributes");
+            return Err(Fault::new(FaultKind::QueueNameExists, message));
         }
-        Err(status) => return Err(status.into()),
+        alter(caller, &name, changes.set, Vec::new()).await?;
     }
+    if reason == Some(ErrorReason::GroupExists) {
+        return Ok(url);
+    }
+    group.own_topic = None;
+    group.topics.push(name);
+    group.start = Some(at(LogBoundary::Latest));
     match caller.call(group).await {
         Err(status) if reason_of(&status) != Some(ErrorReason::GroupExists) => Err(status.into()),
         _ => Ok(url),
@@ -347,19 +333,7 @@ pub(super) async fn set_attributes(
     });
     if let Some(group) = &group {
         caller.check(group).await?;
-        let has_route = caller
-            .metadata(name)
-            .await?
-            .groups()
-            .named(name)
-            .is_some_and(|it| it.dead_letter_route.is_some());
-        if has_route && dead_letter_queue.is_some() {
-            let message = format!(
-                "the queue {name:?} has a dead-letter exchange, so a RedrivePolicy would have no \
-                 effect: see `quipu queue describe {name}`"
-            );
-            return Err(Fault::new(FaultKind::InvalidParameterValue, message));
-        }
+
         // `group` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is the
         // target of the new policy, or `None` if the request removes the policy.
         if dead_letter_queue
@@ -404,48 +378,16 @@ async fn alter(
     }
 }
 
-/// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group
-/// reads it.
-///
-/// If such a topic stays, it loses the attributes of the queue. Otherwise, `create` would take the
-/// topic for the first half of an interrupted request, and the next queue would deliver the old
-/// messages again.
+/// Deletes a queue, with its topic if it owns that.
 pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
-    // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left
-    // its topic.
-    match describe(caller, name).await {
-        Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
-        Err(fault) => return Err(fault),
-    }
-    let state = caller.metadata(name).await?;
-    let topic = state.topic_named(name).filter(|topic| Settings(Some(topic)).is_created_here());
-    let id = topic.map(|topic| topic.id.uuid().to_string()).unwrap_or_default();
-    let delete_topic = api::DeleteTopicRequest { name: name.to_owned(), id };
-    if topic.is_some() {
-        caller.check(&delete_topic).await?;
-    }
-    let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
+    // A group that is no queue must stay.
+    describe(caller, name).await.map_err(|fault| missing(fault, name))?;
+    let group =
+        api::DeleteGroupRequest { group: name.to_owned(), force: true, with_shared_topics: false };
     caller.check(&group).await?;
     super::dead_letters::hand_over(caller, name).await?;
-    if let Err(status) = caller.call(group).await {
-        // An earlier attempt can have deleted the queue, and failed before it deleted the topic.
-        let is_half_deleted =
-            topic.is_some() && reason_of(&status) == Some(ErrorReason::UnknownGroup);
-        if !is_half_deleted {
-            return Err(missing(status, name));
-        }
-    }
-    if topic.is_none() {
-        // There is no topic of this name that a client of SQS has created.
-        return Ok(Nothing {});
-    }
-    let newest = caller.metadata(name).await?;
-    if newest.groups().iter().any(|group| group.name != name && reads_name(group, name)) {
-        // Another group still needs the records.
-        return alter(caller, name, HashMap::new(), Settings(topic).keys()).await;
-    }
-    caller.call(delete_topic).await?;
+    caller.call(group).await.map_err(|status| missing(status, name))?;
     Ok(Nothing {})
 }
 

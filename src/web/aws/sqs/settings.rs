@@ -245,11 +245,6 @@ impl Settings<'_> {
         self.get(&format!("{PREFIX}{name}")) == Some(value)
     }
 
-    /// Returns true if the topic is deleted with its queue.
-    pub(super) fn is_created_here(&self) -> bool {
-        self.get(CREATED).is_some()
-    }
-
     /// Returns true if all values are set already, or are the defaults.
     pub(super) fn include(&self, set: &HashMap<String, String>) -> bool {
         let shown = self.shown();
@@ -273,12 +268,6 @@ impl Settings<'_> {
             }
         }
         shown
-    }
-
-    /// Returns the keys of all attributes and tags in the configuration of the topic.
-    pub(super) fn keys(&self) -> Vec<String> {
-        let keys = self.0.into_iter().flat_map(|topic| topic.settings.keys());
-        keys.filter(|key| key.starts_with(PREFIX)).cloned().collect()
     }
 
     pub(super) fn tags(&self) -> BTreeMap<String, String> {
