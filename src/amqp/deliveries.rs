@@ -99,7 +99,7 @@ struct Lease {
 enum Action {
     Finish,
     Postpone,
-    Fail,
+    Fail { backs_off: bool },
     DeadLetter,
 }
 
@@ -320,9 +320,11 @@ impl Deliveries {
                 return caller.settle(receipts, |receipts| AckRequest { receipts }, call()).await;
             }
             Action::Postpone => NackRequest { postpone: true, ..nack },
-            Action::Fail => {
-                NackRequest { error: "an AMQP client has returned the message".to_owned(), ..nack }
-            }
+            Action::Fail { backs_off } => NackRequest {
+                error: "an AMQP client has returned the message".to_owned(),
+                retry_after_ms: if backs_off { None } else { Some(0) },
+                ..nack
+            },
             Action::DeadLetter => {
                 NackRequest { dead_letter: true, error: REJECTED.to_owned(), ..nack }
             }
@@ -368,7 +370,9 @@ impl Action {
             Outcome::Requeue if queue.failures_max == UNLIMITED_FAILURES || is_draining => {
                 Self::Postpone
             }
-            Outcome::Requeue => Self::Fail,
+            // Without a backoff, a short outage would use up all attempts. Only a queue that keeps
+            // the order of RabbitMQ redelivers immediately.
+            Outcome::Requeue => Self::Fail { backs_off: !queue.returns_first },
             // Applications of RabbitMQ reject messages in order to drop them.
             Outcome::Reject if queue.declaration.is_some() && queue.dead_letter_route.is_none() => {
                 Self::Finish
