@@ -18,6 +18,7 @@ use quipu_protocol::proto::stream::Share;
 use quipu_protocol::types::Id;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::client::{Client, lost};
@@ -37,6 +38,8 @@ pub(super) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// The prefetch count of a consumer that has set none. The node extends the lease of each
 /// unacknowledged message, so their number needs a limit.
 const PREFETCH_DEFAULT: usize = 10_000;
+/// The time after which a prefetch count that no new consumer has claimed applies to the others.
+const PREFETCH_CLAIM_TIME: Duration = Duration::from_secs(1);
 /// The memory of a consumer with its task.
 const CONSUMER_BYTES: usize = 24 << 10;
 /// The waits of `basic.get` for a message that the queue has counted. Another consumer can be
@@ -54,12 +57,16 @@ pub(super) struct Consumers {
     watchers: JoinSet<Ended>,
     /// The prefetch count for further consumers.
     consumer_prefetch: usize,
+    /// The task that applies that count to the running consumers, unless a new consumer starts.
+    unclaimed_prefetch: Option<AbortOnDropHandle<()>>,
     channel_prefetch: Arc<Prefetch>,
     /// The tag of the consumer of direct replies, and the name of its queue.
     replies: Option<(String, String)>,
 }
 
 struct Started {
+    /// See [`Consumer::prefetch`].
+    prefetch: Option<[Arc<Prefetch>; 2]>,
     registration: Registration,
     membership: Membership,
     watcher: AbortHandle,
@@ -82,6 +89,7 @@ impl Consumers {
             by_tag: HashMap::new(),
             watchers: JoinSet::new(),
             consumer_prefetch: PREFETCH_DEFAULT,
+            unclaimed_prefetch: None,
             channel_prefetch: Prefetch::new(usize::MAX),
             replies: None,
         }
@@ -94,17 +102,36 @@ impl Consumers {
 
     /// Serves `basic.qos`. As in RabbitMQ, a count that is not global applies to each consumer that
     /// starts afterwards.
+    ///
+    /// If none starts, the count was meant for the running consumers, as AMQP specifies. Celery
+    /// raises it that way to make room for tasks that wait for their time.
     pub(super) fn set_prefetch(&mut self, qos: &BasicQos) -> Result<BasicQosOk, Exception> {
         if qos.prefetch_size != 0 {
             return Err(Code::NotImplemented.because("prefetch_size!=0; use prefetch_count"));
         }
         let count = usize::from(qos.prefetch_count);
-        if qos.global || self.client.agreement.has_channel_prefetch {
+        if qos.global {
             self.channel_prefetch.set_max(if count == 0 { usize::MAX } else { count });
         } else {
             self.consumer_prefetch = if count == 0 { PREFETCH_DEFAULT } else { count };
+            self.pass_prefetch_on();
         }
         Ok(BasicQosOk {})
+    }
+
+    fn pass_prefetch_on(&mut self) {
+        let count = self.consumer_prefetch;
+        let running: Vec<_> = self.by_tag.values().map(|it| it.prefetch.clone()).collect();
+        // Otherwise, frequent changes would postpone each other forever.
+        let is_repeated = self.unclaimed_prefetch.is_some();
+        self.unclaimed_prefetch = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            if !is_repeated {
+                sleep(PREFETCH_CLAIM_TIME).await;
+            }
+            for [own, _] in running.into_iter().flatten() {
+                own.set_max(count);
+            }
+        })));
     }
 
     /// Serves `basic.consume`, and sends the response before the first delivery.
@@ -121,6 +148,7 @@ impl Consumers {
         if self.by_tag.contains_key(&tag) {
             return Err(Code::NotAllowed.because(format!("attempt to reuse consumer tag '{tag}'")));
         }
+        self.unclaimed_prefetch = None;
         let priority = priority_of(consume)?;
         let is_direct = consume.queue == DIRECT_REPLY_TO;
         let name = if is_direct {
@@ -176,6 +204,7 @@ impl Consumers {
         membership: Membership,
     ) {
         let tag = consumer.tag.clone();
+        let prefetch = consumer.prefetch.clone();
         let source = worker.source(queue);
         let registration = self.client.server.dispatchers.register(&source, Arc::new(consumer));
         let watch = Watch { client: self.client.clone(), source, member: membership.member.member };
@@ -191,7 +220,8 @@ impl Consumers {
         });
         let mut share = self.client.account.share();
         share.set(CONSUMER_BYTES);
-        self.by_tag.insert(tag, Started { registration, membership, watcher, _share: share });
+        self.by_tag
+            .insert(tag, Started { prefetch, registration, membership, watcher, _share: share });
     }
 
     /// Creates the queue for direct replies, which ends with its consumer. Returns its name.

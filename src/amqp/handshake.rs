@@ -74,8 +74,6 @@ pub(super) struct Agreement {
     pub(super) accepts_cancel: bool,
     /// True if the client understands `connection.blocked`.
     pub(super) accepts_blocked: bool,
-    /// True if each prefetch count of the client is one for its whole channel.
-    pub(super) has_channel_prefetch: bool,
 }
 
 impl Peer {
@@ -176,10 +174,6 @@ pub(super) async fn open(
         channel_max,
         accepts_cancel: has("consumer_cancel_notify"),
         accepts_blocked: has("connection.blocked"),
-        // Celery changes the prefetch count while it consumes, to make room for tasks that wait for
-        // their time. Its library asks for a limit of the channel only if the server's name is
-        // RabbitMQ, and otherwise expects that each limit is one.
-        has_channel_prefetch: product == "py-amqp",
     };
     Ok((agreement, caller))
 }
