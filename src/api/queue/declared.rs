@@ -227,6 +227,8 @@ pub async fn join(
     call: RequestContext,
 ) -> Result<Membership, Error> {
     let id = member.id;
+    // Without a session, the node would take the member for one of an earlier process.
+    let _joining = Membership::begin(context, queue, id, 0);
     let join = JoinGroup { group: queue, member, is_returning: false };
     let session = propose(context, CommandKind::JoinGroup(join), call).await?;
     let membership = Membership::begin(context, queue, id, session);

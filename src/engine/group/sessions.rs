@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
 
+use super::QueueRole;
 use crate::cluster::State;
 use crate::cluster::command::Id;
 use crate::group::{Group, LeavingMember, Member};
@@ -171,6 +172,15 @@ impl Sessions {
             for member in group.members.iter().filter(|member| member.node == node.0) {
                 let key = (group.id, member.id);
                 let known = inner.members.remove(&key);
+                let locks_queue =
+                    matches!(member.queue_role(), QueueRole::Owner | QueueRole::ExclusiveConsumer);
+                if known.is_none() && locks_queue {
+                    // Its connection has ended with an earlier process, and cannot be resumed.
+                    let session = member.session;
+                    expired.push(LeavingMember { group: group.id, member: member.id, session });
+                    next_expiry = now;
+                    continue;
+                }
                 let entry = known.filter(|entry| entry.session >= member.session);
                 let away = Connection::DisconnectedSince(now);
                 let entry = entry.unwrap_or(Entry { session: member.session, connection: away });
