@@ -20,10 +20,6 @@ use crate::queue::scanned::Scanned;
 const ROUND: Duration = Duration::from_secs(5);
 /// Replaces [`ROUND`] if a leader is unknown or does not answer.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
-/// One of this number of calls begins with a partition of another node, all others with the
-/// partitions that this node leads. So most calls need no other node, and all partitions still
-/// progress.
-const CALLS_PER_REMOTE_CALL: u64 = 4;
 /// Time that the leaders have to answer after the end of the wait.
 const ANSWER_TIME: Duration = Duration::from_millis(500);
 
@@ -101,12 +97,11 @@ impl Search<'_> {
     /// Cancel safe: changes nothing.
     pub(super) async fn any(&self, until: Instant) -> Option<usize> {
         let mut leaders = self.leaders();
-        if self.call_id.is_multiple_of(CALLS_PER_REMOTE_CALL) {
+        // The first partition is a random one. A preference for the partitions that this node leads
+        // would let the others fall behind in a busy queue.
+        leaders.there.retain(|_, numbers| numbers.first() == Some(&0));
+        if !leaders.there.is_empty() {
             leaders.here.clear();
-            let first = leaders.there.values().flatten().min().copied();
-            leaders.there.retain(|_, numbers| numbers.first().copied() == first);
-        } else {
-            leaders.there.clear();
         }
         let now = Instant::now();
         let found = timeout_at(now + PAUSE, first_of(self.ask(leaders, now), now)).await;
