@@ -11,8 +11,9 @@ use quipu_api::exchange::publish::KEY_BYTES_MAX;
 use quipu_api::group::admin::SESSION_TIMEOUT_MS;
 use quipu_engine::group::{
     DeadLetterRoute, Declaration, Group, MaxLength, Mode, PRIORITY_ARGUMENT, Start, StartOffset,
-    UNLIMITED_FAILURES, priority_topic,
+    UNLIMITED_FAILURES, priority_level, priority_topic,
 };
+use quipu_engine::partition::FAILURES_MAX;
 use uuid::Uuid;
 
 use super::codec::methods::QueueDeclare;
@@ -21,8 +22,10 @@ use super::exception::{Code, Exception};
 
 /// The longest time to live: ten years, as in RabbitMQ.
 pub(super) const TTL_MS_MAX: u64 = 315_360_000_000;
-/// The highest priority. Each priority needs a topic.
-const PRIORITY_MAX: u64 = 10;
+/// The number of redeliveries that RabbitMQ 4 allows in a quorum queue by default.
+const QUORUM_DELIVERY_LIMIT: u64 = 20;
+const EXCHANGE: &str = "x-dead-letter-exchange";
+const ROUTING_KEY: &str = "x-dead-letter-routing-key";
 
 /// Reads arguments, and remembers those that it has read.
 struct Arguments<'a> {
@@ -39,11 +42,11 @@ pub(super) fn queue_of(
     refuse_unsupported(&declare.arguments)?;
     let mut arguments = Arguments { given: &declare.arguments, read: BTreeMap::new() };
     let stored = stored_name(virtual_host, name).into_owned();
-    let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=PRIORITY_MAX)?.unwrap_or(0) as u8;
+    let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=255)?.unwrap_or(0) as u8;
     Ok(Group {
         id: Uuid::new_v4().into(),
         mode: Mode::Queue.into(),
-        topics: (0..=priority_max)
+        topics: (0..=priority_level(priority_max, priority_max))
             .rev()
             .map(|priority| priority_topic(&stored, priority))
             .collect(),
@@ -76,13 +79,12 @@ pub(super) fn queue_of(
 /// Returns the first difference between a queue and a new declaration of it: the name of a setting,
 /// the new value, and the present value.
 pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, String, String)> {
-    // A queue that another protocol has created counts as a plain queue of any durability.
-    let plain = Declaration {
-        is_exclusive: false,
-        is_auto_deleted: false,
-        arguments: BTreeMap::new(),
-        ..new.clone()
-    };
+    // A queue that another protocol has created has any durability, and a declaration need not
+    // repeat its settings.
+    let mut arguments = arguments_of(present, new);
+    arguments.retain(|name, _| new.arguments.contains_key(name));
+    let plain =
+        Declaration { is_exclusive: false, is_auto_deleted: false, arguments, ..new.clone() };
     let settings = |declaration: &Declaration| {
         let mut settings = declaration.arguments.clone();
         settings.insert("durable".to_owned(), (!declaration.is_transient).to_string());
@@ -98,6 +100,34 @@ pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, 
     let shown =
         |value: Option<&String>| value.map_or("none".to_owned(), |value| format!("'{value}'"));
     Some((name.clone(), shown(new.get(name)), shown(present.get(name))))
+}
+
+/// Returns the settings of a queue as arguments, with names spelled as in the declaration `new`.
+fn arguments_of(queue: &Group, new: &Declaration) -> BTreeMap<String, String> {
+    let spelled = |argument: &str, stored: &String| match new.arguments.get(argument) {
+        Some(name) if stored_name(&new.virtual_host, name) == **stored => name.clone(),
+        _ => stored.clone(),
+    };
+    let route = queue.dead_letter_route.as_ref();
+    let key = route.and_then(|route| {
+        let key = route.routing_key.as_ref()?;
+        // Without an exchange, the key is the name of a queue.
+        Some(if route.exchange.is_empty() { spelled(ROUTING_KEY, key) } else { key.clone() })
+    });
+    let rejects_new = queue.max_length.is_some_and(|max| max.rejects_new);
+    let attempts = match queue.failures_max {
+        0 => FAILURES_MAX,
+        max => max,
+    };
+    let all = [
+        ("x-message-ttl", (queue.ttl_ms > 0).then(|| queue.ttl_ms.to_string())),
+        ("x-delivery-limit", Some((attempts - 1).to_string())),
+        ("x-max-length", queue.max_length.map(|max| max.records.to_string())),
+        ("x-overflow", Some(if rejects_new { "reject-publish" } else { "drop-head" }.to_owned())),
+        (EXCHANGE, route.map(|route| spelled(EXCHANGE, &route.exchange))),
+        (ROUTING_KEY, key),
+    ];
+    all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
 fn refuse_unsupported(arguments: &Table) -> Result<(), Exception> {
@@ -151,12 +181,17 @@ impl Arguments<'_> {
     }
 
     fn failures_max(&mut self) -> Result<u32, Exception> {
+        const LIMIT_MAX: u64 = i32::MAX as u64;
         let name = "x-delivery-limit";
-        if self.given.get(name).and_then(Value::as_integer).is_some_and(i64::is_negative) {
-            return Ok(UNLIMITED_FAILURES);
-        }
+        let is_quorum = self.given.get("x-queue-type").and_then(Value::as_text) == Some("quorum");
+        let limit =
+            if self.given.get(name).and_then(Value::as_integer).is_some_and(i64::is_negative) {
+                // A quorum queue still counts the deliveries, for the header `x-delivery-count`.
+                is_quorum.then_some(LIMIT_MAX)
+            } else {
+                self.number(name, 0..=LIMIT_MAX)?.or(is_quorum.then_some(QUORUM_DELIVERY_LIMIT))
+            };
         // The limit counts the deliveries after the first one.
-        let limit = self.number(name, 0..=i32::MAX as u64)?;
         Ok(limit.map_or(UNLIMITED_FAILURES, |limit| limit as u32 + 1))
     }
 
@@ -174,8 +209,8 @@ impl Arguments<'_> {
         &mut self,
         virtual_host: &str,
     ) -> Result<Option<DeadLetterRoute>, Exception> {
-        let routing_key = self.text("x-dead-letter-routing-key")?;
-        match self.text("x-dead-letter-exchange")? {
+        let routing_key = self.text(ROUTING_KEY)?;
+        match self.text(EXCHANGE)? {
             Some(exchange) => Ok(Some(DeadLetterRoute {
                 exchange,
                 routing_key,
@@ -183,7 +218,7 @@ impl Arguments<'_> {
                 user: String::new(),
             })),
             None if routing_key.is_some() => {
-                Err(invalid("x-dead-letter-routing-key", "it needs x-dead-letter-exchange"))
+                Err(invalid(ROUTING_KEY, "it needs x-dead-letter-exchange"))
             }
             None => Ok(None),
         }

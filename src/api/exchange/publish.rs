@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use prost::Message as _;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{HeaderLookup, Rejection, State};
-use quipu_engine::group::{Group, priority_topic};
+use quipu_engine::group::{Group, priority_level, priority_topic};
 use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
@@ -94,7 +94,7 @@ pub fn target(
     priority: u8,
 ) -> Result<Target, Error> {
     let mut topic = inbox_of(state, queue)?;
-    for level in (1..=priority.min(queue.priority_max())).rev() {
+    for level in (1..=priority_level(priority, queue.priority_max())).rev() {
         if let Some(found) = state.own_topic(queue, &priority_topic(&queue.name, level)) {
             topic = found;
             break;

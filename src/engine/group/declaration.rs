@@ -178,7 +178,15 @@ pub fn user_of_generated(name: &str) -> Option<&str> {
     Some(rest.split_once('.')?.1)
 }
 
-/// Returns the topic in which a declared queue keeps the records of a priority.
+/// Returns the level of a priority, in a queue whose highest priority is `max`. Each level needs
+/// a topic, so more than ten priorities share the levels 1 to 10 evenly.
+pub fn priority_level(priority: u8, max: u8) -> u8 {
+    const LEVEL_MAX: u32 = 10;
+    let priority = u32::from(priority.min(max));
+    (priority * LEVEL_MAX).div_ceil(LEVEL_MAX.max(max.into())) as u8
+}
+
+/// Returns the topic in which a declared queue keeps the records of a [level](priority_level).
 pub fn priority_topic(queue: &str, priority: u8) -> String {
     if priority == 0 { queue.to_owned() } else { format!("{queue}{PRIORITY_INFIX}{priority}") }
 }

@@ -43,7 +43,7 @@ pub use self::command::{
 };
 pub use self::declaration::{
     DeadLetterRoute, Declaration, GENERATED_PREFIX, MaxLength, PRIORITY_ARGUMENT, PRIORITY_INFIX,
-    QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_topic, user_of_generated,
+    QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_level, priority_topic, user_of_generated,
 };
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};
 pub use self::state::{GROUPS_MAX, Groups, MEMBERS_MAX, TOPICS_MAX};
