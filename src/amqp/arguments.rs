@@ -10,8 +10,8 @@ use quipu_api::exchange::names::stored_name;
 use quipu_api::exchange::publish::KEY_BYTES_MAX;
 use quipu_api::group::admin::SESSION_TIMEOUT_MS;
 use quipu_engine::group::{
-    DeadLetterRoute, Declaration, Group, MaxLength, Mode, PRIORITY_ARGUMENT, Start, StartOffset,
-    UNLIMITED_FAILURES, priority_level, priority_topic,
+    DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, PRIORITY_ARGUMENT, QueueSettings,
+    Start, StartOffset, UNLIMITED_FAILURES, priority_level, priority_topic,
 };
 use quipu_engine::partition::FAILURES_MAX;
 use uuid::Uuid;
@@ -45,7 +45,7 @@ pub(super) fn queue_of(
     let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=255)?.unwrap_or(0) as u8;
     Ok(Group {
         id: Uuid::new_v4().into(),
-        mode: Mode::Queue.into(),
+
         topics: (0..=priority_level(priority_max, priority_max))
             .rev()
             .map(|priority| priority_topic(&stored, priority))
@@ -53,24 +53,28 @@ pub(super) fn queue_of(
         name: stored,
         start: Start { offset: Some(StartOffset::Earliest(true)) },
         session_timeout_ms: SESSION_TIMEOUT_MS,
-        returns_first: true,
-        // In a group, 0 stands for "no limit".
-        ttl_ms: arguments
-            .number("x-message-ttl", 0..=TTL_MS_MAX)?
-            .map_or(0, |ttl_ms| ttl_ms.max(1)),
         expire_after_idle_ms: arguments.number("x-expires", 1..=TTL_MS_MAX)?.unwrap_or(0),
-        failures_max: arguments.failures_max()?,
-        max_length: arguments.max_length()?,
-        dead_letter_route: arguments.dead_letter_route(virtual_host)?,
-        declaration: Some(Declaration {
-            virtual_host: virtual_host.to_owned(),
-            name: name.to_owned(),
-            // An exclusive queue ends with its connection, whatever the flag says.
-            is_transient: !declare.durable || declare.exclusive,
-            is_exclusive: declare.exclusive,
-            is_auto_deleted: declare.auto_delete,
-            has_single_active_consumer: arguments.flag("x-single-active-consumer")?,
-            arguments: arguments.read,
+        kind: GroupKind::from(QueueSettings {
+            returns_first: true,
+            // In a group, 0 stands for "no limit".
+            ttl_ms: arguments
+                .number("x-message-ttl", 0..=TTL_MS_MAX)?
+                .map_or(0, |ttl_ms| ttl_ms.max(1)),
+
+            failures_max: arguments.failures_max()?,
+            max_length: arguments.max_length()?,
+            dead_letter_route: arguments.dead_letter_route(virtual_host)?,
+            declaration: Some(Declaration {
+                virtual_host: virtual_host.to_owned(),
+                name: name.to_owned(),
+                // An exclusive queue ends with its connection, whatever the flag says.
+                is_transient: !declare.durable || declare.exclusive,
+                is_exclusive: declare.exclusive,
+                is_auto_deleted: declare.auto_delete,
+                has_single_active_consumer: arguments.flag("x-single-active-consumer")?,
+                arguments: arguments.read,
+            }),
+            ..QueueSettings::default()
         }),
         ..Group::default()
     })
@@ -93,7 +97,7 @@ pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, 
         settings.insert("vhost".to_owned(), format!("/{}", declaration.virtual_host));
         settings
     };
-    let present = settings(present.declaration.as_ref().unwrap_or(&plain));
+    let present = settings(present.settings().declaration.as_ref().unwrap_or(&plain));
     let new = settings(new);
     let name =
         present.keys().chain(new.keys()).find(|name| present.get(*name) != new.get(*name))?;
@@ -108,21 +112,24 @@ fn arguments_of(queue: &Group, new: &Declaration) -> BTreeMap<String, String> {
         Some(name) if stored_name(&new.virtual_host, name) == **stored => name.clone(),
         _ => stored.clone(),
     };
-    let route = queue.dead_letter_route.as_ref();
+    let route = queue.settings().dead_letter_route.as_ref();
     let key = route.and_then(|route| {
         let key = route.routing_key.as_ref()?;
         // Without an exchange, the key is the name of a queue.
         Some(if route.exchange.is_empty() { spelled(ROUTING_KEY, key) } else { key.clone() })
     });
-    let rejects_new = queue.max_length.is_some_and(|max| max.rejects_new);
-    let attempts = match queue.failures_max {
+    let rejects_new = queue.settings().max_length.is_some_and(|max| max.rejects_new);
+    let attempts = match queue.settings().failures_max {
         0 => FAILURES_MAX,
         max => max,
     };
     let all = [
-        ("x-message-ttl", (queue.ttl_ms > 0).then(|| queue.ttl_ms.to_string())),
+        (
+            "x-message-ttl",
+            (queue.settings().ttl_ms > 0).then(|| queue.settings().ttl_ms.to_string()),
+        ),
         ("x-delivery-limit", Some((attempts - 1).to_string())),
-        ("x-max-length", queue.max_length.map(|max| max.records.to_string())),
+        ("x-max-length", queue.settings().max_length.map(|max| max.records.to_string())),
         ("x-overflow", Some(if rejects_new { "reject-publish" } else { "drop-head" }.to_owned())),
         (EXCHANGE, route.map(|route| spelled(EXCHANGE, &route.exchange))),
         (ROUTING_KEY, key),

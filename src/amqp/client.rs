@@ -137,7 +137,7 @@ impl Client {
                 self.describe("queue", name)
             )));
         }
-        if let Some(declaration) = &queue.declaration
+        if let Some(declaration) = &queue.settings().declaration
             && declaration.name != name
         {
             return Err(Code::PreconditionFailed.because(format!(
@@ -220,7 +220,8 @@ impl Client {
 impl ExclusiveQueue {
     /// Returns false if the queue can have ended as its client has asked.
     fn must_exist(&self) -> bool {
-        let is_auto_deleted = self.queue.declaration.as_ref().is_some_and(|it| it.is_auto_deleted);
+        let is_auto_deleted =
+            self.queue.settings().declaration.as_ref().is_some_and(|it| it.is_auto_deleted);
         !self.is_deleted && !is_auto_deleted && self.queue.expire_after_idle_ms == 0
     }
 }

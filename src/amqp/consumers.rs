@@ -157,7 +157,7 @@ impl Consumers {
             consume.queue.clone()
         };
         let (worker, queue) = readable_queue(&client, caller, &name).await?;
-        if queue.max_length.is_some() {
+        if queue.settings().max_length.is_some() {
             // This trims the queue, so that the consumer gets no message above the maximum length.
             worker.measure(&queue, call()).await?;
         }

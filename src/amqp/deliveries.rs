@@ -145,7 +145,7 @@ impl Deliveries {
     ) {
         let Delivery { record, attempt, redelivered, .. } = delivery;
         let mut message = checked_message(&self.client, record.unwrap_or_default(), name_of(queue));
-        if attempt > 1 && queue.failures_max != UNLIMITED_FAILURES {
+        if attempt > 1 && queue.settings().failures_max != UNLIMITED_FAILURES {
             message.headers_mut().set("x-delivery-count", i64::from(attempt - 1));
         }
         let Message { exchange, routing_key, properties, body } = message;
@@ -367,14 +367,19 @@ impl Action {
         match outcome {
             Outcome::Ack => Self::Finish,
             // A consumer has not failed if its node stops.
-            Outcome::Requeue if queue.failures_max == UNLIMITED_FAILURES || is_draining => {
+            Outcome::Requeue
+                if queue.settings().failures_max == UNLIMITED_FAILURES || is_draining =>
+            {
                 Self::Postpone
             }
             // Without a backoff, a short outage would use up all attempts. Only a queue that keeps
             // the order of RabbitMQ redelivers immediately.
-            Outcome::Requeue => Self::Fail { backs_off: !queue.returns_first },
+            Outcome::Requeue => Self::Fail { backs_off: !queue.settings().returns_first },
             // Applications of RabbitMQ reject messages in order to drop them.
-            Outcome::Reject if queue.declaration.is_some() && queue.dead_letter_route.is_none() => {
+            Outcome::Reject
+                if queue.settings().declaration.is_some()
+                    && queue.settings().dead_letter_route.is_none() =>
+            {
                 Self::Finish
             }
             Outcome::Reject => Self::DeadLetter,

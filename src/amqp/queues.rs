@@ -79,7 +79,7 @@ fn check_same(
     }
     let new = queue_of(&client.agreement.virtual_host, name, declare)?;
     let Some((setting, new, present)) =
-        difference(queue, &new.declaration.clone().unwrap_or_default())
+        difference(queue, &new.settings().declaration.clone().unwrap_or_default())
     else {
         return Ok(());
     };

@@ -316,12 +316,13 @@ impl Coordinator {
             if !is_expired(group, |age| time.before(age)) {
                 continue;
             }
-            if group.declaration.is_some() && !state.hosts(group) {
+            if group.settings().declaration.is_some() && !state.hosts(group) {
                 continue;
             }
             let return_time =
                 Duration::from_millis(group.expire_after_idle_ms).min(RETURN_TIME_MAX);
-            if group.declaration.is_some() && self.leading_since.elapsed() < return_time {
+            if group.settings().declaration.is_some() && self.leading_since.elapsed() < return_time
+            {
                 // DURABILITY: an outage can have kept the clients away, and the queue would take
                 // its records with it.
                 continue;
@@ -343,7 +344,7 @@ impl Coordinator {
                     continue;
                 }
             }
-            let with_topics = group.declaration.is_some();
+            let with_topics = group.settings().declaration.is_some();
             tracing::info!(group = %group.name, "deleting an idle group");
             // With the generation, the metadata rejects the command if the group has changed since.
             let generation = Some(group.generation);

@@ -17,7 +17,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Copies, State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
-use quipu_engine::group::{Group, Mode, link_group_name};
+use quipu_engine::group::{Group, GroupKind, Mode, StoredGroup, link_group_name};
 use quipu_protocol::proto::{replicated, v1 as api};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -387,10 +387,11 @@ pub(super) async fn keep_records(
         .groups
         .iter()
         .find(|group| group.name == link_group_name(cluster, renamed))
-        .and_then(|group| Group::decode(&group.definition[..]).ok());
+        .and_then(|group| StoredGroup::decode(&group.definition[..]).ok())
+        .map(|stored| stored.to_group());
     if let Some(known) = known
         && known.topics == link.topics
-        && known.excluded_topics == excluded_topics
+        && known.kind == (GroupKind::Link { excluded_topics: excluded_topics.clone() })
     {
         // The origin's group for this cluster has these topics already.
         return Ok(());
@@ -431,6 +432,7 @@ pub(super) async fn follow_groups(
     };
     let queues = groups.iter().map(|group| &*group.name).collect();
     let topology = topology.leading_to(&queues).unless_empty();
+    let groups: Vec<_> = groups.into_iter().map(StoredGroup::from).collect();
     let is_known = groups == link.groups && topology == link.topology;
     if is_known && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());
@@ -468,10 +470,12 @@ fn moving_group(
     group: &api::GroupName,
     is_moving: impl Fn(&Group) -> bool,
 ) -> Result<Option<Group>, Error> {
-    if Group::decode(&group.definition[..]).is_ok_and(|known_part| !is_moving(&known_part)) {
+    if StoredGroup::decode(&group.definition[..])
+        .is_ok_and(|known_part| !is_moving(&known_part.to_group()))
+    {
         return Ok(None);
     }
-    replicated::decode(&group.definition).map(Some).map_err(|_| {
+    replicated::decode(&group.definition).map(|it: StoredGroup| Some(it.to_group())).map_err(|_| {
         Error::Precondition(format!(
             "group {:?} of the origin has settings that this version does not know; upgrade this \
              cluster",
@@ -591,10 +595,10 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            moving_group(&of(known.encode_to_vec()), |_| true).unwrap(),
+            moving_group(&of(StoredGroup::from(known.clone()).encode_to_vec()), |_| true).unwrap(),
             Some(known.clone())
         );
-        let mut newer = known.encode_to_vec();
+        let mut newer = StoredGroup::from(known.clone()).encode_to_vec();
         prost::encoding::uint32::encode(1_000, &1, &mut newer);
         moving_group(&of(newer.clone()), |_| true).unwrap_err();
         assert_eq!(moving_group(&of(newer), |_| false).unwrap(), None);

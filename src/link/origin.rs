@@ -10,7 +10,7 @@ use quipu_api::page::Page;
 use quipu_api::{Context, Error, Freshness, Route, peer};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, RemoteCluster, topic_of};
-use quipu_engine::group::Group;
+use quipu_engine::group::{Group, StoredGroup};
 use quipu_engine::partition::{
     CompactError, CopyStart, Handle, LogEnd, NextPart, OriginPosition, copy_start_at,
     encode_header, has_position, next_part, select_records,
@@ -118,7 +118,7 @@ fn describe_group(group: &Group, with_webhooks: bool) -> api::GroupName {
     api::GroupName {
         id: group.id.uuid().to_string(),
         name: group.name.clone(),
-        definition: group.definition(with_webhooks).encode_to_vec().into(),
+        definition: StoredGroup::from(group.definition(with_webhooks)).encode_to_vec().into(),
     }
 }
 

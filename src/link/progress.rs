@@ -13,7 +13,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::group::subscription::may_need;
 use quipu_engine::group::{
-    DeleteGroup, Group, Mode, SetLinkGroup, Start, StartOffset, link_group_name,
+    DeleteGroup, Group, GroupKind, SetLinkGroup, Start, StartOffset, link_group_name,
 };
 use quipu_engine::partition::{Command, GroupId, ResetOffsets};
 use quipu_protocol::proto::internal::GroupOffset;
@@ -60,15 +60,14 @@ pub async fn keep_records(
     let group = Group {
         id: Uuid::new_v4().into(),
         name,
-        mode: Mode::Link.into(),
+        kind: GroupKind::Link { excluded_topics },
         topics,
-        excluded_topics,
         // Until the cluster has reported its progress, it needs all records.
         start: Start { offset: Some(StartOffset::Earliest(true)) },
         ..Group::default()
     };
     let name = group.name.clone();
-    context.propose(CommandKind::SetLinkGroup(SetLinkGroup { group })).await?;
+    context.propose(CommandKind::SetLinkGroup(SetLinkGroup { group: group.into() })).await?;
     let state = context.local_state()?;
     if let Some(group) = state.groups().named(&name) {
         hold_records(context, group, |_| true, call).await?;

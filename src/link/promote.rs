@@ -17,7 +17,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, StoredGroup, to_groups};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::skips;
@@ -259,7 +259,7 @@ fn split_groups(
 ) -> Result<Vec<String>, Error> {
     let groups = match origin {
         Some(origin) => groups_of(origin)?,
-        None => link.groups.clone(),
+        None => to_groups(&link.groups),
     };
     let moving = names_of(state, topics);
     let mut split = Vec::new();
@@ -288,9 +288,9 @@ async fn retain_staying(groups: &mut Vec<String>, link: &Link, call: RequestCont
 
 /// Returns the groups of the origin. Those in the link can be seconds older.
 fn groups_of(origin: &Origin) -> Result<Vec<Group>, Error> {
-    let groups: Result<Vec<Group>, _> =
-        origin.groups.iter().map(|group| Group::decode(&group.definition[..])).collect();
-    groups.map_err(|_| Error::Unexpected("the origin sent an invalid group"))
+    let groups: Result<Vec<_>, _> =
+        origin.groups.iter().map(|group| StoredGroup::decode(&group.definition[..])).collect();
+    Ok(to_groups(&groups.map_err(|_| Error::Unexpected("the origin sent an invalid group"))?))
 }
 
 fn names_of<'a>(state: &'a State, topics: &[MovingTopic]) -> BTreeSet<&'a str> {
@@ -562,8 +562,8 @@ fn lag_records(copy: &MirroredPartition) -> u64 {
 
 /// Returns the groups of the origin that cannot continue here, because a local group has their
 /// name.
-fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item = &'a Group> {
-    link.groups.iter().filter(move |group| is_name_taken(state, group))
+fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item = Group> + 'a {
+    link.groups.iter().map(StoredGroup::to_group).filter(move |group| is_name_taken(state, group))
 }
 
 /// Returns true if another group of this cluster has the name of a group of the origin.
@@ -575,7 +575,7 @@ fn is_name_taken(state: &State, group: &Group) -> bool {
 /// Returns the queues of these topics whose webhooks this cluster does not know.
 fn queues_without_webhook(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
     let mut names = Vec::new();
-    for group in &link.groups {
+    for group in &to_groups(&link.groups) {
         let lacks_url = match state.groups().get(group.id) {
             // A queue that is in use here keeps its own webhook.
             Some(local) if is_in_use(state, group.id, &[]) => local.lacks_webhook_url(),

@@ -12,7 +12,7 @@ use quipu_engine::cluster::command::{
     RoleEvent, RoleState, Seal, SealAt, SetHandOver, Topic, TopicConfig, YieldTo,
 };
 use quipu_engine::group::Group;
-use quipu_engine::group::subscription::{is_linked, moved_topic, reads_name};
+use quipu_engine::group::subscription::{is_linked, matches, moved_topic};
 use quipu_engine::partition::{Position, SetRole};
 use quipu_protocol::proto::v1::{self as api, HandOverRequest, HandOverStep, TopicRole};
 use quipu_protocol::types::LogId;
@@ -377,13 +377,11 @@ pub(crate) fn skipped_records(
     let id = topic.origin()?.remote.topic;
     // The first offset that each group needs, with the name of the group.
     let mut needed = Vec::new();
-    for group in &link.groups {
-        if !reads_name(group, name) {
-            continue;
-        }
+    for group in link.groups.iter().filter(|group| group.topics.iter().any(|it| matches(it, name)))
+    {
         let found = positions.binary_search_by_key(&group.id, |position| position.group);
         let committed = found.ok().and_then(|n| positions[n].offset);
-        if let Some(offset) = group.first_needed((id, name), partition, committed) {
+        if let Some(offset) = group.to_group().first_needed((id, name), partition, committed) {
             needed.push((offset, &group.name));
         }
     }
@@ -603,7 +601,7 @@ mod tests {
         };
         let other = Group { topics: vec!["returns".to_owned()], ..group("other", 7) };
         let groups = vec![group("billing", 5), group("audit", 6), other];
-        let link = Link { groups, ..Link::default() };
+        let link = Link { groups: groups.into_iter().map(Into::into).collect(), ..Link::default() };
         let positions = [at(5, 40), at(6, 60)];
         let skipped = |start| skipped_records(&link, &topic, 0, &positions, start);
         assert_eq!(skipped(40), None);

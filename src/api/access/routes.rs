@@ -48,7 +48,7 @@ pub(super) fn outliving(
         }
     }
     for queue in state.groups().iter() {
-        let Some(route) = &queue.dead_letter_route else { continue };
+        let Some(route) = &queue.settings().dead_letter_route else { continue };
         let destination = destination_of(route);
         if queue.topics.iter().any(|topic| outlives(topic, &destination)) {
             described.push(format!("dead letters of {} to {destination}", queue.name));

@@ -45,7 +45,7 @@ pub fn stored_name<'a>(virtual_host: &str, name: &'a str) -> Cow<'a, str> {
 
 /// Returns the name that AMQP clients know a queue by.
 pub fn name_of(queue: &Group) -> &str {
-    queue.declaration.as_ref().map_or(&queue.name, |declaration| &declaration.name)
+    queue.settings().declaration.as_ref().map_or(&queue.name, |declaration| &declaration.name)
 }
 
 #[cfg(test)]

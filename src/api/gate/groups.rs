@@ -7,8 +7,8 @@ use std::time::Duration;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, topic_of};
 use quipu_engine::group::{
-    self, AlterGroup, CreateGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Mode,
-    ReleaseAssignments, Sessions, SetClassicMembers, Start, StartOffset,
+    self, AlterGroup, CreateGroup, Group, GroupKind, JoinGroup, LeaveGroups, LeavingMember,
+    QueueSettings, ReleaseAssignments, Sessions, SetClassicMembers, Start, StartOffset,
 };
 use quipu_engine::partition::{Command, HoldOffset, OffsetCommit};
 use quipu_protocol::proto::error::Effect;
@@ -108,7 +108,11 @@ impl Authorized<to::Consume> {
     pub async fn create(&self, group: Group) -> Result<(), Error> {
         assert_eq!(group.name, self.name(), "another group was authorized");
         let logged = api::CreateGroupRequest { name: group.name.clone(), ..Default::default() };
-        match self.context().propose(CommandKind::CreateGroup(CreateGroup { group })).await {
+        match self
+            .context()
+            .propose(CommandKind::CreateGroup(CreateGroup { group: group.into() }))
+            .await
+        {
             Err(error) if error.effect() != Effect::Unknown => Err(error),
             created => Change::end(self.caller.begin_change(&logged), created).map(drop),
         }
@@ -177,17 +181,20 @@ impl Authorized<to::UseGroup> {
         let group = Group {
             id: Uuid::new_v4().into(),
             name: name.clone(),
-            mode: Mode::Queue.into(),
+
             start: Start { offset: Some(StartOffset::Latest(true)) },
-            failures_max: max_attempts,
-            is_share_group: true,
+            kind: GroupKind::from(QueueSettings {
+                failures_max: max_attempts,
+                is_share_group: true,
+                ..QueueSettings::default()
+            }),
             ..Group::default()
         };
         let mode = api::GroupMode::Queue.into();
         let logged = api::CreateGroupRequest { name, mode, max_attempts, ..Default::default() };
         self.caller.check(&logged).await?;
         let change = self.caller.begin_change(&logged);
-        let create = CommandKind::CreateGroup(CreateGroup { group });
+        let create = CommandKind::CreateGroup(CreateGroup { group: group.into() });
         Change::end(change, self.context().propose(create).await).map(drop)
     }
 

@@ -59,7 +59,7 @@ impl Caller {
             // Another cluster can need this name for its group, and could then copy no topic.
             self.check(&need::<to::UseGroup>(&queue.name)).await?;
         }
-        if let Some(route) = &queue.dead_letter_route {
+        if let Some(route) = &queue.settings().dead_letter_route {
             // The cluster reads and publishes the dead letters on behalf of this client.
 
             self.check(&need::<to::Read>(&queue.name)).await?;
@@ -69,12 +69,13 @@ impl Caller {
             name: queue.name.clone(),
             mode: api::GroupMode::Queue.into(),
             topics: queue.topics.clone(),
-            ttl_ms: queue.ttl_ms,
+            ttl_ms: queue.settings().ttl_ms,
             idle_expiry_ms: queue.expire_after_idle_ms,
             max_length: queue
+                .settings()
                 .max_length
                 .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
-            dead_letter_route: queue.dead_letter_route.as_ref().map(shown_route),
+            dead_letter_route: queue.settings().dead_letter_route.as_ref().map(shown_route),
             ..api::CreateGroupRequest::default()
         };
         let change = self.begin_queue_change(queue, &logged);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
-    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, Group, MaxLength, Mode,
-    Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets, UNLIMITED_FAILURES,
-    subscription,
+    AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, Group, GroupKind, MaxLength,
+    Mode, QueueSettings, Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets,
+    UNLIMITED_FAILURES, Webhook, subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
@@ -55,12 +55,12 @@ pub async fn create(
     } else {
         partitions::parse_start_offset(request.start.clone(), "start")?
     };
-    let mut group = group_of(&request, start.clone())?;
-
-    if let Some(webhook) = request.webhook {
+    let webhook = match request.webhook.take() {
         // A new group has no earlier webhook, hence `None`.
-        group.webhook = Some(webhook::checked(context, webhook, None).await?);
-    }
+        Some(given) => Some(webhook::checked(context, given, None).await?),
+        None => None,
+    };
+    let mut group = group_of(&request, start.clone(), webhook)?;
     group.check_subscriptions()?;
 
     let find = || {
@@ -71,7 +71,7 @@ pub async fn create(
         if request.own_topic.is_none() {
             check_topics(&state, &group)?;
         }
-        check_route(&state, group.dead_letter_route.as_ref())?;
+        check_route(&state, group.settings().dead_letter_route.as_ref())?;
         state.check_group_quotas(&group.name)?;
         Ok(state)
     };
@@ -82,7 +82,7 @@ pub async fn create(
         group.starts = starts(context, &state, &group, &start, call).await?;
     }
     if request.own_topic.is_none() && !request.validate_only {
-        let create = CommandKind::CreateGroup(CreateGroup { group: group.clone() });
+        let create = CommandKind::CreateGroup(CreateGroup { group: group.clone().into() });
         let exists = |state: &State| state.groups().get(group.id).is_some();
         context.propose_until(call.deadline, create, exists).await?;
         // The closure selects all topics of the group.
@@ -137,7 +137,11 @@ pub async fn hold_records(
 }
 
 /// Creates the group of a request, without its start offsets.
-fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Group, Error> {
+fn group_of(
+    request: &api::CreateGroupRequest,
+    start: StartOffset,
+    webhook: Option<Webhook>,
+) -> Result<Group, Error> {
     convert::check_name(&request.name)?;
     let mode = match api::GroupMode::try_from(request.mode) {
         Ok(api::GroupMode::Unspecified | api::GroupMode::Ordered) => Mode::Ordered,
@@ -153,31 +157,31 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     }
     let breaker_failures = match request.breaker_failures {
         Some(given) => given,
-        None if request.webhook.is_some() => webhook::BREAKER_FAILURES,
+        None if webhook.is_some() => webhook::BREAKER_FAILURES,
         None => 0,
     };
-    if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.webhook.is_some())
-    {
-        return Err(Error::field(
-            "mode",
-            "a queue, because a consumer group has no time to live, breaker or webhook",
-        ));
-    }
+
     let max_length = max_length_of(request.max_length)?.filter(|max| max.records > 0);
     let dead_letter_route = route_of(request.dead_letter_route.clone())?;
     let dead_letter_route = dead_letter_route.filter(|route| *route != DeadLetterRoute::default());
-    if !mode.is_queue()
-        && (request.returned_first || max_length.is_some() || dead_letter_route.is_some())
-    {
-        let expected = "a queue, because a consumer group has no returned records, maximum length \
-                        or dead letters";
+    check_attempts(mode, request.max_attempts)?;
+    let settings = QueueSettings {
+        is_keyed: mode == Mode::KeyedQueue,
+        ttl_ms: request.ttl_ms,
+        breaker_failures,
+        webhook,
+        failures_max: request.max_attempts,
+        returns_first: request.returned_first,
+        max_length,
+        dead_letter_route,
+        ..QueueSettings::default()
+    };
+    if !mode.is_queue() && (settings != QueueSettings::default() || request.own_topic.is_some()) {
+        let expected = "a queue, because a consumer group has no time to live, breaker, webhook, \
+                        returned records, maximum length, dead letters or topic of its own";
         return Err(Error::field("mode", expected));
     }
-    if !mode.is_queue() && request.own_topic.is_some() {
-        return Err(Error::field("mode", "a queue, because a consumer group owns no topic"));
-    }
-    let failures_max = request.max_attempts;
-    check_attempts(mode, failures_max)?;
+    let kind = if mode.is_queue() { settings.into() } else { GroupKind::Ordered };
     if !(1..=TOPICS_MAX).contains(&request.topics.len()) {
         return Err(Error::field("topics", format!("1 to {TOPICS_MAX} topics or patterns")));
     }
@@ -206,18 +210,12 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     Ok(Group {
         id: Uuid::new_v4().into(),
         name: request.name.clone(),
-        mode: mode.into(),
+        kind,
         topics,
         start: Start { offset: Some(start) },
         session_timeout_ms,
         expire_after_idle_ms: request.idle_expiry_ms,
         subscriptions,
-        ttl_ms: request.ttl_ms,
-        breaker_failures,
-        failures_max,
-        returns_first: request.returned_first,
-        max_length,
-        dead_letter_route,
         ..Group::default()
     })
 }
@@ -463,13 +461,15 @@ pub async fn alter(
     let webhook = match request.webhook {
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
-        Some(webhook) => Some(webhook::checked(context, webhook, group.webhook.as_ref()).await?),
+        Some(webhook) => {
+            Some(webhook::checked(context, webhook, group.settings().webhook.as_ref()).await?)
+        }
         None => None,
     };
-    let begins_to_push =
-        group.webhook.is_none() && webhook.as_ref().is_some_and(|webhook| !webhook.url.is_empty());
+    let begins_to_push = group.settings().webhook.is_none()
+        && webhook.as_ref().is_some_and(|webhook| !webhook.url.is_empty());
     let mut breaker_failures = request.breaker_failures;
-    if begins_to_push && group.breaker_failures == 0 {
+    if begins_to_push && group.settings().breaker_failures == 0 {
         // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
         breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
     }
@@ -510,7 +510,7 @@ pub async fn delete(
     call: RequestContext,
 ) -> Result<api::DeleteGroupResponse, Error> {
     let (state, group) = find(context, &request.group).await?;
-    if group.dead_letter_route.is_some() {
+    if group.settings().dead_letter_route.is_some() {
         declared::wait_for_dead_letters(context, vec![group.id], call).await;
     }
     let mut deadline = call.deadline;
@@ -573,22 +573,23 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         generation: group.generation,
         members: members.collect(),
         partitions: Vec::new(),
-        max_attempts: group.mode().is_queue().then_some(match group.failures_max {
+        max_attempts: group.mode().is_queue().then_some(match group.settings().failures_max {
             0 => FAILURES_MAX,
             UNLIMITED_FAILURES => 0,
             max => max,
         }),
-        paused: group.mode().is_queue().then_some(group.is_paused),
+        paused: group.mode().is_queue().then_some(group.settings().is_paused),
         subscriptions: group.subscriptions.iter().map(shown_subscription).collect(),
-        ttl_ms: group.mode().is_queue().then_some(group.ttl_ms),
-        breaker_failures: group.mode().is_queue().then_some(group.breaker_failures),
-        webhook: group.webhook.as_ref().map(webhook::summary),
-        returned_first: group.mode().is_queue().then_some(group.returns_first),
+        ttl_ms: group.mode().is_queue().then_some(group.settings().ttl_ms),
+        breaker_failures: group.mode().is_queue().then_some(group.settings().breaker_failures),
+        webhook: group.settings().webhook.as_ref().map(webhook::summary),
+        returned_first: group.mode().is_queue().then_some(group.settings().returns_first),
         max_length: group
+            .settings()
             .max_length
             .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
-        dead_letter_route: group.dead_letter_route.as_ref().map(shown_route),
-        declaration: group.declaration.clone().map(shown_declaration),
+        dead_letter_route: group.settings().dead_letter_route.as_ref().map(shown_route),
+        declaration: group.settings().declaration.clone().map(shown_declaration),
     };
     let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
     described.partitions = partitions;

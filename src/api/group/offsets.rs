@@ -393,7 +393,8 @@ fn shown(
         full: is_queue.then_some(progress.is_full),
         // With `breaker_failures` 0, the queue has no circuit breaker. The partition learns that
         // only with the next lease, and can report an open breaker until then.
-        breaker_open: is_queue.then_some(progress.is_breaker_open && group.breaker_failures > 0),
+        breaker_open: is_queue
+            .then_some(progress.is_breaker_open && group.settings().breaker_failures > 0),
         ..shown
     }
 }

@@ -110,7 +110,7 @@ fn totals(queue: &Group, counts: &QueueCounts) -> QueueTotals {
         delayed: counts.delayed,
         dead_letters: counts.dead,
         full_partitions: counts.full_partitions,
-        open_breakers: (counts.is_breaker_open && queue.breaker_failures > 0).into(),
+        open_breakers: (counts.is_breaker_open && queue.settings().breaker_failures > 0).into(),
     }
 }
 

@@ -80,7 +80,7 @@ async fn try_subscribe(
     let is_ending = subscription.ends.is_some();
     // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
     // the cluster sign any body for the webhook, or send records that the filter holds back.
-    if group.webhook.is_some() {
+    if group.settings().webhook.is_some() {
         // The permission `Admin` is not for a particular object, so the name is empty.
         caller.check(&Need::new(Permission::Admin, Object::Name, "")).await?;
     }

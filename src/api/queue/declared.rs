@@ -65,7 +65,7 @@ pub async fn create(
     let topics = loop {
         let topics = place_topics(context, queue, own)?;
         let create = CreateQueue {
-            queue: CreateGroup { group: queue.clone() },
+            queue: CreateGroup { group: queue.clone().into() },
             topics: topics.clone(),
             owner: owner.clone(),
         };
@@ -269,7 +269,8 @@ pub async fn leave(
     let mut may_end: Vec<Id> = members.iter().map(|membership| membership.member.group).collect();
     may_end.retain(|id| {
         let state = context.node().state();
-        let declaration = state.groups().get(*id).and_then(|queue| queue.declaration.as_ref());
+        let declaration =
+            state.groups().get(*id).and_then(|queue| queue.settings().declaration.as_ref());
         declaration.is_some_and(|it| it.is_auto_deleted || it.is_exclusive)
     });
     wait_for_dead_letters(context, may_end, call).await;

@@ -64,10 +64,10 @@ impl Expiry {
     pub(super) fn of(context: &Context, queue: &Group) -> Self {
         Self {
             node: context.node().clone(),
-            ttl_ms: queue.ttl_ms,
+            ttl_ms: queue.settings().ttl_ms,
             consumed_since_ms: queue.consumers().map(|consumer| consumer.joined_ms).min(),
             ready_since_ms: None,
-            begins_after_delay: queue.declaration.is_some(),
+            begins_after_delay: queue.settings().declaration.is_some(),
             time: OnceLock::new(),
         }
     }
@@ -179,7 +179,7 @@ pub(crate) async fn drop_oldest(
     // The listed records are delayed. A declared queue takes them, so that they neither count for
     // its length nor hide expired records. In a keyed queue, only a lease can decide whether the
     // queue may take such a record yet.
-    if queue.declaration.is_none() || queue.mode() == Mode::KeyedQueue {
+    if queue.settings().declaration.is_none() || queue.mode() == Mode::KeyedQueue {
         upcoming.end = upcoming.records.first().map_or(upcoming.end, |delayed| delayed.offset);
         upcoming.records.clear();
     }
@@ -207,7 +207,7 @@ pub async fn has_letters_to_publish(
     stored_by_ms: i64,
     call: RequestContext,
 ) -> Result<bool, Error> {
-    if queue.dead_letter_route.is_none() {
+    if queue.settings().dead_letter_route.is_none() {
         return Ok(false);
     }
     let partitions = partitions::all(&*context.local_state()?, queue);

@@ -398,7 +398,7 @@ pub async fn redrive(
 ) -> Result<api::RedriveRecordsResponse, Error> {
     let selection = Selection::new(context, request.filter).await?;
     let redrive = Settlement::REDRIVE;
-    if selection.queue.max_length.is_some() && !request.validate_only {
+    if selection.queue.settings().max_length.is_some() && !request.validate_only {
         // A refused request must change no partition, so all partitions are checked first.
         selection.settle(context, request.max_records, redrive, true, call).await?;
     }

@@ -182,10 +182,10 @@ impl Lease {
             lease_ms,
             upcoming,
             is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
-            breaker_failures: group.breaker_failures,
+            breaker_failures: group.settings().breaker_failures,
             has_current_breaker: true,
-            returns_first: group.returns_first,
-            failures_max: group.failures_max,
+            returns_first: group.settings().returns_first,
+            failures_max: group.settings().failures_max,
             call: call_id,
             repetition,
             generation: group.first_generation(),
@@ -400,7 +400,9 @@ impl Lease {
             Verdict::Deliver => return None,
             Verdict::Expire => Settlement::DISCARD_EXPIRED,
             // No worker has processed the record, so an open circuit breaker must stay open.
-            Verdict::Finish if self.group.breaker_failures > 0 => Settlement::DISCARD_MISSING,
+            Verdict::Finish if self.group.settings().breaker_failures > 0 => {
+                Settlement::DISCARD_MISSING
+            }
             Verdict::Finish => Settlement::FINISH,
             Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),
             Verdict::Return => Settlement::Return(at_once),

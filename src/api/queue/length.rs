@@ -49,7 +49,7 @@ pub async fn measure(
     for (partition, found) in partitions.iter().zip(found) {
         let found = found?;
         let mut waiting = waiting_in(&found);
-        if let Some(MaxLength { records, rejects_new: false }) = queue.max_length
+        if let Some(MaxLength { records, rejects_new: false }) = queue.settings().max_length
             && waiting > records
             && !queue.has_consumers()
         {
@@ -88,7 +88,9 @@ pub async fn trim(
     new: Range<u64>,
     call: RequestContext,
 ) -> Result<u64, Error> {
-    let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(0) };
+    let Some(MaxLength { records, rejects_new: false }) = queue.settings().max_length else {
+        return Ok(0);
+    };
     let trim = TrimQueue {
         group: queue.id,
         start: queue.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
@@ -96,7 +98,7 @@ pub async fn trim(
         length_max: records,
         cursor: new.start,
         end: new.end,
-        keeps_dropped: queue.dead_letter_route.is_some(),
+        keeps_dropped: queue.settings().dead_letter_route.is_some(),
     };
     let applied = execute_one(context, target.log, Command::TrimQueue(trim), call).await?;
     let trimmed = applied.leased.unwrap_or_default();
@@ -115,7 +117,9 @@ pub(super) async fn check_redrive(
     letters: u64,
     call: RequestContext,
 ) -> Result<(), Error> {
-    let Some(MaxLength { records, rejects_new: false }) = queue.max_length else { return Ok(()) };
+    let Some(MaxLength { records, rejects_new: false }) = queue.settings().max_length else {
+        return Ok(());
+    };
     let partition = target.partition;
     let start = queue.start_offset(target.topic_id.into(), partition).unwrap_or(0);
     let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
@@ -136,7 +140,7 @@ pub(super) async fn check_redrive(
 /// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
 fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
     let queue = state.owner_of(state.topic(topic)?)?;
-    let MaxLength { records, rejects_new } = queue.max_length?;
+    let MaxLength { records, rejects_new } = queue.settings().max_length?;
     rejects_new.then_some((queue, records))
 }
 

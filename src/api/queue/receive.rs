@@ -66,7 +66,7 @@ pub async fn receive(
         check_cluster(context, &group)?;
         let group = declared::renew_for_worker(context, group).await?;
         let mut response = api::ReceiveResponse { group_id, ..Default::default() };
-        if group.is_paused {
+        if group.settings().is_paused {
             let next = until.min(Instant::now() + PAUSED_POLL);
             wait::until(next, context.draining()).await;
         } else if request.dead_letters {
@@ -88,7 +88,7 @@ pub async fn receive(
             return Ok(response);
         }
         if Instant::now() >= until {
-            if !group.is_paused {
+            if !group.settings().is_paused {
                 response.queue_full = full::explain(context, &request.group, wait, call).await;
             }
             return Ok(response);
@@ -128,7 +128,7 @@ impl Found {
     ) -> Result<Option<Self>, Error> {
         check_cluster(context, queue)?;
         let until = Instant::now() + wait;
-        if queue.is_paused {
+        if queue.settings().is_paused {
             sleep(wait.min(PAUSED_POLL)).await;
             return Ok(None);
         }

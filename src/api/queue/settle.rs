@@ -274,7 +274,9 @@ fn settlement_of(
 ) -> SettleRecords {
     let error = match error {
         // These words alone would mean that the queue itself has dropped the record.
-        EXPIRED | TOO_LONG if queue.dead_letter_route.is_some() => format!("worker: {error}"),
+        EXPIRED | TOO_LONG if queue.settings().dead_letter_route.is_some() => {
+            format!("worker: {error}")
+        }
         _ => error.to_owned(),
     };
     SettleRecords {
@@ -284,9 +286,9 @@ fn settlement_of(
         error,
         // The partition does not read the metadata, so each command carries the number of failures
         // that make a record a dead letter.
-        failures_max: queue.failures_max,
-        returns_first: queue.returns_first,
-        keeps_expired: queue.dead_letter_route.is_some(),
+        failures_max: queue.settings().failures_max,
+        returns_first: queue.settings().returns_first,
+        keeps_expired: queue.settings().dead_letter_route.is_some(),
         ..SettleRecords::default()
     }
 }

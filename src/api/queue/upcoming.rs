@@ -106,7 +106,7 @@ pub(super) async fn read_timed(
     expiry: Expiry,
     call: RequestContext,
 ) -> Result<(Upcoming, Option<i64>), Error> {
-    let keeps_expired = queue.dead_letter_route.is_some();
+    let keeps_expired = queue.settings().dead_letter_route.is_some();
     let mut reader = Reader {
         upcoming: Upcoming { start, end: start, keeps_expired, ..Upcoming::default() },
         next_expiry_ms: None,

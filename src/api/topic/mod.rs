@@ -333,7 +333,11 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
         && previous_settings.get(REDRIVE_POLICY_KEY) != Some(policy)
     {
         let state = context.node().state();
-        if state.groups().named(&request.name).is_some_and(|it| it.dead_letter_route.is_some()) {
+        if state
+            .groups()
+            .named(&request.name)
+            .is_some_and(|it| it.settings().dead_letter_route.is_some())
+        {
             let expected =
                 "unset: the dead-letter exchange of the queue gets its dead letters".to_owned();
             return Err(Error::InvalidConfig { key: REDRIVE_POLICY_KEY.to_owned(), expected });

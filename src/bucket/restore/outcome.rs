@@ -14,7 +14,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{GroupPlace, Restore};
 use quipu_engine::cluster::command::{Binding, Topic, TopicConfig, Topology};
 use quipu_engine::group::subscription::{self, reads};
-use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, TopicStartOffsets};
+use quipu_engine::group::{Group, Mode, PRIORITY_INFIX, StoredGroup, TopicStartOffsets};
 use quipu_engine::partition::{DueSkips, TRANSACTIONS_TOPIC};
 use quipu_protocol::skips;
 use quipu_protocol::types::text::{duration, time};
@@ -113,7 +113,7 @@ impl Outcome<'_> {
 
     /// Returns the groups for the command that ends the restore. The hidden topics must be
     /// complete.
-    pub(super) fn final_groups(&self) -> Vec<Group> {
+    pub(super) fn final_groups(&self) -> Vec<StoredGroup> {
         let mut hidden = BTreeMap::new();
         for topic in self.state.topics() {
             if let Some(restore) = &topic.restore {
@@ -131,7 +131,7 @@ impl Outcome<'_> {
                 let Some(id) = hidden.get(&start.topic) else { continue };
                 group.starts.push(TopicStartOffsets { topic: *id, ..start.clone() });
             }
-            groups.push(group);
+            groups.push(group.into());
         }
         groups
     }
@@ -334,7 +334,7 @@ impl Outcome<'_> {
     /// does not call, and queues whose time to live can drop restored records.
     fn note_groups(&self, notes: &mut Notes) {
         for former in self.groups() {
-            let mut ttl_ms = former.ttl_ms;
+            let mut ttl_ms = former.settings().ttl_ms;
             match self.state.place_of(former) {
                 // A name that another group has taken is a loss, which `losses` reports.
                 GroupPlace::Free | GroupPlace::Taken => {}
@@ -343,7 +343,11 @@ impl Outcome<'_> {
                         "these groups still exist, so they keep their present settings",
                         &former.name,
                     );
-                    ttl_ms = self.state.groups().get(former.id).map_or(0, |group| group.ttl_ms);
+                    ttl_ms = self
+                        .state
+                        .groups()
+                        .get(former.id)
+                        .map_or(0, |group| group.settings().ttl_ms);
                 }
                 GroupPlace::Unused(_) => {
                     notes.add(
@@ -359,7 +363,7 @@ impl Outcome<'_> {
                     &former.name,
                 );
             }
-            if former.webhook.is_some() && self.is_drill() {
+            if former.settings().webhook.is_some() && self.is_drill() {
                 notes.add("a copy calls no webhook, so these queues wait", &former.name);
             }
             // After the restore of a whole cluster, the time in between does not count.

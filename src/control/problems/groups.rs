@@ -96,11 +96,7 @@ mod tests {
     fn limits_are_reported_before_groups_and_topics_are_missing() {
         assert_eq!(of_number(GROUPS_MAX / 2), None);
         assert!(of_number(GROUPS_MAX - 1).unwrap().what.starts_with("9999 consumer groups"));
-        let group = |topics| Group {
-            mode: Mode::Ordered.into(),
-            topics: vec![String::new(); topics],
-            ..Group::default()
-        };
+        let group = |topics| Group { topics: vec![String::new(); topics], ..Group::default() };
         assert_eq!(of_group(&group(KAFKA_TOPICS_MAX - 1)), None);
         assert!(of_group(&group(KAFKA_TOPICS_MAX)).is_some());
     }

@@ -61,7 +61,7 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
 /// Returns a note if the route for the dead letters of a queue leads nowhere. Like RabbitMQ, the
 /// cluster drops such letters.
 pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Finding> {
-    let route = queue.dead_letter_route.as_ref()?;
+    let route = queue.settings().dead_letter_route.as_ref()?;
     let reason = dead_end_of(state, route)?;
     if ends_in_origin(state, route) {
         let what = format!("keeps its dead letters, because {reason} in this cluster");

@@ -27,7 +27,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
             format!("queue {name} has come from another cluster without the URL of its webhook");
         let remedy = format!("run `quipu queue alter {name} --webhook URL --secret FILE`");
         findings.push(Finding::problem(&about, what, remedy));
-    } else if queue.webhook.is_some() && queue.is_paused {
+    } else if queue.settings().webhook.is_some() && queue.settings().is_paused {
         let what = format!(
             "the webhook of queue {name} is paused, by an operator or by the answer 410 Gone"
         );
@@ -37,7 +37,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
             format!("run `quipu queue alter {name} --resume`"),
         ));
     }
-    if queue.ttl_ms > 0 && lag.seconds * 1_000 > queue.ttl_ms {
+    if queue.settings().ttl_ms > 0 && lag.seconds * 1_000 > queue.settings().ttl_ms {
         let what =
             format!("queue {name} is further behind than its time to live, so records expire");
         let remedy = format!(

@@ -14,7 +14,7 @@ use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
 use crate::group::subscription::reads;
-use crate::group::{GROUPS_MAX, Group};
+use crate::group::{GROUPS_MAX, Group, StoredGroup, to_groups};
 use crate::partition::DueSkips;
 use crate::partition::archive::Cut;
 
@@ -220,7 +220,7 @@ pub struct FinishRestore {
     /// The groups in the first format of this command, which has no `outcome`. Old logs still have
     /// such commands.
     #[prost(message, repeated, tag = "2")]
-    pub unmapped_groups: Vec<Group>,
+    pub unmapped_groups: Vec<StoredGroup>,
     /// Users that the cluster has already stay as they are.
     #[prost(message, repeated, tag = "3")]
     pub users: Vec<User>,
@@ -236,7 +236,7 @@ pub struct FinishRestore {
 pub struct RestoreOutcome {
     /// The restored groups. Their start offsets name the hidden topics.
     #[prost(message, repeated, tag = "1")]
-    pub groups: Vec<Group>,
+    pub groups: Vec<StoredGroup>,
     /// The first generation of the lease, if the cluster takes the bucket over.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
@@ -375,7 +375,7 @@ impl State {
                 return Err(Rejection::TopicExists(topic.name.clone()));
             }
         }
-        let groups = finish.outcome.as_ref().map_or(&[][..], |outcome| &outcome.groups);
+        let groups = &to_groups(finish.outcome.as_ref().map_or(&[], |outcome| &outcome.groups));
         let places: Vec<_> = groups.iter().map(|group| self.place_of(group)).collect();
         self.check_places(groups, &places, restore.is_partial)?;
 
@@ -397,7 +397,7 @@ impl State {
         if let Some(topology) = finish.outcome.as_ref().and_then(|it| it.topology.as_ref()) {
             self.adopt_topology(topology, &queues);
         }
-        self.adopt_unmapped_groups(&finish.unmapped_groups, &local_ids, time_ms);
+        self.adopt_unmapped_groups(&to_groups(&finish.unmapped_groups), &local_ids, time_ms);
         for id in local_ids.values() {
             self.on_lost_records(*id);
         }

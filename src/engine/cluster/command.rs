@@ -30,9 +30,9 @@ pub use super::topic::{
 };
 pub use super::users::{Grant, KafkaAcl, Quota, SetUser, User, UserToken};
 use crate::group::{
-    AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
+    AlterGroup, CreateGroup, DeleteGroup, JoinGroup, LeaveGroups, LeavePartitions,
     RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,
-    SetTargetAssignment, TopicStartOffsets,
+    SetTargetAssignment, StoredGroup, TopicStartOffsets,
 };
 
 /// Administrative state of a node.
@@ -676,7 +676,7 @@ pub struct Checkpoint {
     pub gone: Vec<Id>,
     /// The consumer groups, by id.
     #[prost(message, repeated, tag = "8")]
-    pub groups: Vec<Group>,
+    pub groups: Vec<StoredGroup>,
     /// The level that the cluster uses.
     #[prost(uint32, tag = "9")]
     pub level: u32,

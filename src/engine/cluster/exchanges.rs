@@ -23,6 +23,7 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use super::error::Rejection;
 use super::state::{CommandResult, State};
 use crate::cluster::command::Id;
+use crate::group::{Group, GroupKind};
 
 /// Maximum size of all exchanges and bindings, in bytes. That is about 30,000 bindings. They must
 /// fit into one command, because a restore and a link bring them back together with their queues.
@@ -562,7 +563,7 @@ impl State {
             self.exchanges.bytes += size_of(exchange);
         }
         for id in &routes.dead_letters_of {
-            if let Ok(queue) = self.groups.group_mut(*id) {
+            if let Ok(Group { kind: GroupKind::Queue(queue), .. }) = self.groups.group_mut(*id) {
                 queue.dead_letter_route = None;
             }
         }

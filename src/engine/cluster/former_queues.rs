@@ -5,7 +5,7 @@
 
 use super::State;
 use super::command::{Id, Topic};
-use crate::group::{Group, PRIORITY_INFIX, priority_topic};
+use crate::group::{Group, PRIORITY_INFIX, StoredGroup, priority_topic};
 
 impl State {
     pub(super) fn assign_owners(&mut self) {
@@ -21,7 +21,8 @@ impl State {
         for name in [Some(&*topic.name), without_priority].into_iter().flatten() {
             let local = self.groups.named(name).map(|group| Group::clone(group));
             let mut in_origin = self.link_of(topic).into_iter().flat_map(|link| &link.groups);
-            let queue = local.or_else(|| in_origin.find(|group| group.name == name).cloned());
+            let queue = local
+                .or_else(|| in_origin.find(|group| group.name == name).map(StoredGroup::to_group));
             if let Some(queue) = queue
                 && was_created_with(&queue, topic)
             {
@@ -39,7 +40,7 @@ fn was_created_with(queue: &Group, topic: &Topic) -> bool {
     {
         return false;
     }
-    queue.declaration.is_some()
+    queue.settings().declaration.is_some()
         || topic.settings.contains_key("sqs.CreatedTimestamp")
         || (queue.topics.len() == 1 && topic.config.is_kept_until_consumed)
 }
@@ -50,7 +51,7 @@ fn is_named_after(queue: &Group, topic: &str) -> bool {
 
 /// Returns true if a command that results in this queue was rejected.
 pub(super) fn was_refused(queue: &Group) -> bool {
-    let Some(max_length) = queue.max_length else { return false };
+    let Some(max_length) = queue.settings().max_length else { return false };
     let has_only_own_topics =
         queue.has_inbox() && queue.topics.iter().all(|topic| is_named_after(queue, topic));
     queue.has_filter() || (max_length.rejects_new && !has_only_own_topics)

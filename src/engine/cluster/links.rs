@@ -13,7 +13,9 @@ use super::command::{
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use crate::group::subscription::{is_in_use, moved_topic, reads};
-use crate::group::{DeleteGroup, Group, Member, Mode, TopicStartOffsets, link_group_name};
+use crate::group::{
+    DeleteGroup, Group, Member, Mode, StoredGroup, TopicStartOffsets, link_group_name, to_groups,
+};
 
 /// Maximum number of links to other clusters, and of known clusters.
 const LINKS_MAX: usize = 64;
@@ -44,7 +46,7 @@ pub struct Link {
     pub hand_overs: Vec<HandOver>,
     /// The consumer groups of the origin. They continue here when topics are handed over.
     #[prost(message, repeated, tag = "8")]
-    pub groups: Vec<Group>,
+    pub groups: Vec<StoredGroup>,
     /// Name of the copies, with `*` for the name of the copied topic. Empty for the same name.
     #[prost(string, tag = "9")]
     pub rename: String,
@@ -93,7 +95,7 @@ pub struct SetOriginGroups {
     #[prost(string, tag = "1")]
     pub link: String,
     #[prost(message, repeated, tag = "2")]
-    pub groups: Vec<Group>,
+    pub groups: Vec<StoredGroup>,
     /// See [`Link::topology`].
     #[prost(message, optional, tag = "3")]
     pub topology: Option<Topology>,
@@ -391,7 +393,7 @@ impl State {
         }
         // DURABILITY: the copies can accept records later. Without their groups, the copied offsets
         // would be deleted.
-        let groups = link.groups.clone();
+        let groups = to_groups(&link.groups);
         let topology = link.topology.clone().unwrap_or_default();
         let copies: BTreeMap<_, _> = self
             .topics
@@ -546,6 +548,7 @@ impl State {
         if opened.is_empty() && *is_forced {
             return Err(Rejection::Stale);
         }
+        let groups = to_groups(&groups);
         self.delete_moved_groups(&groups, &opened);
         let ids: Vec<_> = opened.iter().map(|(id, _)| *id).collect();
         if *removes_members {

@@ -70,7 +70,7 @@ impl State {
         for (is_set, setting) in [
             (queue.mode() == Mode::KeyedQueue, "--keyed"),
             (queue.has_filter(), "--filter or an ending subscription"),
-            (queue.breaker_failures > 0, "--breaker above 0"),
+            (queue.settings().breaker_failures > 0, "--breaker above 0"),
             (any_topic(|topic| topic.partitions.len() > 1), "--partitions above 1"),
             (any_topic(Topic::is_compacted), "cleanup.policy=compact"),
             (any_topic(|topic| topic.settings.contains_key(REDRIVE_POLICY_KEY)), "a RedrivePolicy"),
@@ -212,7 +212,7 @@ impl State {
     /// Returns the owner of a topic, if it has no other topic and so cannot work without this one.
     pub(super) fn queue_ending_with(&self, topic: Id) -> Option<Id> {
         let queue = self.owner_of(self.topic(topic)?)?;
-        if !self.has_owners && queue.declaration.is_none() {
+        if !self.has_owners && queue.settings().declaration.is_none() {
             return None;
         }
         (queue.topics == [&*queue.name]).then_some(queue.id)

@@ -24,7 +24,7 @@ use super::topics::Topics;
 use super::users::Users;
 use crate::cluster::command::topic_of;
 use crate::group::subscription::is_abandoned;
-use crate::group::{DeleteGroup, Group, Groups, TopicStartOffsets};
+use crate::group::{DeleteGroup, Group, Groups, TopicStartOffsets, to_groups};
 use crate::partition::DueSkips;
 
 /// Incarnation of the first nodes of a cluster.
@@ -814,7 +814,7 @@ impl State {
             next_incarnation: self.next_incarnation,
             next_producer_id: self.next_producer_id,
             gone: self.gone.iter().copied().collect(),
-            groups: self.groups.iter().map(|group| Group::clone(group)).collect(),
+            groups: self.groups.iter().map(|group| Group::clone(group).into()).collect(),
             level: self.level.0,
             upgrade: self.upgrade,
             links: self.links.values().cloned().collect(),
@@ -851,7 +851,7 @@ impl State {
             nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect(),
             topics: Topics::of(checkpoint.topics, checkpoint.deleted_below),
             gone: checkpoint.gone.into_iter().collect(),
-            groups: Groups::of(checkpoint.groups),
+            groups: Groups::of(to_groups(&checkpoint.groups)),
             exchanges: Exchanges::of(checkpoint.topology.unwrap_or_default()),
             links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect(),
             gaps: checkpoint

@@ -22,7 +22,7 @@ use super::command::{
 use super::error::Rejection;
 use super::placement::{self, Counts, Departure, PlacementError, ReplicaSlots, Slots};
 use super::state::{CommandResult, INITIAL_INCARNATION, State};
-use crate::group::{Group, Mode, SetLinkGroup};
+use crate::group::{Group, SetLinkGroup};
 
 /// A state to which commands are applied in order.
 struct Log(State);

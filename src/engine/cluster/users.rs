@@ -345,7 +345,7 @@ impl State {
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
         self.check_group_quotas(&create.group.name)?;
-        self.groups.create(create, time_ms)
+        self.groups.create(create.group.to_group(), time_ms)
     }
 
     /// Creates the users whose names are free.

@@ -5,10 +5,12 @@
 
 use prost::Message;
 
-use super::command::{Assignment, Group, Member, Mode};
+use super::Group;
+use super::command::{Assignment, Member, Mode};
 use super::state::{Groups, add_topics};
 use crate::cluster::Rejection;
 use crate::cluster::command::Id;
+use crate::group::GroupKind;
 
 /// Maximum number of topics that a Kafka client reads.
 pub const KAFKA_TOPICS_MAX: usize = 1_000;
@@ -113,13 +115,13 @@ impl Groups {
         if members.is_empty() {
             group.idle_since_ms = time_ms;
         }
-        group.mode = Mode::Classic.into();
+
         group.generation = set.generation;
         add_topics(group, &set.topics);
         group.left.retain(|left| !set.topics.contains(&left.topic));
         group.members = members;
         group.assignments = assignments;
-        group.classic = Some(set.classic.clone());
+        group.kind = GroupKind::Classic(Some(set.classic.clone()));
         Ok(group.generation)
     }
 }

@@ -5,9 +5,9 @@ use std::fmt;
 
 use prost::Message;
 
-use super::classic::{ClassicMember, ClassicProtocol};
-use super::declaration::{DeadLetterRoute, Declaration, MaxLength, QueueRole};
-use super::subscription::Subscription;
+use super::StoredGroup;
+use super::classic::ClassicMember;
+use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
 use crate::cluster::command::Id;
 
 /// Way in which a group distributes records.
@@ -36,7 +36,7 @@ impl Mode {
     }
 }
 
-/// The configured start of a group, for display. [`Group::starts`] has the resulting offsets.
+/// The configured start of a group, for display. [`super::Group::starts`] has the resulting offsets.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Start {
     #[prost(oneof = "StartOffset", tags = "1, 2, 3, 4, 5")]
@@ -184,101 +184,6 @@ impl Assignment {
     }
 }
 
-/// A consumer group.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Group {
-    /// Random id. Identifies the group in the logs of partitions.
-    #[prost(message, required, tag = "1")]
-    pub id: Id,
-    #[prost(string, tag = "2")]
-    pub name: String,
-    /// Way in which the group distributes records.
-    #[prost(enumeration = "Mode", tag = "3")]
-    pub mode: i32,
-    /// Names of its topics, and patterns.
-    #[prost(string, repeated, tag = "4")]
-    pub topics: Vec<String>,
-    #[prost(message, required, tag = "5")]
-    pub start: Start,
-    #[prost(message, repeated, tag = "6")]
-    pub starts: Vec<TopicStartOffsets>,
-    /// Session timeout in milliseconds.
-    #[prost(uint32, tag = "7")]
-    pub session_timeout_ms: u32,
-    /// Time without members after which the group is deleted, in milliseconds. 0 disables it.
-    #[prost(uint64, tag = "8")]
-    pub expire_after_idle_ms: u64,
-    /// Incremented with each change of members or assignments.
-    #[prost(uint64, tag = "9")]
-    pub generation: u64,
-    /// The members, by id.
-    #[prost(message, repeated, tag = "10")]
-    pub members: Vec<Member>,
-    /// The assignments, by topic and partition.
-    #[prost(message, repeated, tag = "11")]
-    pub assignments: Vec<Assignment>,
-    /// Time since which the group has no members, in milliseconds since 1970.
-    #[prost(int64, tag = "12")]
-    pub idle_since_ms: i64,
-    /// True if another cluster has taken over one of its topics since it was created. When it has
-    /// taken over all of them, the members continue there.
-    #[prost(bool, tag = "13")]
-    pub has_moved_topics: bool,
-    /// The protocol of the members. Only in [`Mode::Classic`].
-    #[prost(message, optional, tag = "14")]
-    pub classic: Option<ClassicProtocol>,
-    /// Names and patterns of topics that the group does not read. Only in [`Mode::Link`].
-    #[prost(string, repeated, tag = "16")]
-    pub excluded_topics: Vec<String>,
-    /// Number of failed deliveries that make a record of a queue a dead letter. 0 means the
-    /// default.
-    #[prost(uint32, tag = "17")]
-    pub failures_max: u32,
-    /// True if a queue delivers no records.
-    #[prost(bool, tag = "18")]
-    pub is_paused: bool,
-    /// True if the cluster that has taken over its topics has the group too. If it is missing there
-    /// later, it was deleted.
-    #[prost(bool, tag = "20")]
-    pub has_moved: bool,
-    /// Partitions whose offsets were deleted while no member read them. The group needs none of
-    /// their records until a member reads the topic again.
-    #[prost(message, repeated, tag = "23")]
-    pub left: Vec<TopicPartitions>,
-    /// The settings for some entries of `topics`, at most one for each entry.
-    #[prost(message, repeated, tag = "24")]
-    pub subscriptions: Vec<Subscription>,
-    /// Age at which a queue drops a record. 0 for no limit.
-    #[prost(uint64, tag = "25")]
-    pub ttl_ms: u64,
-    /// Number of failed records in a row that opens the circuit breaker of a queue. 0 for no
-    /// breaker.
-    #[prost(uint32, tag = "26")]
-    pub breaker_failures: u32,
-    #[prost(message, optional, tag = "27")]
-    pub webhook: Option<Webhook>,
-    /// The time before which the webhook wants no request, in milliseconds since 1970.
-    #[prost(int64, tag = "28")]
-    pub webhook_resume_ms: i64,
-    /// The settings that only share consumers of Kafka need, under Kafka's names.
-    #[prost(btree_map = "string, string", tag = "29")]
-    pub kafka_settings: BTreeMap<String, String>,
-    /// True for a queue that a Kafka client has created. Its members add the topics, so it can have
-    /// no topic.
-    #[prost(bool, tag = "30")]
-    pub is_share_group: bool,
-    /// True if a queue delivers returned records before new records, in the order of their offsets.
-    #[prost(bool, tag = "31")]
-    pub returns_first: bool,
-    #[prost(message, optional, tag = "32")]
-    pub max_length: Option<MaxLength>,
-    #[prost(message, optional, tag = "33")]
-    pub dead_letter_route: Option<DeadLetterRoute>,
-    /// Present if an AMQP client has created the queue.
-    #[prost(message, optional, tag = "34")]
-    pub declaration: Option<Declaration>,
-}
-
 /// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the
 /// secrets.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
@@ -313,120 +218,18 @@ pub struct TopicPartitions {
     pub partitions: Vec<u32>,
 }
 
-/// Maximum number of generations of a group in one cluster.
-const GENERATIONS_MAX: u64 = 1 << 32;
-
-impl Group {
-    /// Returns the definition of the group, without its members, for other clusters. The URL and
-    /// the secrets of a webhook are only included `with_webhooks`.
-    pub fn definition(&self, with_webhooks: bool) -> Self {
-        let hide = |webhook| Webhook { url: String::new(), secrets: Vec::new(), ..webhook };
-        Self {
-            webhook: self
-                .webhook
-                .clone()
-                .map(|webhook| if with_webhooks { webhook } else { hide(webhook) }),
-            webhook_resume_ms: 0,
-            members: Vec::new(),
-            assignments: Vec::new(),
-            generation: self.first_generation(),
-            has_moved_topics: false,
-            has_moved: false,
-            classic: None,
-            ..self.clone()
-        }
-    }
-
-    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not
-    /// know.
-    pub fn lacks_webhook_url(&self) -> bool {
-        self.webhook.as_ref().is_some_and(|webhook| webhook.url.is_empty())
-    }
-
-    /// Returns the first generation of the group in this cluster.
-    pub fn first_generation(&self) -> u64 {
-        self.generation / GENERATIONS_MAX * GENERATIONS_MAX
-    }
-
-    /// Continues after another cluster had taken over the topics of the group, and was lost.
-    pub(super) fn return_home(&mut self) {
-        self.take_over(self.generation.saturating_add(GENERATIONS_MAX));
-    }
-
-    /// Moves the group to this cluster. Its generations continue after all those in `origin`.
-    ///
-    /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later
-    /// one.
-    pub(super) fn take_over(&mut self, origin_generation: u64) {
-        let last = self.generation.max(origin_generation);
-        self.generation = (last / GENERATIONS_MAX + 1).saturating_mul(GENERATIONS_MAX);
-    }
-
-    /// Returns true if the partitions with the same number go to the same member: see
-    /// [`KafkaMember::wants_range`].
-    ///
-    /// One such member is enough, because that assignment is correct for the other members, too.
-    pub fn assigns_ranges(&self) -> bool {
-        self.members
-            .iter()
-            .any(|member| member.kafka.as_ref().is_some_and(|kafka| kafka.wants_range))
-    }
-
-    pub fn member(&self, id: Id) -> Option<&Member> {
-        self.members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &self.members[at])
-    }
-
-    pub fn assignment(&self, topic: Id, partition: u32) -> Option<&Assignment> {
-        let found =
-            self.assignments.binary_search_by_key(&(topic, partition), Assignment::partition_id);
-        found.ok().map(|at| &self.assignments[at])
-    }
-
-    pub fn assignments_of(&self, member: Id) -> impl Iterator<Item = &Assignment> {
-        self.assignments.iter().filter(move |assignment| assignment.member == member)
-    }
-
-    /// Returns the offset of the first record that the group needs in a partition of the topic with
-    /// this id and name. `offset` is the one in the log of the partition.
-    ///
-    /// DURABILITY: a group without an offset can still read everything. It needs nothing only after
-    /// its offset was deleted.
-    pub fn first_needed(
-        &self,
-        (topic, name): (Id, &str),
-        partition: u32,
-        offset: Option<u64>,
-    ) -> Option<u64> {
-        let is_left =
-            |left: &TopicPartitions| left.topic == name && left.partitions.contains(&partition);
-        match offset {
-            None if self.left.iter().any(is_left) => None,
-            None => Some(self.start_offset(topic, partition).unwrap_or(0)),
-            known => known,
-        }
-    }
-
-    /// Returns the offset at which the group starts in a partition. `None` if the group has no
-    /// start for the topic: then clients of Kafka choose one, and all others start at 0.
-    pub fn start_offset(&self, topic: Id, partition: u32) -> Option<u64> {
-        let start = self.starts.iter().find(|start| start.topic == topic)?;
-        // The start is 0 in partitions that were added later.
-        Some(start.offsets.get(partition as usize).copied().unwrap_or(0))
-    }
-}
-
 /// Creates a group, without members or assignments and with generation 0.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CreateGroup {
     #[prost(message, required, tag = "1")]
-    pub group: Group,
+    pub group: StoredGroup,
 }
 
 /// Creates the group of another cluster's link, or replaces its topics.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetLinkGroup {
     #[prost(message, required, tag = "1")]
-    pub group: Group,
+    pub group: StoredGroup,
 }
 
 /// Changes a queue.
@@ -434,28 +237,28 @@ pub struct SetLinkGroup {
 pub struct AlterGroup {
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// See [`Group::failures_max`].
+    /// See [`super::QueueSettings::failures_max`].
     #[prost(uint32, optional, tag = "2")]
     pub failures_max: Option<u32>,
-    /// See [`Group::is_paused`].
+    /// See [`super::QueueSettings::is_paused`].
     #[prost(bool, optional, tag = "3")]
     pub is_paused: Option<bool>,
-    /// See [`Group::ttl_ms`].
+    /// See [`super::QueueSettings::ttl_ms`].
     #[prost(uint64, optional, tag = "4")]
     pub ttl_ms: Option<u64>,
-    /// See [`Group::breaker_failures`].
+    /// See [`super::QueueSettings::breaker_failures`].
     #[prost(uint32, optional, tag = "5")]
     pub breaker_failures: Option<u32>,
     /// Replaces the webhook. An empty URL removes the webhook.
     #[prost(message, optional, tag = "6")]
     pub webhook: Option<Webhook>,
-    /// See [`Group::webhook_resume_ms`].
+    /// See [`super::QueueSettings::webhook_resume_ms`].
     #[prost(int64, optional, tag = "7")]
     pub webhook_resume_ms: Option<i64>,
-    /// Changes some of [`Group::kafka_settings`]. An empty value removes a setting.
+    /// Changes some of [`super::QueueSettings::kafka_settings`]. An empty value removes a setting.
     #[prost(btree_map = "string, string", tag = "8")]
     pub kafka_settings: BTreeMap<String, String>,
-    /// See [`Group::returns_first`].
+    /// See [`super::QueueSettings::returns_first`].
     #[prost(bool, optional, tag = "9")]
     pub returns_first: Option<bool>,
     /// Replaces the maximum length. The default value removes it.
@@ -464,7 +267,7 @@ pub struct AlterGroup {
     /// Replaces the route. The default value removes it.
     #[prost(message, optional, tag = "11")]
     pub dead_letter_route: Option<DeadLetterRoute>,
-    /// Raises [`Group::idle_since_ms`], because a client has used the queue without joining it.
+    /// Raises [`super::Group::idle_since_ms`], because a client has used the queue without joining it.
     #[prost(int64, optional, tag = "12")]
     pub idle_since_ms: Option<i64>,
 }

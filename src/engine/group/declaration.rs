@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use prost::{Enumeration, Message};
 
-use super::command::{Group, Member};
+use super::Group;
+use super::command::Member;
 use crate::cluster::Rejection;
 
 /// The value of [`Group::failures_max`] with which no record ever becomes a dead letter.
@@ -100,24 +101,28 @@ impl Group {
     }
 
     pub fn has_single_active_consumer(&self) -> bool {
-        self.declaration.as_ref().is_some_and(|declaration| declaration.has_single_active_consumer)
+        self.settings()
+            .declaration
+            .as_ref()
+            .is_some_and(|declaration| declaration.has_single_active_consumer)
     }
 
     /// Returns true for an exclusive queue. Links and restores leave it out, because it ends with
     /// its connection.
     pub fn is_temporary(&self) -> bool {
-        self.declaration.as_ref().is_some_and(|declaration| declaration.is_exclusive)
+        self.settings().declaration.as_ref().is_some_and(|declaration| declaration.is_exclusive)
     }
 
     /// Returns true for an exclusive or auto-delete queue. Links leave such a queue out, because it
     /// ends with its clients. A copy would stay, and keep clients from using the name again.
     pub fn is_local(&self) -> bool {
-        self.declaration.as_ref().is_some_and(|it| it.is_exclusive || it.is_auto_deleted)
+        self.settings().declaration.as_ref().is_some_and(|it| it.is_exclusive || it.is_auto_deleted)
     }
 
     /// Returns the highest priority that a client has declared for the queue, or 0.
     pub fn priority_max(&self) -> u8 {
-        let arguments = self.declaration.as_ref().map(|declaration| &declaration.arguments);
+        let arguments =
+            self.settings().declaration.as_ref().map(|declaration| &declaration.arguments);
         arguments.and_then(|all| all.get(PRIORITY_ARGUMENT)?.parse().ok()).unwrap_or(0)
     }
 
@@ -130,10 +135,10 @@ impl Group {
     /// Returns the settings of the queue that need a closed queue, each with its alternative.
     pub fn closed_settings(&self) -> Vec<(&'static str, &'static str)> {
         let mut settings = Vec::new();
-        if self.max_length.is_some() {
+        if self.settings().max_length.is_some() {
             settings.push(("--max-length", "use --max-length 0, and limit the backlog with --ttl"));
         }
-        if self.dead_letter_route.is_some() {
+        if self.settings().dead_letter_route.is_some() {
             let alternative =
                 "use --dead-letter-exchange '', which keeps dead letters for a redrive";
             settings.push(("--dead-letter-exchange", alternative));
@@ -141,7 +146,7 @@ impl Group {
         if self.mode().is_queue() && self.expire_after_idle_ms > 0 {
             settings.push(("x-expires", "create a queue without it, and delete that explicitly"));
         }
-        if self.returns_first {
+        if self.settings().returns_first {
             let alternative = "use --returned-first=false, so that old and new records take turns";
             settings.push(("--returned-first", alternative));
         }
@@ -150,7 +155,7 @@ impl Group {
 
     /// Returns true if a queue that a member has just left must be deleted.
     pub(crate) fn has_ended(&self) -> bool {
-        let Some(declaration) = &self.declaration else { return false };
+        let Some(declaration) = &self.settings().declaration else { return false };
         let has_owner = self.members.iter().any(|member| member.queue_role() == QueueRole::Owner);
         if declaration.is_exclusive && !has_owner {
             return true;

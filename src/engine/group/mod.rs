@@ -6,6 +6,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `definition`, `stored` | a group with its kind, and its encoding |
 //! | `command`, `state` | the replicated state of groups, and the commands that change it |
 //! | `classic` | groups of Kafka clients |
 //! | `declaration` | the settings and the consumers of queues that work like those of RabbitMQ |
@@ -25,8 +26,10 @@ pub mod assignor;
 mod classic;
 mod command;
 mod declaration;
+mod definition;
 mod sessions;
 mod state;
+mod stored;
 pub mod subscription;
 mod target_assignment;
 #[cfg(test)]
@@ -36,7 +39,7 @@ use uuid::Uuid;
 
 pub use self::classic::{ClassicMember, ClassicProtocol, KAFKA_TOPICS_MAX, SetClassicMembers};
 pub use self::command::{
-    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, KafkaMember, LeaveGroups,
+    AlterGroup, Assignment, CreateGroup, DeleteGroup, JoinGroup, KafkaMember, LeaveGroups,
     LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, RaisedGeneration,
     ReleaseAssignments, ReleasedPartition, SetLinkGroup, SetTargetAssignment, Start, StartOffset,
     TargetAssignment, TopicPartitions, TopicStartOffsets, Webhook,
@@ -45,8 +48,10 @@ pub use self::declaration::{
     DeadLetterRoute, Declaration, GENERATED_PREFIX, MaxLength, PRIORITY_ARGUMENT, PRIORITY_INFIX,
     QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_level, priority_topic, user_of_generated,
 };
+pub use self::definition::{Group, GroupKind, QueueSettings};
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};
 pub use self::state::{GROUPS_MAX, Groups, MEMBERS_MAX, TOPICS_MAX};
+pub use self::stored::{StoredGroup, to_groups};
 pub use self::subscription::{LogEnds, SetSubscription, Subscription};
 pub use self::target_assignment::plan;
 

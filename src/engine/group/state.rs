@@ -6,17 +6,19 @@ use std::sync::Arc;
 
 use quipu_protocol::types::EARLIEST_TIME_MS;
 
+use super::Group;
 use super::classic::KAFKA_TOPICS_MAX;
 use super::command::{
-    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups,
-    LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, ReleaseAssignments,
-    SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions, TopicStartOffsets,
+    AlterGroup, Assignment, DeleteGroup, JoinGroup, LeaveGroups, LeavePartitions, LeavingMember,
+    Member, Mode, RaiseGenerations, ReleaseAssignments, SetLinkGroup, SetTargetAssignment,
+    TargetAssignment, TopicPartitions, TopicStartOffsets,
 };
 use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
 use super::subscription::{Subscription, is_pattern, matches, reads};
 use crate::cluster::Rejection;
 use crate::cluster::bucket::GroupPlace;
 use crate::cluster::command::{Id, Topic};
+use crate::group::{GroupKind, StoredGroup};
 
 /// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
 pub const GROUPS_MAX: usize = crate::partition::GROUPS_MAX;
@@ -62,8 +64,7 @@ impl Groups {
         Self { by_id, by_name }
     }
 
-    pub(crate) fn create(&mut self, create: &CreateGroup, time_ms: i64) -> Result<u64, Rejection> {
-        let group = &create.group;
+    pub(crate) fn create(&mut self, group: Group, time_ms: i64) -> Result<u64, Rejection> {
         if self.by_name.contains_key(&group.name) || self.by_id.contains_key(&group.id) {
             return Err(Rejection::GroupExists(group.name.clone()));
         }
@@ -71,7 +72,7 @@ impl Groups {
             return Err(Rejection::LimitReached(GROUPS_MAX as u64));
         }
         let needs_topics =
-            !matches!(group.mode(), Mode::Link | Mode::Classic) && !group.is_share_group;
+            !matches!(group.mode(), Mode::Link | Mode::Classic) && !group.settings().is_share_group;
         if needs_topics && !(1..=TOPICS_MAX).contains(&group.topics.len()) {
             return Err(Rejection::Invalid(format!("a group must have 1 to {TOPICS_MAX} topics")));
         }
@@ -81,7 +82,7 @@ impl Groups {
             idle_since_ms: time_ms,
             has_moved_topics: false,
             has_moved: false,
-            ..group.clone()
+            ..group
         };
         self.by_name.insert(group.name.clone(), group.id);
         self.by_id.insert(group.id, Arc::new(group));
@@ -90,13 +91,13 @@ impl Groups {
 
     /// Creates the group of another cluster's link, or replaces its topics.
     pub(crate) fn set_link(&mut self, set: &SetLinkGroup, time_ms: i64) -> Result<u64, Rejection> {
-        let new = &set.group;
+        let new = set.group.to_group();
         let known = self.by_name.get(&new.name).and_then(|id| self.by_id.get_mut(id));
         match known.map(Arc::make_mut) {
-            None => self.create(&CreateGroup { group: new.clone() }, time_ms),
+            None => self.create(new, time_ms),
             Some(known) if known.mode() == Mode::Link => {
-                known.topics.clone_from(&new.topics);
-                known.excluded_topics.clone_from(&new.excluded_topics);
+                known.topics = new.topics;
+                known.kind = new.kind;
                 Ok(0)
             }
             Some(_) => Err(Rejection::GroupExists(new.name.clone())),
@@ -105,25 +106,28 @@ impl Groups {
 
     pub(crate) fn alter(&mut self, alter: &AlterGroup) -> Result<u64, Rejection> {
         let group = self.group_mut(alter.id)?;
-        group.failures_max = alter.failures_max.unwrap_or(group.failures_max);
-        group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
-        group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
-        group.breaker_failures = alter.breaker_failures.unwrap_or(group.breaker_failures);
-        group.webhook_resume_ms = alter.webhook_resume_ms.unwrap_or(group.webhook_resume_ms);
-        group.kafka_settings.extend(alter.kafka_settings.clone());
-        group.kafka_settings.retain(|_, value| !value.is_empty());
+        let GroupKind::Queue(queue) = &mut group.kind else {
+            return Err(Rejection::Invalid("the group is not a queue".to_owned()));
+        };
+        queue.failures_max = alter.failures_max.unwrap_or(queue.failures_max);
+        queue.is_paused = alter.is_paused.unwrap_or(queue.is_paused);
+        queue.ttl_ms = alter.ttl_ms.unwrap_or(queue.ttl_ms);
+        queue.breaker_failures = alter.breaker_failures.unwrap_or(queue.breaker_failures);
+        queue.webhook_resume_ms = alter.webhook_resume_ms.unwrap_or(queue.webhook_resume_ms);
+        queue.kafka_settings.extend(alter.kafka_settings.clone());
+        queue.kafka_settings.retain(|_, value| !value.is_empty());
         if let Some(webhook) = &alter.webhook {
-            group.webhook_resume_ms = 0;
+            queue.webhook_resume_ms = 0;
             // An empty URL removes the webhook.
-            group.webhook = if webhook.url.is_empty() { None } else { Some(webhook.clone()) };
+            queue.webhook = if webhook.url.is_empty() { None } else { Some(webhook.clone()) };
         }
-        group.returns_first = alter.returns_first.unwrap_or(group.returns_first);
+        queue.returns_first = alter.returns_first.unwrap_or(queue.returns_first);
         if let Some(max) = alter.max_length {
-            group.max_length = if max == MaxLength::default() { None } else { Some(max) };
+            queue.max_length = if max == MaxLength::default() { None } else { Some(max) };
         }
         if let Some(route) = &alter.dead_letter_route {
             let is_removed = *route == DeadLetterRoute::default();
-            group.dead_letter_route = if is_removed { None } else { Some(route.clone()) };
+            queue.dead_letter_route = if is_removed { None } else { Some(route.clone()) };
         }
         if let Some(idle_since_ms) = alter.idle_since_ms {
             group.idle_since_ms = group.idle_since_ms.max(idle_since_ms);
@@ -195,13 +199,13 @@ impl Groups {
 
     /// Returns the local groups that have moved to another cluster with their topics, and are not
     /// marked as moved yet. `groups` are the groups of that cluster.
-    pub fn newly_moved(&self, groups: &[Group]) -> impl Iterator<Item = Id> {
+    pub fn newly_moved(&self, groups: &[StoredGroup]) -> impl Iterator<Item = Id> {
         let known = groups.iter().filter_map(|group| self.by_id.get(&group.id));
         known.filter(|known| known.has_moved_topics && !known.has_moved).map(|known| known.id)
     }
 
     /// Marks the groups that [`Self::newly_moved`] returns.
-    pub(crate) fn mark_moved(&mut self, groups: &[Group]) {
+    pub(crate) fn mark_moved(&mut self, groups: &[StoredGroup]) {
         for id in self.newly_moved(groups).collect::<Vec<_>>() {
             self.by_id.get_mut(&id).map(Arc::make_mut).expect("it was just found").has_moved = true;
         }
@@ -244,7 +248,7 @@ impl Groups {
             // A hand-over must not fail here, because the other cluster has given up the topics
             // already.
             let name = group.name.clone();
-            if let Err(error) = self.create(&CreateGroup { group }, time_ms) {
+            if let Err(error) = self.create(group, time_ms) {
                 tracing::warn!(
                     group = name,
                     %error,
@@ -288,12 +292,13 @@ impl Groups {
         // DURABILITY: the clients were in the other cluster. If that time counted as idle, the
         // group would expire at once, and a declared queue would take its records with it.
         known.idle_since_ms = known.idle_since_ms.max(time_ms);
-        if is_in_use || !known.mode().is_queue() {
+        let GroupKind::Queue(settings) = &mut known.kind else { return };
+        if is_in_use {
             // The rest applies to queues that only the other cluster was serving.
             return;
         }
-        known.failures_max = arriving.failures_max;
-        known.is_paused = arriving.is_paused;
+        settings.failures_max = arriving.settings().failures_max;
+        settings.is_paused = arriving.settings().is_paused;
         for topic in topics {
             let has_unsubscribed = arriving.entry_for(topic).is_none();
             // A queue must keep at least one topic.
@@ -395,8 +400,7 @@ impl Groups {
         let group = self.group_mut(join.group)?;
         let replaced = member_with_instance(group, &join.member).map(|previous| previous.id);
         if group.mode() == Mode::Classic {
-            group.mode = Mode::Ordered.into();
-            group.classic = None;
+            group.kind = GroupKind::Ordered;
         }
         group.generation += 1;
         let member = Member { session: group.generation, ..join.member.clone() };
@@ -553,6 +557,8 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
             None => {}
         }
     }
+    let GroupKind::Queue(known) = &mut known.kind else { return };
+    let arriving = arriving.settings();
     if is_in_use {
         // Both clusters were serving the queue. The settings here stay, and the longer time to live
         // drops no record that either cluster wants.

@@ -7,7 +7,7 @@ use quipu_protocol::filter::FILTER_BYTES_MAX;
 
 use crate::cluster::command::{Id, Topic};
 use crate::cluster::{Rejection, State};
-use crate::group::{Group, Groups, Mode, TOPICS_MAX};
+use crate::group::{Group, GroupKind, Groups, Mode, TOPICS_MAX};
 
 /// Matches any number of characters in a pattern, including none.
 const WILDCARD: char = '*';
@@ -260,7 +260,7 @@ impl Groups {
         }
         let unsubscribes = set.removes_topic || ends.is_some();
         // Only a share group may be without topics.
-        if unsubscribes && !known.has_topic_beside(topic) && !known.is_share_group {
+        if unsubscribes && !known.has_topic_beside(topic) && !known.settings().is_share_group {
             return Err(Rejection::Invalid(format!(
                 "{topic:?} is the last topic from which the queue has not unsubscribed; delete \
                  the queue instead"
@@ -361,11 +361,9 @@ pub fn is_linked(topics: &[String], excluded_topics: &[String], topic: &str) -> 
 
 /// Returns true if the group reads topics with this name.
 pub fn reads_name(group: &Group, topic: &str) -> bool {
-    match group.mode() {
-        Mode::Ordered | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
-            group.topics.iter().any(|pattern| matches(pattern, topic))
-        }
-        Mode::Link => is_linked(&group.topics, &group.excluded_topics, topic),
+    match &group.kind {
+        GroupKind::Link { excluded_topics } => is_linked(&group.topics, excluded_topics, topic),
+        _ => group.topics.iter().any(|pattern| matches(pattern, topic)),
     }
 }
 

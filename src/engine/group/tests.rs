@@ -40,7 +40,7 @@ impl Log {
         let name = name.to_owned();
         let topics = vec!["t".to_owned()];
         let group = Group { id, name, topics, starts, ..Group::default() };
-        self.follow(CommandKind::CreateGroup(CreateGroup { group }))
+        self.follow(CommandKind::CreateGroup(CreateGroup { group: group.into() }))
     }
 
     /// Creates the topic of the group, with one partition.
@@ -139,7 +139,7 @@ fn only_force_deletes_a_group_with_members() {
     };
     let refused = Rejection::GroupNotEmpty { group: "g".into(), members: 1 };
     assert_eq!(log.follow(delete(false)), Err(refused));
-    let late = DeleteGroup { id: GROUP, force: true, generation: Some(0), with_topics: false };
+    let late = DeleteGroup { generation: Some(0), ..DeleteGroup::forced(GROUP, false) };
     let late = log.follow(CommandKind::DeleteGroup(late));
     assert_eq!(late, Err(Rejection::Stale), "a member has joined since the group was idle");
     log.follow(delete(true)).unwrap();
@@ -328,11 +328,11 @@ fn another_cluster_is_a_group_without_members_whose_topics_can_change() {
     let set = |topics: &[&str], excluded: &[&str]| {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let name = "link.7".to_owned();
-        let mode = Mode::Link.into();
+        let kind = GroupKind::Link { excluded_topics: names(excluded) };
         let topics = names(topics);
-        let group = Group { id: id(7), name, mode, topics, ..Group::default() };
-        let group = Group { excluded_topics: names(excluded), ..group };
-        CommandKind::SetLinkGroup(SetLinkGroup { group })
+        let group = Group { id: id(7), name, kind, topics, ..Group::default() };
+
+        CommandKind::SetLinkGroup(SetLinkGroup { group: group.into() })
     };
     log.follow(set(&["*"], &[])).unwrap();
     log.follow(set(&["*", "__internal"], &["*.tmp"])).unwrap();
@@ -346,13 +346,17 @@ fn another_cluster_is_a_group_without_members_whose_topics_can_change() {
     assert!(matches!(log.follow(CommandKind::JoinGroup(join)), Err(Rejection::Invalid(_))));
     log.create("link.8", id(8)).unwrap();
     let group = Group { id: id(9), name: "link.8".to_owned(), ..(*group).clone() };
-    let taken = log.follow(CommandKind::SetLinkGroup(SetLinkGroup { group }));
+    let taken = log.follow(CommandKind::SetLinkGroup(SetLinkGroup { group: group.into() }));
     assert_eq!(taken, Err(Rejection::GroupExists("link.8".to_owned())));
 }
 
 #[test]
 fn another_cluster_needs_only_topics_that_keep_records_for_it() {
-    let group = Group { mode: Mode::Link.into(), topics: vec!["*".into()], ..Group::default() };
+    let group = Group {
+        kind: GroupKind::Link { excluded_topics: Vec::new() },
+        topics: vec!["*".into()],
+        ..Group::default()
+    };
     let topic = |is_kept_until_consumed, origin: Option<OriginTopic>| Topic {
         config: TopicConfig { is_kept_until_consumed, ..TopicConfig::default() },
         role: origin.map_or_else(TopicRole::default, |origin| TopicRole::of_copy(origin, 0)),
@@ -393,12 +397,12 @@ fn a_group_counts_as_moved_only_while_the_owner_of_its_topics_has_it() {
     follow(&mut groups, 7, true);
     assert_eq!(marks(&groups, GROUP), (true, false));
     let group = groups.get(GROUP).unwrap().definition(false);
-    groups.mark_moved(std::slice::from_ref(&group));
+    groups.mark_moved(&[group.clone().into()]);
     assert_eq!(marks(&groups, GROUP), (true, true));
 
     // A group that was created since then reads the copies.
     let later = Group { id: id(2), name: "later".to_owned(), ..group };
-    groups.create(&CreateGroup { group: later }, 0).unwrap();
+    groups.create(later, 0).unwrap();
     follow(&mut groups, 8, false);
     assert_eq!((marks(&groups, GROUP), marks(&groups, id(2))), ((true, false), (false, false)));
 }
@@ -432,7 +436,7 @@ fn kafka_clients_and_others_take_turns_in_a_group() {
     let last = set(&log, 11, &[]);
     log.follow(last).unwrap();
     log.join(1, "", false).unwrap();
-    assert_eq!((log.group().mode(), log.group().classic.is_none()), (Mode::Ordered, true));
+    assert_eq!(log.group().mode(), Mode::Ordered);
 }
 
 /// With `retention=consumed`, the records that the group has not read would be deleted.
@@ -540,7 +544,7 @@ fn a_large_group_gets_its_partitions_in_several_steps() {
         topics: vec!["t*".to_owned()],
         ..Group::default()
     };
-    log.follow(CommandKind::CreateGroup(CreateGroup { group })).unwrap();
+    log.follow(CommandKind::CreateGroup(CreateGroup { group: group.into() })).unwrap();
     let member = Member { id: id(3), join_id: id(4), ..Member::default() };
     let join = JoinGroup { group: id(2), member, is_returning: false };
     log.follow(CommandKind::JoinGroup(join)).unwrap();

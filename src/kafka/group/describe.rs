@@ -90,7 +90,7 @@ async fn coordinator_node(gate: &Gate) -> Option<NodeId> {
 
 /// Returns the type and the state of a group.
 fn kind_of(group: &Group) -> (String, &'static str) {
-    let protocol_type = match &group.classic {
+    let protocol_type = match group.classic() {
         Some(classic) if !classic.protocol_type.is_empty() => classic.protocol_type.clone(),
         _ => CONSUMER.to_owned(),
     };
@@ -208,7 +208,7 @@ fn described(state: &State, group: &Group) -> DescribedGroup {
         error_code: NONE,
         group_state: group_state.to_owned(),
         protocol_type,
-        protocol_data: group.classic.clone().unwrap_or_default().protocol,
+        protocol_data: group.classic().cloned().unwrap_or_default().protocol,
         members: members.collect(),
         ..DescribedGroup::default()
     }

@@ -18,7 +18,7 @@ mod member;
 
 use quipu_engine::cluster::State;
 use quipu_engine::group::subscription::moved_topic;
-use quipu_engine::group::{Group, Mode};
+use quipu_engine::group::{Group, GroupKind};
 use uuid::Uuid;
 
 pub(super) use self::classic::Coordinator;
@@ -42,7 +42,7 @@ fn new_group(name: &str, expire_after_idle_ms: u64) -> Group {
     Group {
         id: Uuid::new_v4().into(),
         name: name.to_owned(),
-        mode: Mode::Classic.into(),
+        kind: GroupKind::Classic(None),
         session_timeout_ms: SESSION_TIMEOUT_MS,
         expire_after_idle_ms,
         ..Group::default()

@@ -39,7 +39,7 @@ pub(super) struct Number {
 impl Number {
     /// Returns the value of the setting for a queue, or the default.
     pub(super) fn of(&self, queue: &Group) -> u64 {
-        let stored = queue.kafka_settings.get(self.name);
+        let stored = queue.settings().kafka_settings.get(self.name);
         stored.and_then(|value| value.parse().ok()).unwrap_or(self.default)
     }
 }
@@ -83,7 +83,8 @@ pub(super) async fn add_topic(client: &Client, queue: &Group, topic: &str) -> Re
     if queue.entry_for(topic).is_some() {
         return Ok(());
     }
-    let start = queue.kafka_settings.get(OFFSET_RESET).and_then(|value| parse_start(value));
+    let start =
+        queue.settings().kafka_settings.get(OFFSET_RESET).and_then(|value| parse_start(value));
     let spec = Some(start.unwrap_or(Spec::Boundary(LogBoundary::Latest.into())));
     let request = api::SubscribeRequest {
         group: queue.name.clone(),
@@ -101,7 +102,8 @@ pub(super) fn lease_ms(client: &Client, name: &str) -> u64 {
         return default_lease_ms(client);
     };
     let state = allowed.state();
-    let stored = state.groups().named(name).and_then(|queue| queue.kafka_settings.get(LEASE));
+    let stored =
+        state.groups().named(name).and_then(|queue| queue.settings().kafka_settings.get(LEASE));
     stored.and_then(|value| value.parse().ok()).unwrap_or(default_lease_ms(client))
 }
 
@@ -116,7 +118,7 @@ pub(crate) async fn settings(
 ) -> Result<Vec<(&'static str, String, bool)>, Error> {
     let state = client.caller.authorize::<to::DescribeGroup>(name).await?.newest_state().await?;
     let queue = state.groups().named(name).filter(|group| group.mode().is_queue());
-    let attempts = match queue.map(|queue| queue.failures_max) {
+    let attempts = match queue.map(|queue| queue.settings().failures_max) {
         None => ATTEMPTS_DEFAULT,
         Some(0) => FAILURES_MAX,
         Some(attempts) => attempts,
@@ -129,7 +131,7 @@ pub(crate) async fn settings(
         (HEARTBEAT_INTERVAL.name, HEARTBEAT_INTERVAL.default.to_string()),
         (SESSION_TIMEOUT.name, SESSION_TIMEOUT.default.to_string()),
     ] {
-        let stored = queue.and_then(|queue| queue.kafka_settings.get(name));
+        let stored = queue.and_then(|queue| queue.settings().kafka_settings.get(name));
         shown.push((name, stored.cloned().unwrap_or(default), stored.is_some()));
     }
     Ok(shown)

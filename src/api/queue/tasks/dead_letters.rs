@@ -75,7 +75,7 @@ impl DeadLetterRouter {
         queue: &Group,
         partition: &GroupPartition,
     ) -> Result<bool, Error> {
-        let Some(to) = &queue.dead_letter_route else { return Ok(false) };
+        let Some(to) = &queue.settings().dead_letter_route else { return Ok(false) };
         let oldest = self.read(context, queue, partition, 0).await?;
         let Some(oldest_end) = end_of(&oldest) else { return Ok(false) };
         let state = routing_state(context, to).await?;
@@ -126,7 +126,7 @@ impl DeadLetterRouter {
         letters: Page,
         skipped: &BTreeSet<Target>,
     ) -> Result<(), Error> {
-        let to = queue.dead_letter_route.as_ref().expect("the caller has found a route");
+        let to = queue.settings().dead_letter_route.as_ref().expect("the caller has found a route");
         let mut result = Ok(());
         let mut finished = Vec::new();
         let mut storing = Vec::new();
@@ -286,7 +286,11 @@ fn may_reach(route: &DeadLetterRoute, queue: &Group) -> bool {
         return true;
     }
     !queue.name.starts_with(RESERVED_PREFIX)
-        || queue.declaration.as_ref().is_some_and(|it| it.virtual_host == route.virtual_host)
+        || queue
+            .settings()
+            .declaration
+            .as_ref()
+            .is_some_and(|it| it.virtual_host == route.virtual_host)
 }
 
 fn reason_of(queue: &Group, letter: &OpenRecord) -> &'static str {
@@ -294,7 +298,11 @@ fn reason_of(queue: &Group, letter: &OpenRecord) -> &'static str {
         EXPIRED => EXPIRED,
         TOO_LONG => TOO_LONG,
         REJECTED => REJECTED,
-        _ if queue.failures_max > 0 && letter.failures >= queue.failures_max => DELIVERY_LIMIT,
+        _ if queue.settings().failures_max > 0
+            && letter.failures >= queue.settings().failures_max =>
+        {
+            DELIVERY_LIMIT
+        }
         // A worker of another protocol has rejected the record, with a reason of its own.
         _ => REJECTED,
     }

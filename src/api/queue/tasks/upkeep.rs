@@ -77,7 +77,7 @@ pub(crate) async fn keep_up_queues(context: Context) {
 fn needed(state: &State, node: NodeId) -> HashSet<Key> {
     let mut keys = HashSet::new();
     for queue in state.groups().iter() {
-        if queue.ttl_ms == 0 && !is_urgent(queue) {
+        if queue.settings().ttl_ms == 0 && !is_urgent(queue) {
             continue;
         }
         for GroupPartition { target, .. } in served_partitions(state, queue) {
@@ -90,7 +90,11 @@ fn needed(state: &State, node: NodeId) -> HashSet<Key> {
                     queue: queue.id,
                     topic: topic.id,
                     partition: target.partition,
-                    settings: (queue.ttl_ms, queue.max_length, queue.dead_letter_route.is_some()),
+                    settings: (
+                        queue.settings().ttl_ms,
+                        queue.settings().max_length,
+                        queue.settings().dead_letter_route.is_some(),
+                    ),
                 });
             }
         }
@@ -101,7 +105,9 @@ fn needed(state: &State, node: NodeId) -> HashSet<Key> {
 /// Returns true if clients can notice a late step. Each message in a declared queue can have a time
 /// to live of its own.
 fn is_urgent(queue: &Group) -> bool {
-    queue.declaration.is_some() || queue.max_length.is_some() || queue.dead_letter_route.is_some()
+    queue.settings().declaration.is_some()
+        || queue.settings().max_length.is_some()
+        || queue.settings().dead_letter_route.is_some()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -242,7 +248,7 @@ impl Upkeep {
         counts: QueueCounts,
         handle: &Handle,
     ) -> Result<(), Error> {
-        let Some(MaxLength { records, rejects_new: false }) = queue.max_length else {
+        let Some(MaxLength { records, rejects_new: false }) = queue.settings().max_length else {
             return Ok(());
         };
         let log_end = handle.status().high_watermark;

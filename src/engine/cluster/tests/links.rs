@@ -1,6 +1,7 @@
 //! Tests of the commands for links and for topics that move between clusters.
 
 use super::*;
+use crate::group::GroupKind;
 use crate::group::subscription::{FormerFilter, LogEnds, Subscription};
 
 fn link(hand_over: Option<HandOver>) -> Link {
@@ -163,7 +164,7 @@ fn a_group_moves_only_with_a_topic_that_it_reads() {
         topics: vec!["topic-2".to_owned()],
         ..Group::default()
     };
-    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group], topology: None };
+    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group.into()], topology: None };
     log.follow(CommandKind::SetOriginGroups(set)).unwrap();
     log.follow(force(&hand_over(1, &[1]))).unwrap();
     assert!(log.0.groups().named("billing").is_none());
@@ -189,7 +190,7 @@ fn a_former_filter_drops_no_new_record_after_a_forced_move() {
         subscriptions: vec![subscription],
         ..Group::default()
     };
-    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group], topology: None };
+    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group.into()], topology: None };
     log.follow(CommandKind::SetOriginGroups(set)).unwrap();
     log.follow(force(&hand_over(1, &[1]))).unwrap();
     let mut moved = log.0.groups().get(directory(8)).unwrap().subscriptions[0].clone();
@@ -304,11 +305,11 @@ fn a_cluster_that_is_gone_for_good_is_forgotten_with_its_group() {
     let group = Group {
         id: directory(8),
         name: format!("link.{}", lost.uuid()),
-        mode: Mode::Link.into(),
+        kind: GroupKind::Link { excluded_topics: Vec::new() },
         topics: vec!["*".to_owned()],
         ..Group::default()
     };
-    log.follow(CommandKind::SetLinkGroup(SetLinkGroup { group })).unwrap();
+    log.follow(CommandKind::SetLinkGroup(SetLinkGroup { group: group.into() })).unwrap();
     let remove =
         RemoveLink { name: "hq".to_owned(), lost_cluster: Some(lost), adopts_added_topics: true };
     log.follow(CommandKind::RemoveLink(remove)).unwrap();

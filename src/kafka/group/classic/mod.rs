@@ -449,7 +449,7 @@ impl Coordinator {
             // After a reset of offsets, the metadata can still have the former members.
             classic: ClassicProtocol {
                 leader: String::new(),
-                ..group.classic.clone().unwrap_or_default()
+                ..group.classic().cloned().unwrap_or_default()
             },
             ..SetClassicMembers::default()
         };

@@ -208,7 +208,7 @@ fn bytes_of(protocols: &[(String, Bytes)]) -> usize {
 impl Classic {
     /// Continues with the group in the metadata. All sessions begin at `now`.
     pub(super) fn load(group: &Group, now: Instant) -> Self {
-        let stored = group.classic.clone().unwrap_or_default();
+        let stored = group.classic().cloned().unwrap_or_default();
         let duration = |ms: u32| Duration::from_millis(ms.into());
         let member = |member: &group::Member| {
             let client = member.classic.clone()?;

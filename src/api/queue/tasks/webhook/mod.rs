@@ -92,10 +92,12 @@ pub(crate) async fn send_queues(context: Context, connector: Connector) {
 fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
     let mut own = Vec::new();
     // A queue lacks the URL if its webhook belongs to another cluster.
-    for queue in
-        state.groups().iter().filter(|queue| !queue.is_paused && !queue.lacks_webhook_url())
+    for queue in state
+        .groups()
+        .iter()
+        .filter(|queue| !queue.settings().is_paused && !queue.lacks_webhook_url())
     {
-        if let Some(webhook) = &queue.webhook
+        if let Some(webhook) = &queue.settings().webhook
             && sending_node(context, state, queue) == Some(context.node().id())
         {
             let slots = webhook.concurrency as usize;

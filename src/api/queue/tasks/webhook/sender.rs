@@ -250,8 +250,10 @@ impl Sender {
     fn pause_left(&self) -> Duration {
         let own = self.resume_at.borrow().saturating_duration_since(Instant::now());
         let state = self.context.node().state();
-        let resume_ms =
-            state.groups().get(self.assignment.queue).map_or(0, |queue| queue.webhook_resume_ms);
+        let resume_ms = state
+            .groups()
+            .get(self.assignment.queue)
+            .map_or(0, |queue| queue.settings().webhook_resume_ms);
         let stored =
             Duration::from_millis(resume_ms.saturating_sub(now_ms()).max(0).unsigned_abs());
         // A much longer pause is from a wrong clock.
@@ -311,7 +313,8 @@ impl Sender {
         let state = self.context.node().state();
         let queue = state.groups().get(self.assignment.queue);
         queue.is_some_and(|queue| {
-            !queue.is_paused && queue.webhook.as_ref() == Some(&self.assignment.webhook)
+            !queue.settings().is_paused
+                && queue.settings().webhook.as_ref() == Some(&self.assignment.webhook)
         })
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the classic protocol: members with numbers, and a clock that the test moves.
 
+use quipu_engine::group::GroupKind;
+
 use super::*;
 use crate::messages::groups::SyncGroupRequestAssignment;
 
@@ -285,7 +287,7 @@ fn members_must_have_a_common_assignor() {
 fn stored(outcome: &Outcome) -> Group {
     Group {
         generation: outcome.generation,
-        classic: Some(outcome.classic.clone()),
+        kind: GroupKind::Classic(Some(outcome.classic.clone())),
         members: outcome.members.clone(),
         ..Group::default()
     }

@@ -1,0 +1,233 @@
+//! A group in the state of the cluster: the fields that all groups have, and those of each kind.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use super::{
+    Assignment, ClassicProtocol, DeadLetterRoute, Declaration, MaxLength, Member, Mode, Start,
+    Subscription, TopicPartitions, TopicStartOffsets, Webhook,
+};
+use crate::cluster::command::Id;
+
+/// Maximum number of generations of a group in one cluster.
+const GENERATIONS_MAX: u64 = 1 << 32;
+
+/// A consumer group or a queue. [`StoredGroup`](super::StoredGroup) is its encoding.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Group {
+    /// Random id. Identifies the group in the logs of partitions.
+    pub id: Id,
+    pub name: String,
+    /// Names of its topics, and patterns.
+    pub topics: Vec<String>,
+    pub start: Start,
+    pub starts: Vec<TopicStartOffsets>,
+    /// Session timeout in milliseconds.
+    pub session_timeout_ms: u32,
+    /// Time without members after which the group is deleted, in milliseconds. 0 disables it.
+    pub expire_after_idle_ms: u64,
+    /// Incremented with each change of members or assignments.
+    pub generation: u64,
+    /// The members, by id.
+    pub members: Vec<Member>,
+    /// The assignments, by topic and partition.
+    pub assignments: Vec<Assignment>,
+    /// Time since which the group has no members, in milliseconds since 1970.
+    pub idle_since_ms: i64,
+    /// True if another cluster has taken over one of its topics since it was created. When it has
+    /// taken over all of them, the members continue there.
+    pub has_moved_topics: bool,
+    /// True if the cluster that has taken over its topics has the group too. If it is missing there
+    /// later, it was deleted.
+    pub has_moved: bool,
+    /// Partitions whose offsets were deleted while no member read them. The group needs none of
+    /// their records until a member reads the topic again.
+    pub left: Vec<TopicPartitions>,
+    /// The settings for some entries of `topics`, at most one for each entry.
+    pub subscriptions: Vec<Subscription>,
+    pub kind: GroupKind,
+}
+
+/// The part of a group that depends on its [`Mode`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum GroupKind {
+    #[default]
+    Ordered,
+    /// The protocol is missing before the first rebalance.
+    Classic(Option<ClassicProtocol>),
+    Queue(Box<QueueSettings>),
+    Link {
+        /// Names and patterns of topics that the other cluster does not copy.
+        excluded_topics: Vec<String>,
+    },
+}
+
+/// The settings of a queue. Which of them can be combined also depends on its topics: see
+/// [`State::conflicts_of`](crate::cluster::State::conflicts_of).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueueSettings {
+    /// See [`Mode::KeyedQueue`].
+    pub is_keyed: bool,
+    /// Number of failed deliveries that make a record of a queue a dead letter. 0 means the
+    /// default.
+    pub failures_max: u32,
+    /// True if a queue delivers no records.
+    pub is_paused: bool,
+    /// Age at which a queue drops a record. 0 for no limit.
+    pub ttl_ms: u64,
+    /// Number of failed records in a row that opens the circuit breaker of a queue. 0 for no
+    /// breaker.
+    pub breaker_failures: u32,
+    pub webhook: Option<Webhook>,
+    /// The time before which the webhook wants no request, in milliseconds since 1970.
+    pub webhook_resume_ms: i64,
+    /// The settings that only share consumers of Kafka need, under Kafka's names.
+    pub kafka_settings: BTreeMap<String, String>,
+    /// True for a queue that a Kafka client has created. Its members add the topics, so it can have
+    /// no topic.
+    pub is_share_group: bool,
+    /// True if a queue delivers returned records before new records, in the order of their offsets.
+    pub returns_first: bool,
+    pub max_length: Option<MaxLength>,
+    pub dead_letter_route: Option<DeadLetterRoute>,
+    /// Present if an AMQP client has created the queue.
+    pub declaration: Option<Declaration>,
+}
+
+impl From<QueueSettings> for GroupKind {
+    fn from(settings: QueueSettings) -> Self {
+        Self::Queue(Box::new(settings))
+    }
+}
+
+impl Group {
+    pub fn mode(&self) -> Mode {
+        match &self.kind {
+            GroupKind::Ordered => Mode::Ordered,
+            GroupKind::Classic(_) => Mode::Classic,
+            GroupKind::Queue(settings) if settings.is_keyed => Mode::KeyedQueue,
+            GroupKind::Queue(_) => Mode::Queue,
+            GroupKind::Link { .. } => Mode::Link,
+        }
+    }
+
+    /// Returns the settings of a queue. For any other group, they are all off.
+    pub fn settings(&self) -> &QueueSettings {
+        static OFF: LazyLock<QueueSettings> = LazyLock::new(QueueSettings::default);
+        match &self.kind {
+            GroupKind::Queue(settings) => settings,
+            _ => &OFF,
+        }
+    }
+
+    pub fn classic(&self) -> Option<&ClassicProtocol> {
+        match &self.kind {
+            GroupKind::Classic(protocol) => protocol.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Returns the definition of the group, without its members, for other clusters. The URL and
+    /// the secrets of a webhook are only included `with_webhooks`.
+    pub fn definition(&self, with_webhooks: bool) -> Self {
+        let mut kind = self.kind.clone();
+        match &mut kind {
+            GroupKind::Classic(protocol) => *protocol = None,
+            GroupKind::Queue(settings) => {
+                settings.webhook_resume_ms = 0;
+                if !with_webhooks && let Some(webhook) = &mut settings.webhook {
+                    webhook.url.clear();
+                    webhook.secrets.clear();
+                }
+            }
+            GroupKind::Ordered | GroupKind::Link { .. } => {}
+        }
+        Self {
+            kind,
+            members: Vec::new(),
+            assignments: Vec::new(),
+            generation: self.first_generation(),
+            has_moved_topics: false,
+            has_moved: false,
+
+            ..self.clone()
+        }
+    }
+
+    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not
+    /// know.
+    pub fn lacks_webhook_url(&self) -> bool {
+        self.settings().webhook.as_ref().is_some_and(|webhook| webhook.url.is_empty())
+    }
+
+    /// Returns the first generation of the group in this cluster.
+    pub fn first_generation(&self) -> u64 {
+        self.generation / GENERATIONS_MAX * GENERATIONS_MAX
+    }
+
+    /// Continues after another cluster had taken over the topics of the group, and was lost.
+    pub(super) fn return_home(&mut self) {
+        self.take_over(self.generation.saturating_add(GENERATIONS_MAX));
+    }
+
+    /// Moves the group to this cluster. Its generations continue after all those in `origin`.
+    ///
+    /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later
+    /// one.
+    pub(super) fn take_over(&mut self, origin_generation: u64) {
+        let last = self.generation.max(origin_generation);
+        self.generation = (last / GENERATIONS_MAX + 1).saturating_mul(GENERATIONS_MAX);
+    }
+
+    /// Returns true if the partitions with the same number go to the same member: see
+    /// [`super::KafkaMember::wants_range`].
+    ///
+    /// One such member is enough, because that assignment is correct for the other members, too.
+    pub fn assigns_ranges(&self) -> bool {
+        self.members
+            .iter()
+            .any(|member| member.kafka.as_ref().is_some_and(|kafka| kafka.wants_range))
+    }
+
+    pub fn member(&self, id: Id) -> Option<&Member> {
+        self.members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &self.members[at])
+    }
+
+    pub fn assignment(&self, topic: Id, partition: u32) -> Option<&Assignment> {
+        let found =
+            self.assignments.binary_search_by_key(&(topic, partition), Assignment::partition_id);
+        found.ok().map(|at| &self.assignments[at])
+    }
+
+    pub fn assignments_of(&self, member: Id) -> impl Iterator<Item = &Assignment> {
+        self.assignments.iter().filter(move |assignment| assignment.member == member)
+    }
+
+    /// Returns the offset of the first record that the group needs in a partition of the topic with
+    /// this id and name. `offset` is the one in the log of the partition.
+    ///
+    /// DURABILITY: a group without an offset can still read everything. It needs nothing only after
+    /// its offset was deleted.
+    pub fn first_needed(
+        &self,
+        (topic, name): (Id, &str),
+        partition: u32,
+        offset: Option<u64>,
+    ) -> Option<u64> {
+        let is_left =
+            |left: &TopicPartitions| left.topic == name && left.partitions.contains(&partition);
+        match offset {
+            None if self.left.iter().any(is_left) => None,
+            None => Some(self.start_offset(topic, partition).unwrap_or(0)),
+            known => known,
+        }
+    }
+
+    /// Returns the offset at which the group starts in a partition. `None` if the group has no
+    /// start for the topic: then clients of Kafka choose one, and all others start at 0.
+    pub fn start_offset(&self, topic: Id, partition: u32) -> Option<u64> {
+        let start = self.starts.iter().find(|start| start.topic == topic)?;
+        // The start is 0 in partitions that were added later.
+        Some(start.offsets.get(partition as usize).copied().unwrap_or(0))
+    }
+}
