@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_util::future::join_all;
 use quipu::amqp::codec::methods::{
-    BasicConsume, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
+    BasicConsume, BasicQos, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
 };
 use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AlterGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord, PublishRequest,
-    ReceiveRequest, SubscribeRequest, UnsubscribeRequest,
+    AlterGroupRequest, CreateGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord,
+    PublishRequest, ReceiveRequest, SubscribeRequest, UnsubscribeRequest,
 };
 use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message, unbind};
 use quipu_testing::queues::{self, send_one};
+use quipu_testing::transactions::records;
 use quipu_testing::wait_for;
 use tokio::time::{sleep, timeout};
 
@@ -227,6 +228,7 @@ async fn a_bound_queue_keeps_its_topic_or_doctor_reports_the_queue() {
     let (cluster, mut client) = start(1, Table::default().with("x-max-priority", 2)).await;
     let grpc = cluster.client();
     client.call(bind("amq.fanout", "", JOBS)).await.unwrap();
+    queues::make_open(&grpc, JOBS).await;
     let leave = UnsubscribeRequest { group: JOBS.to_owned(), topic: JOBS.to_owned(), force: false };
     for error in [
         grpc.delete_topic(JOBS).await.unwrap_err(),
@@ -459,6 +461,7 @@ async fn the_end_of_a_queue_deletes_no_records_that_others_read() {
     assert_eq!(client.call(delete).await.unwrap_err().code, 406);
 
     grpc.create_topic(NewTopic::new("orders")).await.unwrap();
+    queues::make_open(&grpc, JOBS).await;
     let start = Some(OffsetSpec::Earliest.into());
     let (group, topic) = (JOBS.to_owned(), "orders".to_owned());
     grpc.subscribe_group(SubscribeRequest { group, topic, start, ..Default::default() })
@@ -715,4 +718,116 @@ async fn a_time_to_live_of_zero_spares_a_slow_message_only_for_a_ready_consumer(
     consumer.ack(&delivery).await.unwrap();
     publish(&mut client, &["ready again"]).await;
     assert_eq!(consumer.delivery().await.unwrap().body, "ready again");
+}
+
+#[apply(simulated)]
+async fn a_quorum_queue_counts_deliveries_and_limits_them_by_default() {
+    let quorum = || Table::default().with("x-queue-type", "quorum");
+    for (arguments, is_limited) in
+        [(quorum(), true), (quorum().with("x-delivery-limit", -1), false)]
+    {
+        let (_cluster, mut client) = start(1, arguments).await;
+        publish(&mut client, &["bad"]).await;
+        for expected in 0..=20 {
+            let delivery = client.get(JOBS).await.unwrap().unwrap();
+            let headers = delivery.properties.headers.clone().unwrap_or_default();
+            assert_eq!(
+                headers.get("x-delivery-count").and_then(Value::as_integer).unwrap_or(0),
+                expected
+            );
+            client.reject(&delivery, true).await.unwrap();
+        }
+        assert_eq!(client.get(JOBS).await.unwrap().is_none(), is_limited);
+    }
+}
+
+#[apply(simulated)]
+async fn a_requeued_message_waits_for_the_backoff_of_its_queue() {
+    let cluster = Cluster::start(1).await;
+    cluster.client().create_group(queues::with_own_topic(JOBS)).await.unwrap();
+    let mut client = connect(&cluster, 1).await;
+    publish(&mut client, &["job"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    let started = Instant::now();
+    for _ in 0..5 {
+        let delivery = client.delivery().await.unwrap();
+        client.reject(&delivery, true).await.unwrap();
+    }
+    assert!(started.elapsed() > Duration::from_secs(5), "{:?}", started.elapsed());
+}
+
+#[apply(simulated)]
+async fn an_application_declares_and_deletes_the_queue_of_an_operator() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    let route = DeadLetterRoute { exchange: String::new(), routing_key: Some(JOBS.to_owned()) };
+    let request = CreateGroupRequest {
+        ttl_ms: 30_000,
+        dead_letter_route: Some(route),
+        ..queues::with_own_topic("mails")
+    };
+    cluster.client().create_group(request).await.unwrap();
+    let with_ttl = |ms| durable("mails", dead_letters_to(JOBS).with("x-message-ttl", ms));
+    client.declare(with_ttl(30_000)).await.unwrap();
+    let refused = connect(&cluster, 1).await.declare(with_ttl(1)).await.unwrap_err();
+    assert!(refused.text.contains("current is '30000'"), "{refused:?}");
+    client.call(QueueDelete { queue: "mails".into(), ..Default::default() }).await.unwrap();
+    assert!(!has_queue(&cluster, "mails").await);
+}
+
+#[apply(simulated)]
+async fn a_prefetch_count_applies_to_the_next_consumer_or_else_to_the_running_ones() {
+    let (_cluster, mut client) = start(1, Table::default()).await;
+    client.declare(durable("idle", Table::default())).await.unwrap();
+    publish(&mut client, &["first", "second"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    client.delivery().await.unwrap();
+    client.consume("idle", 5).await.unwrap();
+    assert!(timeout(Duration::from_secs(5), client.delivery()).await.is_err());
+    client.call(BasicQos { prefetch_count: 2, ..Default::default() }).await.unwrap();
+    timeout(Duration::from_secs(5), client.delivery()).await.unwrap().unwrap();
+}
+
+#[apply(simulated)]
+async fn a_restarted_node_unlocks_its_exclusive_queues_immediately() {
+    let mut cluster = Cluster::start(3).await;
+    let exclusive = || QueueDeclare { queue: JOBS.into(), exclusive: true, ..Default::default() };
+    let mut owner = connect(&cluster, 2).await;
+    owner.declare(exclusive()).await.unwrap();
+    let recovery = sleep(Duration::from_secs(5));
+    cluster.node(2).kill();
+    sleep(Duration::from_secs(1)).await;
+    cluster.start_all().await;
+    recovery.await;
+    connect(&cluster, 3).await.declare(exclusive()).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn many_priorities_share_ten_levels() {
+    let (_cluster, mut client) = start(1, Table::default().with("x-max-priority", 255)).await;
+    for priority in [0, 1, 25, 26, 255] {
+        let properties = Properties { priority: Some(priority), ..Properties::default() };
+        client.send(&message("", JOBS, properties, &priority.to_string())).await.unwrap();
+        assert_eq!(client.confirm().await, Ok(Confirm::Stored));
+    }
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["255", "26", "1", "25", "0"]);
+}
+
+#[apply(simulated)]
+async fn a_busy_queue_serves_the_partitions_of_all_nodes_equally() {
+    let cluster = Cluster::start(3).await;
+    let admin = cluster.client();
+    admin.create_topic(NewTopic::new(JOBS).partitions(3)).await.unwrap();
+    queues::create_group_of(&admin, JOBS, &[JOBS]).await;
+    for n in 0..3 {
+        admin.call(records(JOBS, Some(n), &vec![n.to_string(); 300])).await.unwrap();
+    }
+    let mut client = connect(&cluster, 1).await;
+    client.consume(JOBS, 1).await.unwrap();
+    let mut counts = [0; 3];
+    for _ in 0..300 {
+        let delivery = client.delivery().await.unwrap();
+        counts[delivery.body.parse::<usize>().unwrap()] += 1;
+        client.ack(&delivery).await.unwrap();
+    }
+    assert!(counts.iter().all(|count| *count > 60), "{counts:?}");
 }

@@ -126,7 +126,7 @@ async fn a_group_that_starts_after_the_end_of_a_partition_gets_the_new_records()
     let mut group = Group::clone(engine.state().groups().named("billing").unwrap());
     group.starts[0].offsets[0] = 50;
     client.delete_group("billing", true).await.unwrap();
-    engine.propose(CommandKind::CreateGroup(CreateGroup { group }).into()).await;
+    engine.propose(CommandKind::CreateGroup(CreateGroup { group: group.into() }).into()).await;
     // Some records arrive before the node checks the start, and the others pass that start.
     produce(&client, TOPIC, 0..3).await;
     sleep(Duration::from_secs(60)).await;

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use quipu::batch;
 use quipu::client::{Client, GroupStart, OffsetSpec, ProducerConfig, deliver_at};
 use quipu::proto::v1::{
-    AckRequest, CreateGroupRequest, CreateTopicRequest, Delivery, GroupMode, NackRequest,
-    ReceiveRequest,
+    AckRequest, AlterGroupRequest, CreateGroupRequest, CreateTopicRequest, Delivery, GroupMode,
+    NackRequest, OwnTopic, ReceiveRequest,
 };
 
 use crate::wait_for;
@@ -122,4 +122,24 @@ pub async fn create_group_of(client: &Client, name: &str, topics: &[&str]) {
         ..CreateGroupRequest::default()
     };
     client.create_group(group).await.unwrap();
+}
+
+/// Returns the request for a queue that owns a new topic with one partition.
+pub fn with_own_topic(name: &str) -> CreateGroupRequest {
+    CreateGroupRequest {
+        name: name.to_owned(),
+        mode: GroupMode::Queue.into(),
+        own_topic: Some(OwnTopic { partition_count: 1, ..OwnTopic::default() }),
+        ..CreateGroupRequest::default()
+    }
+}
+
+/// Lets a queue that an AMQP client has declared change its subscriptions.
+pub async fn make_open(client: &Client, queue: &str) {
+    let request = AlterGroupRequest {
+        group: queue.to_owned(),
+        returned_first: Some(false),
+        ..Default::default()
+    };
+    client.alter_group(request).await.unwrap();
 }

@@ -17,7 +17,6 @@ use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
 };
 use quipu_engine::wait;
-use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, now_ms};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -328,20 +327,6 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
     if config.is_memory != previous.is_memory {
         let expected = "unchanged: durability is fixed when a topic is created".to_owned();
         return Err(Error::InvalidConfig { key: "durability".to_owned(), expected });
-    }
-    if let Some(policy) = settings.get(REDRIVE_POLICY_KEY)
-        && previous_settings.get(REDRIVE_POLICY_KEY) != Some(policy)
-    {
-        let state = context.node().state();
-        if state
-            .groups()
-            .named(&request.name)
-            .is_some_and(|it| it.settings().dead_letter_route.is_some())
-        {
-            let expected =
-                "unset: the dead-letter exchange of the queue gets its dead letters".to_owned();
-            return Err(Error::InvalidConfig { key: REDRIVE_POLICY_KEY.to_owned(), expected });
-        }
     }
     Ok(AlterTopic {
         id: *id,

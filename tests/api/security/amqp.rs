@@ -178,6 +178,7 @@ async fn a_generated_queue_needs_the_permission_for_its_further_topics() {
     let mut site = Site::start().await;
     let mut owner = site.user(&[(Read, "x"), (Read, "q")]).await;
     let name = owner.declare(QueueDeclare::default()).await.unwrap().queue;
+    queues::make_open(&site.admin, &name).await;
     let start = Some(OffsetSpec { spec: Some(Spec::Offset(0)), allow_future_time: false });
     let request = SubscribeRequest {
         group: name.clone(),
@@ -297,7 +298,7 @@ async fn deleting_a_user_needs_a_decision_about_its_dead_letter_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records() {
+async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records_or_delete_it() {
     let site = Site::start().await;
     let max_length = Some(MaxLength { records: 1, reject_new: true });
     let request = AlterGroupRequest { group: "q".to_owned(), max_length, ..Default::default() };
@@ -305,7 +306,9 @@ async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records() {
         let token = Some(create_user(&site.admin, name, &[(Group, "q"), (may, "q")]).await);
         let user =
             quipu::client::Client::new(ClientConfig { token, ..site.admin.config().clone() });
-        assert_eq!(user.unwrap().alter_group(request.clone()).await.is_ok(), is_allowed, "{name}");
+        let user = user.unwrap();
+        assert_eq!(user.alter_group(request.clone()).await.is_ok(), is_allowed, "{name}");
+        assert_eq!(user.delete_group("q", true).await.is_ok(), is_allowed, "{name}");
     }
 }
 
@@ -335,4 +338,21 @@ async fn deleting_the_last_acls_of_a_user_keeps_its_bindings() {
     let done: DeleteAclsResponse = tool.call(Api::DeleteAcls, 2, &request).await.unwrap();
     let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
     assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Stored), "{done:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_with_its_own_topic_needs_the_permissions_for_that_topic() {
+    let site = Site::start().await;
+    let needs = [(Group, "new"), (Read, "new"), (Permission::Create, "new")];
+    for missing in 0..=needs.len() {
+        let mut grants = needs;
+        if let Some((_, name)) = grants.get_mut(missing) {
+            *name = "other";
+        }
+        let token = Some(create_user(&site.admin, &format!("user-{missing}"), &grants).await);
+        let user =
+            quipu::client::Client::new(ClientConfig { token, ..site.admin.config().clone() });
+        let created = user.unwrap().create_group(queues::with_own_topic("new")).await;
+        assert_eq!(created.is_ok(), missing == needs.len(), "{created:?}");
+    }
 }

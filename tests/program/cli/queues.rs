@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::process::Stdio;
+use std::time::Duration;
 
 use quipu::client::{Client, NewTopic};
 use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
@@ -222,4 +223,61 @@ async fn start(count: u64, partitions: u32) -> (Cluster, Client) {
     create_topic(&client, partitions, count as u32).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     (nodes, client)
+}
+
+/// Runs a command, and returns its error message if it fails.
+fn attempt(cluster: &Cluster, line: &str) -> Result<(), String> {
+    let output = cluster.try_run(&line.split(' ').collect::<Vec<_>>());
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_is_deleted_with_the_topic_that_it_owns() {
+    let cluster = Cluster::start(1).await;
+    let run = |line| attempt(&cluster, line);
+    for _ in 0..2 {
+        run("queue create mails").unwrap();
+        send_one(&cluster.client(), "mails", "", "hello", Duration::ZERO).await;
+        assert!(run("queue delete mails --yes").unwrap_err().contains("1 unfinished"));
+        run("consume --queue mails --until-end").unwrap();
+        run("queue delete mails --yes").unwrap();
+    }
+    run("queue create mails").unwrap();
+    run("group create audit --topic mails --from earliest").unwrap();
+    let refused = cluster.client().delete_group("mails", true).await.unwrap_err();
+    assert!(refused.to_string().contains("also read by audit"), "{refused}");
+    run("queue delete mails --yes").unwrap();
+
+    run("topic create mails --keep until-consumed").unwrap();
+    run("queue create mails --from earliest").unwrap();
+    run("queue delete mails --yes").unwrap();
+    run("topic describe mails").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_combination_names_both_settings_and_changes_nothing() {
+    let cluster = Cluster::start(1).await;
+    for line in ["queue create open --keyed", "queue create closed --max-length 5"] {
+        attempt(&cluster, line).unwrap();
+    }
+    for (line, other) in [
+        ("queue create new --max-length 5 --keyed", "--keyed"),
+        ("queue create new --max-length 5 --partitions 2", "--partitions"),
+        ("queue create new --max-length 5 --topic open --from latest", "--topic open"),
+        ("queue alter open --max-length 5", "--keyed"),
+        ("queue alter closed --breaker 3", "--breaker"),
+        ("queue subscribe closed --topic open --from latest", "--topic open"),
+        ("queue subscribe closed --topic closed --filter a=1", "--filter"),
+        ("topic alter closed --partitions 2 --yes", "--partitions"),
+        ("topic alter closed --config cleanup.policy=compact --yes", "cleanup.policy"),
+        ("topic alter closed --config sqs.RedrivePolicy={} --yes", "a RedrivePolicy"),
+    ] {
+        let error = attempt(&cluster, line).unwrap_err();
+        assert!(
+            error.contains(&format!("--max-length with {other}")) && error.contains("--ttl"),
+            "{line}: {error}"
+        );
+    }
+    assert_eq!(cluster.client().list_topics("").await.unwrap().len(), 2);
+    attempt(&cluster, "queue alter closed --max-length 0 --breaker 3").unwrap();
 }

@@ -15,6 +15,7 @@ use quipu::skips::SKIP_OFFSETS;
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
 use quipu_testing::members::{self, Member};
+use quipu_testing::queues::{create_group_of, with_own_topic};
 use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
@@ -198,18 +199,26 @@ async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
     recover(&mut site, &nodes).await;
     let client = site.cluster.client();
     produce(&client, TOPIC, 50..70).await;
-    for (name, length_max, lag) in [("all", 100, 25), ("most", 22, 22), ("few", 3, 3)] {
-        let queue = CreateGroupRequest {
-            name: name.to_owned(),
-            topics: vec![TOPIC.to_owned()],
-            mode: GroupMode::Queue.into(),
-            start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
-            max_length: Some(MaxLength { records: length_max, reject_new: false }),
-            ..Default::default()
-        };
-        client.create_group(queue).await.unwrap();
+    let lag = async |queue| {
         sleep(SETTLE_TIME).await;
-        assert_eq!(client.fetch_offsets(name, Vec::new()).await.unwrap()[0].lag, lag);
+        client.fetch_offsets(queue, Vec::new()).await.unwrap()[0].lag
+    };
+    create_group_of(&client, "all", &[TOPIC]).await;
+    assert_eq!(lag("all").await, 25);
+
+    let max_length = Some(MaxLength { records: 22, reject_new: false });
+    client
+        .create_group(CreateGroupRequest { max_length, ..with_own_topic("capped") })
+        .await
+        .unwrap();
+    produce(&client, "capped", 0..5).await;
+    sleep(SETTLE_TIME).await;
+    client.delete_group("capped", true).await.unwrap();
+    restore(&client, RestoreRequest { topics: vec!["capped".into()], ..of_topic(0) }).await;
+    assert_eq!(client.describe_group("capped").await.unwrap().own_topics, ["capped"]);
+    for expected in [15, 22, 22] {
+        produce(&client, "capped", 0..10).await;
+        assert_eq!(lag("capped").await, expected);
     }
 
     // Each restore skips further than the one before, and so the last one passes 2^32.

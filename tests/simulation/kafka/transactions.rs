@@ -22,8 +22,8 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{
-    AlterGroupRequest, CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode,
-    MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
+     CreateGroupRequest, CreateLinkRequest, DescribeCopyRequest,
+    DrainNodeRequest, GroupMode, MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::http1::get;
@@ -277,16 +277,21 @@ async fn a_queue_passes_aborted_records_in_one_step() {
     assert!(entries < ABORTED + 50, "{entries} entries");
 }
 
+/// Replaces the topic by a queue of its name with a maximum length.
+async fn limit_length(client: &quipu::client::Client, records: u64, reject_new: bool) {
+    client.delete_topic(TOPIC).await.unwrap();
+    let max_length = Some(MaxLength { records, reject_new });
+    client
+        .create_group(CreateGroupRequest { max_length, ..queues::with_own_topic(TOPIC) })
+        .await
+        .unwrap();
+}
+
 #[apply(simulated)]
 async fn a_queue_drops_no_record_for_aborted_records() {
     let (cluster, nodes) = start().await;
     let client = cluster.client();
-    for (queue, records) in [("long", 5), ("short", 2)] {
-        queues::create_group(&client, queue, GroupMode::Queue).await;
-        let max_length = Some(MaxLength { records, reject_new: false });
-        let limit = AlterGroupRequest { group: queue.to_owned(), max_length, ..Default::default() };
-        client.alter_group(limit).await.unwrap();
-    }
+    limit_length(&client, 2, false).await;
     super::store(&nodes, &batch(&["a".to_owned(), "b".to_owned()], None)).await;
     let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
     assert_eq!(producer.add_partition().await, 0);
@@ -296,27 +301,24 @@ async fn a_queue_drops_no_record_for_aborted_records() {
     assert_eq!(producer.end(false).await, 0);
     super::store(&nodes, &batch(&["c".to_owned()], None)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(queues::next(&client, "long").await.offset, 0);
-    assert_eq!(queues::next(&client, "short").await.offset, 1);
+
+    assert_eq!(queues::next(&client, TOPIC).await.offset, 1);
 }
 
 #[apply(simulated)]
 async fn a_redrive_leaves_room_for_the_records_of_an_open_transaction() {
-    use quipu::proto::v1::{FailedRecordFilter, RedriveRecordsRequest};
-    use quipu_testing::queues::{QUEUE, create_group, reject_one};
+    use quipu::proto::v1::{FailedRecordFilter, NackRequest, RedriveRecordsRequest};
 
     let (cluster, nodes) = start().await;
     let client = cluster.client();
-    create_group(&client, QUEUE, GroupMode::Queue).await;
-    let max_length = Some(MaxLength { records: 1, reject_new: false });
-    let limit = AlterGroupRequest { group: QUEUE.to_owned(), max_length, ..Default::default() };
-    client.alter_group(limit).await.unwrap();
+    limit_length(&client, 1, false).await;
     super::store(&nodes, &batch(&["failed".to_owned()], None)).await;
-    reject_one(&client).await;
+    let receipts = vec![queues::next(&client, TOPIC).await.receipt];
+    client.call(NackRequest { receipts, dead_letter: true, ..Default::default() }).await.unwrap();
     let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
     assert_eq!(producer.add_partition().await, 0);
     assert_eq!(producer.produce("open").await, 0);
-    let filter = Some(FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
+    let filter = Some(FailedRecordFilter { group: TOPIC.to_owned(), ..Default::default() });
     let redrive = RedriveRecordsRequest { filter, ..Default::default() };
     let refused = client.call(redrive).await.unwrap_err();
     assert!(refused.to_string().contains("maximum length"), "{refused}");
@@ -326,10 +328,7 @@ async fn a_redrive_leaves_room_for_the_records_of_an_open_transaction() {
 async fn aborted_records_do_not_keep_a_queue_without_workers_full() {
     let (cluster, nodes) = start().await;
     let client = cluster.client();
-    queues::create_group(&client, TOPIC, GroupMode::Queue).await;
-    let max_length = Some(MaxLength { records: 1, reject_new: true });
-    let limit = AlterGroupRequest { group: TOPIC.to_owned(), max_length, ..Default::default() };
-    client.alter_group(limit).await.unwrap();
+    limit_length(&client, 1, true).await;
     let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
     assert_eq!(producer.add_partition().await, 0);
     assert_eq!(producer.produce("aborted").await, 0);

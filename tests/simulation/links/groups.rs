@@ -145,11 +145,12 @@ async fn dead_letters_wait_until_their_destination_has_moved_too() {
         api::DeadLetterRoute { exchange: String::new(), routing_key: Some("parked".into()) };
     let queue = api::CreateGroupRequest {
         dead_letter_route: Some(route),
-        ..queue_of(queues::QUEUE, &["orders"])
+        ..queues::with_own_topic(queues::QUEUE)
     };
     origin.create_group(queue).await.unwrap();
+    queues::send_one(&origin, queues::QUEUE, "", "0", Duration::ZERO).await;
     sleep(SETTLE_TIME).await;
-    let topics = vec!["orders".to_owned()];
+    let topics = vec![queues::QUEUE.to_owned()];
     let first = api::PromoteLinkRequest { name: LINK.into(), topics, ..Default::default() };
     links::promote(&copy, first).await;
     queues::reject_one(&copy).await;
@@ -157,6 +158,7 @@ async fn dead_letters_wait_until_their_destination_has_moved_too() {
 
     promote(&copy, false).await;
     assert_eq!(queues::value(&queues::next(&copy, "parked").await), "0");
+    assert_eq!(copy.describe_group(queues::QUEUE).await.unwrap().own_topics, [queues::QUEUE]);
 }
 
 #[apply(simulated)]

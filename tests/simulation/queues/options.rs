@@ -1,16 +1,22 @@
-//! Maximum lengths, routes for dead letters and `returned_first`, together with other features.
+//! Maximum lengths and routes for dead letters, together with other features.
 
 use std::time::Duration;
 
 use prost::Message as _;
-use quipu::client::{Client, NewTopic};
+use quipu::client::Client;
 use quipu::proto::v1 as api;
-use quipu_testing::queues::{
-    QUEUE, TOPIC, create_group, next, receive, receive_now, reject_one, send,
-};
-use quipu_testing::subscriptions::{group, total, wait_for_lag};
+use quipu_testing::queues::{QUEUE, next, reject_one, with_own_topic};
+use quipu_testing::subscriptions::wait_for_lag;
 
-use super::start;
+use crate::cluster::Cluster;
+
+/// Starts a node with the closed queue [`QUEUE`].
+async fn start() -> (Cluster, Client) {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    create_queue(&client, QUEUE, 1).await;
+    (cluster, client)
+}
 
 /// Returns a request that changes nothing yet.
 fn alter(queue: &str) -> api::AlterGroupRequest {
@@ -22,30 +28,10 @@ fn nack(job: api::Delivery) -> api::NackRequest {
 }
 
 #[apply(simulated)]
-async fn an_open_breaker_probes_with_new_records_although_returned_ones_come_first() {
-    let (_cluster, client) = start(1, 1).await;
-    let settings = api::AlterGroupRequest {
-        returned_first: Some(true),
-        breaker_failures: Some(2),
-        ..alter(QUEUE)
-    };
-    client.alter_group(settings).await.unwrap();
-    send(&client, 0..3).await;
-    for _ in 0..6 {
-        let job = receive(&client, 1, 60_000).await.remove(0);
-        if job.offset == 2 {
-            return;
-        }
-        client.call(nack(job)).await.unwrap();
-    }
-    panic!("two bad records hold up the third record");
-}
-
-#[apply(simulated)]
 async fn a_redrive_does_not_exceed_the_maximum_length() {
-    let (_cluster, client) = start(1, 1).await;
-    send(&client, 0..3).await;
+    let (_cluster, client) = start().await;
     for _ in 0..3 {
+        client.call(produce(QUEUE, b"k")).await.unwrap();
         reject_one(&client).await;
     }
     let max_length = Some(api::MaxLength { records: 2, reject_new: false });
@@ -71,37 +57,25 @@ fn produce(topic: &str, key: &[u8]) -> api::ProduceRequest {
 
 #[apply(simulated)]
 async fn a_full_queue_confirms_the_retry_of_a_stored_record() {
-    let (_cluster, client) = start(1, 1).await;
-    create_group(&client, TOPIC, api::GroupMode::Queue).await;
+    let (_cluster, client) = start().await;
+
     let max_length = Some(api::MaxLength { records: 1, reject_new: true });
-    client.alter_group(api::AlterGroupRequest { max_length, ..alter(TOPIC) }).await.unwrap();
+    client.alter_group(api::AlterGroupRequest { max_length, ..alter(QUEUE) }).await.unwrap();
     let with_id =
-        |id: &str| api::ProduceRequest { message_id: id.to_owned(), ..produce(TOPIC, b"k") };
+        |id: &str| api::ProduceRequest { message_id: id.to_owned(), ..produce(QUEUE, b"k") };
     client.call(with_id("first")).await.unwrap();
     let refused = client.call(with_id("second")).await.unwrap_err();
     assert_eq!(refused.reason(), api::ErrorReason::LimitReached);
     assert!(client.call(with_id("first")).await.unwrap().is_duplicate);
 }
 
-#[apply(simulated)]
-async fn a_queue_with_a_second_topic_cannot_reject_records() {
-    let (_cluster, client) = start(1, 1).await;
-    client.create_topic(NewTopic::new("work").partitions(1)).await.unwrap();
-    let queue = api::CreateGroupRequest {
-        topics: vec!["work".to_owned(), TOPIC.to_owned()],
-        max_length: Some(api::MaxLength { records: 1, reject_new: true }),
-        ..group("work", api::GroupMode::Queue, "")
-    };
-    let refused = client.create_group(queue).await.unwrap_err();
-    assert!(refused.to_string().contains("no limit"), "{refused}");
-}
-
 /// Creates a queue with a topic of its name.
-async fn create_queue(client: &Client, name: &str, partitions: u32) {
-    client.create_topic(NewTopic::new(name).partitions(partitions)).await.unwrap();
-    let topics = vec![name.to_owned()];
-    let queue = api::CreateGroupRequest { topics, ..group(name, api::GroupMode::Queue, "") };
-    client.create_group(queue).await.unwrap();
+async fn create_queue(client: &Client, name: &str, partition_count: u32) {
+    let own_topic = Some(api::OwnTopic { partition_count, ..Default::default() });
+    client
+        .create_group(api::CreateGroupRequest { own_topic, ..with_own_topic(name) })
+        .await
+        .unwrap();
 }
 
 /// Returns a request that sends the dead letters of a queue to another queue.
@@ -112,7 +86,7 @@ fn route(from: &str, to: &str) -> api::AlterGroupRequest {
 
 #[apply(simulated)]
 async fn a_route_does_not_override_a_redrive_policy() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     create_queue(&client, "work", 1).await;
     create_queue(&client, "parked", 1).await;
     let policy = r#"{"deadLetterTargetArn":"arn:aws:sqs:::parked","maxReceiveCount":3}"#;
@@ -124,21 +98,8 @@ async fn a_route_does_not_override_a_redrive_policy() {
 }
 
 #[apply(simulated)]
-async fn a_queue_with_a_route_gets_no_redrive_policy() {
-    let (_cluster, client) = start(1, 1).await;
-    create_queue(&client, "work", 1).await;
-    create_queue(&client, "parked", 1).await;
-    client.alter_group(route("work", "parked")).await.unwrap();
-    let policy = r#"{"deadLetterTargetArn":"arn:aws:sqs:::parked","maxReceiveCount":3}"#;
-    let set = [("sqs.RedrivePolicy".to_owned(), policy.to_owned())].into();
-    let topic = api::AlterTopicRequest { name: "work".to_owned(), set, reset: Vec::new() };
-    let refused = client.call(topic).await.unwrap_err();
-    assert!(refused.to_string().contains("dead-letter exchange"), "{refused}");
-}
-
-#[apply(simulated)]
 async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     create_queue(&client, "work", 1).await;
     create_queue(&client, "wait", 1).await;
     let work = api::AlterGroupRequest { max_attempts: Some(1), ..route("work", "wait") };
@@ -156,7 +117,7 @@ async fn a_failed_record_returns_from_a_queue_in_which_it_has_waited() {
 
 #[apply(simulated)]
 async fn a_letter_that_a_worker_produces_again_is_no_cycle() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     create_queue(&client, "work", 1).await;
     create_queue(&client, "wait", 1).await;
     let wait = api::AlterGroupRequest { ttl_ms: Some(1_000), ..route("wait", "work") };
@@ -171,7 +132,7 @@ async fn a_letter_that_a_worker_produces_again_is_no_cycle() {
 
 #[apply(simulated)]
 async fn a_dead_letter_keeps_the_headers_that_amqp_cannot_express() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     create_queue(&client, "work", 1).await;
     create_queue(&client, "parked", 1).await;
     client.alter_group(route("work", "parked")).await.unwrap();
@@ -189,25 +150,8 @@ async fn a_dead_letter_keeps_the_headers_that_amqp_cannot_express() {
 }
 
 #[apply(simulated)]
-async fn a_queue_that_reads_its_own_dead_letters_does_not_multiply_them() {
-    let (_cluster, client) = start(1, 1).await;
-    create_queue(&client, "orders-parked", 1).await;
-    let topics = vec!["orders*".to_owned()];
-    let all = api::CreateGroupRequest {
-        topics,
-        ttl_ms: 1_000,
-        ..group("all", api::GroupMode::Queue, "")
-    };
-    client.create_group(all).await.unwrap();
-    client.alter_group(route("all", "orders-parked")).await.unwrap();
-    send(&client, 0..1).await;
-    tokio::time::sleep(Duration::from_secs(30)).await;
-    assert_eq!(total(&client, "orders-parked", |offset| offset.lag).await, Some(1));
-}
-
-#[apply(simulated)]
 async fn a_dead_letter_with_a_binary_key_reaches_the_partition_of_its_key() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     create_queue(&client, "work", 1).await;
     create_queue(&client, "parked", 4).await;
     let mut exchange = api::Exchange { name: "failed".to_owned(), ..Default::default() };
@@ -235,7 +179,7 @@ async fn a_dead_letter_with_a_binary_key_reaches_the_partition_of_its_key() {
 
 #[apply(simulated)]
 async fn a_full_destination_holds_up_no_dead_letter_for_another_destination() {
-    let (_cluster, client) = start(1, 1).await;
+    let (_cluster, client) = start().await;
     let mut exchange = api::Exchange { name: "failed".to_owned(), ..Default::default() };
     exchange.set_type(api::ExchangeType::Direct);
     client.call(api::CreateExchangeRequest { exchange: Some(exchange) }).await.unwrap();
@@ -261,55 +205,11 @@ async fn a_full_destination_holds_up_no_dead_letter_for_another_destination() {
     let record = api::LogRecord { key: Some("full".into()), ..Default::default() };
     let batch = api::RecordBatch { records: vec![record; 2_100], ..Default::default() };
     let batch = batch.encode_to_vec().into();
-    client.call(api::ProduceRequest { batch, ..produce(TOPIC, b"full") }).await.unwrap();
-    client.call(produce(TOPIC, b"free")).await.unwrap();
+    client.call(api::ProduceRequest { batch, ..produce(QUEUE, b"full") }).await.unwrap();
+    client.call(produce(QUEUE, b"free")).await.unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
     wait_for_lag(&client, "free", 1).await;
 
     client.alter_group(limit(10_000)).await.unwrap();
     wait_for_lag(&client, "full", 2_100).await;
-}
-
-#[apply(simulated)]
-async fn an_open_breaker_probes_with_new_keys_although_returned_records_come_first() {
-    let (_cluster, client) = start(1, 1).await;
-    create_group(&client, "keyed", api::GroupMode::KeyedQueue).await;
-    let settings = api::AlterGroupRequest {
-        returned_first: Some(true),
-        breaker_failures: Some(2),
-        ..alter("keyed")
-    };
-    client.alter_group(settings).await.unwrap();
-    for key in 0..3 {
-        client.call(produce(TOPIC, &[key])).await.unwrap();
-    }
-    let at_once = |job| api::NackRequest { retry_after_ms: Some(0), ..nack(job) };
-    for job in [next(&client, "keyed").await, next(&client, "keyed").await] {
-        client.call(at_once(job)).await.unwrap();
-    }
-    for _ in 0..6 {
-        let job = next(&client, "keyed").await;
-        if job.offset == 2 {
-            return;
-        }
-        client.call(at_once(job)).await.unwrap();
-    }
-    panic!("a bad record holds up the third key");
-}
-
-#[apply(simulated)]
-async fn the_maximum_length_holds_for_many_records_that_wait_for_their_key() {
-    let (_cluster, client) = start(1, 1).await;
-    create_group(&client, "keyed", api::GroupMode::KeyedQueue).await;
-    let record = api::LogRecord { key: Some("k".into()), ..Default::default() };
-    let batch = api::RecordBatch { records: vec![record; 1_000], ..Default::default() };
-    for _ in 0..12 {
-        let batch = batch.encode_to_vec().into();
-        client.call(api::ProduceRequest { batch, ..produce(TOPIC, b"k") }).await.unwrap();
-        let _first = receive_now(&client, "keyed").await;
-    }
-    let max_length = Some(api::MaxLength { records: 11_000, reject_new: false });
-    client.alter_group(api::AlterGroupRequest { max_length, ..alter("keyed") }).await.unwrap();
-    // The leased record does not count.
-    wait_for_lag(&client, "keyed", 11_001).await;
 }

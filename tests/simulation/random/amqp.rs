@@ -4,6 +4,9 @@
 //! * A message that no consumer has acknowledged comes again.
 //! * A binding applies on all nodes after its response, and so does the removal of a binding.
 //! * No exclusive queue outlives its connection, and no auto-delete queue outlives its consumer.
+//! * A message that exceeds a maximum length or expires reaches the dead-letter exchange before its
+//!   queue expires. A deleted queue can be declared again, and is empty then.
+//! * A revocation removes bindings only on request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +14,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quipu::amqp::codec::methods::QueueDeclare;
+use quipu::amqp::codec::methods::{QueueDeclare, QueueDelete};
 use quipu::amqp::codec::{Properties, Table};
+use quipu::proto::v1::{AlterUserRequest, CreateUserRequest, Grant, Permission, RouteAction};
 use quipu_testing::amqp::{
     Client, Closed, Confirm, Delivery, Result, bind, durable, exchange, message, unbind,
 };
@@ -32,6 +36,8 @@ const WORK: &str = "work";
 const AUDIT: &str = "audit";
 /// The exchange and the queue whose bindings change.
 const CHANGING: &str = "changing";
+/// The exchange and the queue for dead letters.
+const PARKED: &str = "parked";
 /// The longest session. A session also ends in the middle of its work.
 const SESSION_TIME: Duration = Duration::from_secs(12);
 /// Enough for a node to give up its messages, and for the leases and memberships to end after that.
@@ -51,6 +57,8 @@ struct Clients {
     delivered_as_new: RefCell<BTreeSet<MessageId>>,
     /// The auto-delete queues that have had a consumer.
     auto_deleted: RefCell<BTreeSet<String>>,
+    /// The confirmed messages that must end in [`PARKED`].
+    to_park: RefCell<BTreeSet<String>>,
     checked_bindings: Cell<u64>,
     /// After the faults, only the consumers continue, and acknowledge everything.
     is_calm: Cell<bool>,
@@ -62,6 +70,8 @@ enum Role {
     Consumer,
     Binder,
     Owner,
+    Limiter,
+    Revoker,
 }
 
 pub async fn run() {
@@ -74,12 +84,15 @@ pub async fn run() {
         acknowledged: RefCell::default(),
         delivered_as_new: RefCell::default(),
         auto_deleted: RefCell::default(),
+        to_park: RefCell::default(),
         checked_bindings: Cell::default(),
         is_calm: Cell::default(),
     });
     clients.declare().await.unwrap();
     let start = |role| spawn_local(clients.clone().run(role));
-    let others = [Role::Publisher, Role::Publisher, Role::Binder, Role::Owner].map(start);
+    let others =
+        [Role::Publisher, Role::Publisher, Role::Binder, Role::Owner, Role::Limiter, Role::Revoker]
+            .map(start);
     let consumers = [Role::Consumer; 3].map(start);
     while Instant::now() < end {
         schedule.run_round(std::slice::from_mut(&mut cluster)).await;
@@ -103,9 +116,11 @@ pub async fn run() {
     cluster.nodes.iter_mut().for_each(crate::node::Node::cut_power);
     cluster.start_all().await;
     let audited = clients.check_audit().await;
+    let parked = clients.check_parked().await;
     let confirmed = clients.confirmed.borrow().len();
     let bindings = clients.checked_bindings.get();
     println!("{audited} messages, {confirmed} of them confirmed; {bindings} checks of bindings");
+    println!("{parked} dead letters");
 }
 
 /// Waits until `check` finds nothing left.
@@ -144,9 +159,11 @@ impl Clients {
         let mut client = self.connect().await?;
         client.call(exchange(EVENTS, "fanout")).await?;
         client.call(exchange(CHANGING, "direct")).await?;
-        for queue in [WORK, AUDIT, CHANGING] {
+        client.call(exchange(PARKED, "fanout")).await?;
+        for queue in [WORK, AUDIT, CHANGING, PARKED] {
             client.declare(durable(queue, Table::default())).await?;
         }
+        client.call(bind(PARKED, "", PARKED)).await?;
         for queue in [WORK, AUDIT] {
             client.call(bind(EVENTS, "", queue)).await?;
         }
@@ -163,12 +180,15 @@ impl Clients {
                     Role::Consumer => self.consume(client).await,
                     Role::Binder => self.change_binding(client).await,
                     Role::Owner => self.own_queue(client).await,
+                    Role::Limiter => self.overfill_queue(client).await,
+                    Role::Revoker => self.revoke(client).await,
                 }
             };
             if let Ok(Err(closed)) = timeout(SESSION_TIME, session).await {
                 // No client makes a mistake, so libraries must be told to connect again. Only a new
                 // queue can be refused, while a disk is full.
-                let is_refused = role == Role::Owner && closed.text.contains("disk");
+                let is_refused =
+                    matches!(role, Role::Owner | Role::Limiter) && closed.text.contains("disk");
                 assert!([0, 320, 541].contains(&closed.code) || is_refused, "{role:?}: {closed:?}");
             }
             sleep(Duration::from_millis(kernel::rng().between(50, 500))).await;
@@ -259,6 +279,70 @@ impl Clients {
         if rng.chance(500) { client.close().await } else { Ok(()) }
     }
 
+    /// Fills a queue beyond its maximum length, and leaves it to expire.
+    async fn overfill_queue(&self, mut client: Client) -> Result<()> {
+        let mut rng = kernel::rng();
+        let name = format!("limited-{}", self.next_number());
+        let arguments = Table::default()
+            .with("x-max-length", 2)
+            .with("x-overflow", if rng.chance(300) { "reject-publish" } else { "drop-head" })
+            .with("x-dead-letter-exchange", PARKED)
+            .with("x-message-ttl", 1_000)
+            .with("x-expires", 30_000);
+        if rng.chance(400) {
+            client.declare(durable(&name, arguments.clone())).await?;
+            client.publish("", &name, "deleted").await?;
+            client.call(QueueDelete { queue: name.clone(), ..Default::default() }).await?;
+        }
+        assert_eq!(client.declare(durable(&name, arguments)).await?.messages, 0);
+        for number in 0..rng.between(1, 8) {
+            let body = format!("{name} {number}");
+            if client.publish("", &name, &body).await? == Confirm::Stored {
+                self.to_park.borrow_mut().insert(body);
+            }
+        }
+        sleep(Duration::from_secs(3)).await;
+        Ok(())
+    }
+
+    /// Revokes the permissions for a new binding, or for all routes while it keeps them.
+    async fn revoke(&self, mut client: Client) -> Result<()> {
+        let name = format!("team-{}", self.next_number());
+        client.call(exchange(&name, "fanout")).await?;
+        client.call(bind(&name, "", CHANGING)).await?;
+        let unbinds = kernel::rng().chance(500);
+        let (source, action) =
+            if unbinds { (&*name, RouteAction::Unbind) } else { ("*", RouteAction::Keep) };
+        let grant = |permission: Permission, name: &str| Grant {
+            permission: permission.into(),
+            name: name.to_owned(),
+        };
+        let grants = vec![grant(Permission::Read, source), grant(Permission::Write, "*")];
+        let create =
+            CreateUserRequest { name: name.clone(), grants: grants.clone(), ..Default::default() };
+        let revoke = AlterUserRequest {
+            name: name.clone(),
+            revoke: grants,
+            routes: action.into(),
+            ..Default::default()
+        };
+        let admin = self.shared.client();
+        if admin.call(create).await.is_ok() && admin.call(revoke).await.is_ok() {
+            assert_eq!(client.publish(&name, "", "").await? == Confirm::Returned, unbinds);
+        }
+        sleep(Duration::from_secs(2)).await;
+        Ok(())
+    }
+
+    /// Reads all dead letters. Returns their number.
+    async fn check_parked(&self) -> usize {
+        let parked = self.connect().await.unwrap().drain(PARKED).await.unwrap();
+        let mut missing = self.to_park.take();
+        missing.retain(|body| !parked.contains(body));
+        assert!(missing.is_empty(), "dead letters are lost: {missing:?}");
+        parked.len()
+    }
+
     /// Fails if a temporary queue has left its group, its topic or its binding behind.
     async fn find_leftovers(&self) -> std::result::Result<(), String> {
         let client = self.shared.client();
@@ -271,7 +355,11 @@ impl Clients {
         let mut names: Vec<String> = groups.into_iter().map(|group| group.name).collect();
         names.extend(topics.into_iter().map(|topic| topic.name));
         names.extend(bindings.into_iter().map(|binding| binding.destination));
-        names.retain(|name| name.starts_with("amq.") || self.auto_deleted.borrow().contains(name));
+        names.retain(|name| {
+            name.starts_with("amq.")
+                || name.starts_with("limited-")
+                || self.auto_deleted.borrow().contains(name)
+        });
         if names.is_empty() { Ok(()) } else { Err(names.join(", ")) }
     }
 

@@ -84,6 +84,16 @@ fn expect_queues(cluster: &Cluster) {
         serde_json::from_str(&run(cluster, "queue describe urgent -o json")).unwrap();
     assert_eq!(urgent["bindings"][0]["source"], "events");
     assert_eq!(urgent["dead_letter_route"]["exchange"], "rejected");
+
+    let report = String::from_utf8(cluster.try_run(&["doctor"]).stdout).unwrap();
+    assert!(report.contains("capped cannot combine --max-length"), "{report}");
+    run(cluster, "queue alter capped --max-length 0");
+    for queue in ["jobs", "mails", "urgent", "failed", "capped"] {
+        run(cluster, &format!("queue delete {queue} --yes"));
+    }
+    let topics = run(cluster, "topic list");
+    let names: Vec<_> = topics.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(names, ["TOPIC", "former", "ledger"]);
 }
 
 async fn open(archive: &str) -> Cluster {

@@ -117,6 +117,8 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 //   - `copied_group`, which describes the group that a position names, if it names one.
 //   - `new_topic`, for which PERMISSION_CREATE is enough.
 //   - `topics_of`, which stands for all topics of the named group.
+//   - `owned_by`, which needs no permission unless the named group owns topics.
+//   - `own_topic`, which stands for a new topic of that name if its second field is set.
 //   - `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy`
 //     names.
 //   - `sufficient`, whose permission is not needed, but replaces all others.

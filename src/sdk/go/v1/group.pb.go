@@ -362,8 +362,14 @@ type CreateGroupRequest struct {
 	// Lets the cluster publish the dead letters of a queue to an exchange. By default they stay in
 	// the queue.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,15,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Creates a topic with the name of the queue, which the queue owns: they are deleted together.
+	// `topics`, `start` and `validate_only` must not be set.
+	//
+	// `returned_first`, `max_length` and `dead_letter_route` require such a topic with one partition,
+	// and exclude keys, filters, compaction and the circuit breaker.
+	OwnTopic      *OwnTopic `protobuf:"bytes,16,opt,name=own_topic,json=ownTopic,proto3" json:"own_topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateGroupRequest) Reset() {
@@ -501,6 +507,68 @@ func (x *CreateGroupRequest) GetDeadLetterRoute() *DeadLetterRoute {
 	return nil
 }
 
+func (x *CreateGroupRequest) GetOwnTopic() *OwnTopic {
+	if x != nil {
+		return x.OwnTopic
+	}
+	return nil
+}
+
+// The topic that is created together with a queue.
+type OwnTopic struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of partitions. 0 means the default of the servers, or 1 if a setting requires that.
+	PartitionCount uint32 `protobuf:"varint,1,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
+	// Settings as in CreateTopicRequest. By default, the topic keeps records until they are consumed.
+	Config        map[string]string `protobuf:"bytes,2,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnTopic) Reset() {
+	*x = OwnTopic{}
+	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnTopic) ProtoMessage() {}
+
+func (x *OwnTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnTopic.ProtoReflect.Descriptor instead.
+func (*OwnTopic) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *OwnTopic) GetPartitionCount() uint32 {
+	if x != nil {
+		return x.PartitionCount
+	}
+	return 0
+}
+
+func (x *OwnTopic) GetConfig() map[string]string {
+	if x != nil {
+		return x.Config
+	}
+	return nil
+}
+
 // A limit for the number of records that wait for a worker, in each partition of a queue. Leased
 // records and dead letters do not count. The queue can have no filter.
 type MaxLength struct {
@@ -517,7 +585,7 @@ type MaxLength struct {
 
 func (x *MaxLength) Reset() {
 	*x = MaxLength{}
-	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	mi := &file_quipu_v1_group_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -529,7 +597,7 @@ func (x *MaxLength) String() string {
 func (*MaxLength) ProtoMessage() {}
 
 func (x *MaxLength) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[2]
+	mi := &file_quipu_v1_group_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -542,7 +610,7 @@ func (x *MaxLength) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxLength.ProtoReflect.Descriptor instead.
 func (*MaxLength) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{2}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *MaxLength) GetRecords() uint64 {
@@ -575,7 +643,7 @@ type DeadLetterRoute struct {
 
 func (x *DeadLetterRoute) Reset() {
 	*x = DeadLetterRoute{}
-	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	mi := &file_quipu_v1_group_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -587,7 +655,7 @@ func (x *DeadLetterRoute) String() string {
 func (*DeadLetterRoute) ProtoMessage() {}
 
 func (x *DeadLetterRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[3]
+	mi := &file_quipu_v1_group_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -600,7 +668,7 @@ func (x *DeadLetterRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterRoute.ProtoReflect.Descriptor instead.
 func (*DeadLetterRoute) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{3}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DeadLetterRoute) GetExchange() string {
@@ -636,7 +704,7 @@ type Declaration struct {
 
 func (x *Declaration) Reset() {
 	*x = Declaration{}
-	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	mi := &file_quipu_v1_group_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +716,7 @@ func (x *Declaration) String() string {
 func (*Declaration) ProtoMessage() {}
 
 func (x *Declaration) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[4]
+	mi := &file_quipu_v1_group_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,7 +729,7 @@ func (x *Declaration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Declaration.ProtoReflect.Descriptor instead.
 func (*Declaration) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{4}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Declaration) GetVirtualHost() string {
@@ -719,7 +787,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_quipu_v1_group_proto_msgTypes[5]
+	mi := &file_quipu_v1_group_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -731,7 +799,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[5]
+	mi := &file_quipu_v1_group_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -744,7 +812,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{5}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -793,7 +861,7 @@ type WebhookSummary struct {
 
 func (x *WebhookSummary) Reset() {
 	*x = WebhookSummary{}
-	mi := &file_quipu_v1_group_proto_msgTypes[6]
+	mi := &file_quipu_v1_group_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -805,7 +873,7 @@ func (x *WebhookSummary) String() string {
 func (*WebhookSummary) ProtoMessage() {}
 
 func (x *WebhookSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[6]
+	mi := &file_quipu_v1_group_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -818,7 +886,7 @@ func (x *WebhookSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WebhookSummary.ProtoReflect.Descriptor instead.
 func (*WebhookSummary) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{6}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WebhookSummary) GetHost() string {
@@ -866,7 +934,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_quipu_v1_group_proto_msgTypes[7]
+	mi := &file_quipu_v1_group_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +946,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[7]
+	mi := &file_quipu_v1_group_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +959,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Subscription) GetTopic() string {
@@ -933,7 +1001,7 @@ type CreateGroupResponse struct {
 
 func (x *CreateGroupResponse) Reset() {
 	*x = CreateGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[8]
+	mi := &file_quipu_v1_group_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -945,7 +1013,7 @@ func (x *CreateGroupResponse) String() string {
 func (*CreateGroupResponse) ProtoMessage() {}
 
 func (x *CreateGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[8]
+	mi := &file_quipu_v1_group_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -958,7 +1026,7 @@ func (x *CreateGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGroupResponse.ProtoReflect.Descriptor instead.
 func (*CreateGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateGroupResponse) GetGroup() *Group {
@@ -1012,14 +1080,16 @@ type Group struct {
 	// The route of the dead letters, if the queue has one.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,19,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
 	// The declaration, if an AMQP client has created the queue.
-	Declaration   *Declaration `protobuf:"bytes,20,opt,name=declaration,proto3" json:"declaration,omitempty"`
+	Declaration *Declaration `protobuf:"bytes,20,opt,name=declaration,proto3" json:"declaration,omitempty"`
+	// The topics that the queue owns, which are deleted with it.
+	OwnTopics     []string `protobuf:"bytes,21,rep,name=own_topics,json=ownTopics,proto3" json:"own_topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_quipu_v1_group_proto_msgTypes[9]
+	mi := &file_quipu_v1_group_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1101,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[9]
+	mi := &file_quipu_v1_group_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1114,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Group) GetName() string {
@@ -1187,6 +1257,13 @@ func (x *Group) GetDeclaration() *Declaration {
 	return nil
 }
 
+func (x *Group) GetOwnTopics() []string {
+	if x != nil {
+		return x.OwnTopics
+	}
+	return nil
+}
+
 // A member of a group.
 type GroupMember struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1216,7 +1293,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_quipu_v1_group_proto_msgTypes[10]
+	mi := &file_quipu_v1_group_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1305,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[10]
+	mi := &file_quipu_v1_group_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1318,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupMember) GetMemberId() string {
@@ -1326,7 +1403,7 @@ type GroupPartition struct {
 
 func (x *GroupPartition) Reset() {
 	*x = GroupPartition{}
-	mi := &file_quipu_v1_group_proto_msgTypes[11]
+	mi := &file_quipu_v1_group_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1338,7 +1415,7 @@ func (x *GroupPartition) String() string {
 func (*GroupPartition) ProtoMessage() {}
 
 func (x *GroupPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[11]
+	mi := &file_quipu_v1_group_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1351,7 +1428,7 @@ func (x *GroupPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPartition.ProtoReflect.Descriptor instead.
 func (*GroupPartition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupPartition) GetTopic() string {
@@ -1402,7 +1479,7 @@ type DescribeGroupRequest struct {
 
 func (x *DescribeGroupRequest) Reset() {
 	*x = DescribeGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[12]
+	mi := &file_quipu_v1_group_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1491,7 @@ func (x *DescribeGroupRequest) String() string {
 func (*DescribeGroupRequest) ProtoMessage() {}
 
 func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[12]
+	mi := &file_quipu_v1_group_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1504,7 @@ func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DescribeGroupRequest) GetGroup() string {
@@ -1457,7 +1534,7 @@ type DescribeGroupResponse struct {
 
 func (x *DescribeGroupResponse) Reset() {
 	*x = DescribeGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[13]
+	mi := &file_quipu_v1_group_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1469,7 +1546,7 @@ func (x *DescribeGroupResponse) String() string {
 func (*DescribeGroupResponse) ProtoMessage() {}
 
 func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[13]
+	mi := &file_quipu_v1_group_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1482,7 +1559,7 @@ func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DescribeGroupResponse) GetGroup() *Group {
@@ -1514,7 +1591,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[14]
+	mi := &file_quipu_v1_group_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1603,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[14]
+	mi := &file_quipu_v1_group_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1616,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListGroupsRequest) GetPrefix() string {
@@ -1587,7 +1664,7 @@ type GroupSummary struct {
 
 func (x *GroupSummary) Reset() {
 	*x = GroupSummary{}
-	mi := &file_quipu_v1_group_proto_msgTypes[15]
+	mi := &file_quipu_v1_group_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1676,7 @@ func (x *GroupSummary) String() string {
 func (*GroupSummary) ProtoMessage() {}
 
 func (x *GroupSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[15]
+	mi := &file_quipu_v1_group_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1689,7 @@ func (x *GroupSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSummary.ProtoReflect.Descriptor instead.
 func (*GroupSummary) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GroupSummary) GetName() string {
@@ -1677,7 +1754,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[16]
+	mi := &file_quipu_v1_group_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1689,7 +1766,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[16]
+	mi := &file_quipu_v1_group_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1702,7 +1779,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupSummary {
@@ -1746,7 +1823,7 @@ type AlterGroupRequest struct {
 
 func (x *AlterGroupRequest) Reset() {
 	*x = AlterGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[17]
+	mi := &file_quipu_v1_group_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1835,7 @@ func (x *AlterGroupRequest) String() string {
 func (*AlterGroupRequest) ProtoMessage() {}
 
 func (x *AlterGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[17]
+	mi := &file_quipu_v1_group_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1848,7 @@ func (x *AlterGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterGroupRequest.ProtoReflect.Descriptor instead.
 func (*AlterGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AlterGroupRequest) GetGroup() string {
@@ -1848,7 +1925,7 @@ type AlterGroupResponse struct {
 
 func (x *AlterGroupResponse) Reset() {
 	*x = AlterGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[18]
+	mi := &file_quipu_v1_group_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1937,7 @@ func (x *AlterGroupResponse) String() string {
 func (*AlterGroupResponse) ProtoMessage() {}
 
 func (x *AlterGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[18]
+	mi := &file_quipu_v1_group_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1950,7 @@ func (x *AlterGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterGroupResponse.ProtoReflect.Descriptor instead.
 func (*AlterGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AlterGroupResponse) GetGroup() *Group {
@@ -1903,7 +1980,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[19]
+	mi := &file_quipu_v1_group_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1915,7 +1992,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[19]
+	mi := &file_quipu_v1_group_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1928,7 +2005,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SubscribeRequest) GetGroup() string {
@@ -1977,7 +2054,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[20]
+	mi := &file_quipu_v1_group_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1989,7 +2066,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[20]
+	mi := &file_quipu_v1_group_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2002,7 +2079,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SubscribeResponse) GetGroup() *Group {
@@ -2029,7 +2106,7 @@ type UnsubscribeRequest struct {
 
 func (x *UnsubscribeRequest) Reset() {
 	*x = UnsubscribeRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[21]
+	mi := &file_quipu_v1_group_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2118,7 @@ func (x *UnsubscribeRequest) String() string {
 func (*UnsubscribeRequest) ProtoMessage() {}
 
 func (x *UnsubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[21]
+	mi := &file_quipu_v1_group_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2131,7 @@ func (x *UnsubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnsubscribeRequest.ProtoReflect.Descriptor instead.
 func (*UnsubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UnsubscribeRequest) GetGroup() string {
@@ -2089,7 +2166,7 @@ type UnsubscribeResponse struct {
 
 func (x *UnsubscribeResponse) Reset() {
 	*x = UnsubscribeResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[22]
+	mi := &file_quipu_v1_group_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2101,7 +2178,7 @@ func (x *UnsubscribeResponse) String() string {
 func (*UnsubscribeResponse) ProtoMessage() {}
 
 func (x *UnsubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[22]
+	mi := &file_quipu_v1_group_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2114,7 +2191,7 @@ func (x *UnsubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnsubscribeResponse.ProtoReflect.Descriptor instead.
 func (*UnsubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UnsubscribeResponse) GetGroup() *Group {
@@ -2141,7 +2218,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[23]
+	mi := &file_quipu_v1_group_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2230,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[23]
+	mi := &file_quipu_v1_group_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2243,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -2212,7 +2289,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[24]
+	mi := &file_quipu_v1_group_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2224,7 +2301,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[24]
+	mi := &file_quipu_v1_group_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2237,7 +2314,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TraceRecordResponse) GetEvents() []*TraceEvent {
@@ -2281,7 +2358,7 @@ type TraceEvent struct {
 
 func (x *TraceEvent) Reset() {
 	*x = TraceEvent{}
-	mi := &file_quipu_v1_group_proto_msgTypes[25]
+	mi := &file_quipu_v1_group_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2293,7 +2370,7 @@ func (x *TraceEvent) String() string {
 func (*TraceEvent) ProtoMessage() {}
 
 func (x *TraceEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[25]
+	mi := &file_quipu_v1_group_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2306,7 +2383,7 @@ func (x *TraceEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceEvent.ProtoReflect.Descriptor instead.
 func (*TraceEvent) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TraceEvent) GetTimeMs() int64 {
@@ -2359,7 +2436,7 @@ type RecordStatus struct {
 
 func (x *RecordStatus) Reset() {
 	*x = RecordStatus{}
-	mi := &file_quipu_v1_group_proto_msgTypes[26]
+	mi := &file_quipu_v1_group_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2448,7 @@ func (x *RecordStatus) String() string {
 func (*RecordStatus) ProtoMessage() {}
 
 func (x *RecordStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[26]
+	mi := &file_quipu_v1_group_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2461,7 @@ func (x *RecordStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordStatus.ProtoReflect.Descriptor instead.
 func (*RecordStatus) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RecordStatus) GetGroup() string {
@@ -2414,15 +2491,17 @@ type DeleteGroupRequest struct {
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// Deletes the group even if it has members, or is a queue with unfinished records: leased,
-	// delayed and failed ones.
-	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// delayed and failed ones, and those that wait in the topics which it owns.
+	Force bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
+	// Deletes a queue with its topics even if other groups name these topics.
+	WithSharedTopics bool `protobuf:"varint,3,opt,name=with_shared_topics,json=withSharedTopics,proto3" json:"with_shared_topics,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[27]
+	mi := &file_quipu_v1_group_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2513,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[27]
+	mi := &file_quipu_v1_group_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2526,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteGroupRequest) GetGroup() string {
@@ -2464,6 +2543,13 @@ func (x *DeleteGroupRequest) GetForce() bool {
 	return false
 }
 
+func (x *DeleteGroupRequest) GetWithSharedTopics() bool {
+	if x != nil {
+		return x.WithSharedTopics
+	}
+	return false
+}
+
 // Response of DeleteGroup.
 type DeleteGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2475,7 +2561,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[28]
+	mi := &file_quipu_v1_group_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2487,7 +2573,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[28]
+	mi := &file_quipu_v1_group_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2500,7 +2586,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DeleteGroupResponse) GetGroupId() string {
@@ -2533,7 +2619,7 @@ type OffsetCommit struct {
 
 func (x *OffsetCommit) Reset() {
 	*x = OffsetCommit{}
-	mi := &file_quipu_v1_group_proto_msgTypes[29]
+	mi := &file_quipu_v1_group_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2545,7 +2631,7 @@ func (x *OffsetCommit) String() string {
 func (*OffsetCommit) ProtoMessage() {}
 
 func (x *OffsetCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[29]
+	mi := &file_quipu_v1_group_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2558,7 +2644,7 @@ func (x *OffsetCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetCommit.ProtoReflect.Descriptor instead.
 func (*OffsetCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OffsetCommit) GetTopic() string {
@@ -2626,7 +2712,7 @@ type CommitOffsetsRequest struct {
 
 func (x *CommitOffsetsRequest) Reset() {
 	*x = CommitOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[30]
+	mi := &file_quipu_v1_group_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2638,7 +2724,7 @@ func (x *CommitOffsetsRequest) String() string {
 func (*CommitOffsetsRequest) ProtoMessage() {}
 
 func (x *CommitOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[30]
+	mi := &file_quipu_v1_group_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2651,7 +2737,7 @@ func (x *CommitOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*CommitOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitOffsetsRequest) GetGroup() string {
@@ -2695,7 +2781,7 @@ type OffsetCommitOutcome struct {
 
 func (x *OffsetCommitOutcome) Reset() {
 	*x = OffsetCommitOutcome{}
-	mi := &file_quipu_v1_group_proto_msgTypes[31]
+	mi := &file_quipu_v1_group_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2707,7 +2793,7 @@ func (x *OffsetCommitOutcome) String() string {
 func (*OffsetCommitOutcome) ProtoMessage() {}
 
 func (x *OffsetCommitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[31]
+	mi := &file_quipu_v1_group_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2720,7 +2806,7 @@ func (x *OffsetCommitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetCommitOutcome.ProtoReflect.Descriptor instead.
 func (*OffsetCommitOutcome) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *OffsetCommitOutcome) GetTopic() string {
@@ -2791,7 +2877,7 @@ type CommitOffsetsResponse struct {
 
 func (x *CommitOffsetsResponse) Reset() {
 	*x = CommitOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[32]
+	mi := &file_quipu_v1_group_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2889,7 @@ func (x *CommitOffsetsResponse) String() string {
 func (*CommitOffsetsResponse) ProtoMessage() {}
 
 func (x *CommitOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[32]
+	mi := &file_quipu_v1_group_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2902,7 @@ func (x *CommitOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*CommitOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CommitOffsetsResponse) GetOutcomes() []*OffsetCommitOutcome {
@@ -2847,7 +2933,7 @@ type FetchOffsetsRequest struct {
 
 func (x *FetchOffsetsRequest) Reset() {
 	*x = FetchOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[33]
+	mi := &file_quipu_v1_group_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2945,7 @@ func (x *FetchOffsetsRequest) String() string {
 func (*FetchOffsetsRequest) ProtoMessage() {}
 
 func (x *FetchOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[33]
+	mi := &file_quipu_v1_group_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +2958,7 @@ func (x *FetchOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*FetchOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FetchOffsetsRequest) GetGroup() string {
@@ -2965,7 +3051,7 @@ type GroupOffset struct {
 
 func (x *GroupOffset) Reset() {
 	*x = GroupOffset{}
-	mi := &file_quipu_v1_group_proto_msgTypes[34]
+	mi := &file_quipu_v1_group_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2977,7 +3063,7 @@ func (x *GroupOffset) String() string {
 func (*GroupOffset) ProtoMessage() {}
 
 func (x *GroupOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[34]
+	mi := &file_quipu_v1_group_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2990,7 +3076,7 @@ func (x *GroupOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupOffset.ProtoReflect.Descriptor instead.
 func (*GroupOffset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GroupOffset) GetTopic() string {
@@ -3153,7 +3239,7 @@ type FetchOffsetsResponse struct {
 
 func (x *FetchOffsetsResponse) Reset() {
 	*x = FetchOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[35]
+	mi := &file_quipu_v1_group_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3165,7 +3251,7 @@ func (x *FetchOffsetsResponse) String() string {
 func (*FetchOffsetsResponse) ProtoMessage() {}
 
 func (x *FetchOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[35]
+	mi := &file_quipu_v1_group_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3178,7 +3264,7 @@ func (x *FetchOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*FetchOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FetchOffsetsResponse) GetOffsets() []*GroupOffset {
@@ -3220,7 +3306,7 @@ type ResetOffsetsRequest struct {
 
 func (x *ResetOffsetsRequest) Reset() {
 	*x = ResetOffsetsRequest{}
-	mi := &file_quipu_v1_group_proto_msgTypes[36]
+	mi := &file_quipu_v1_group_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3232,7 +3318,7 @@ func (x *ResetOffsetsRequest) String() string {
 func (*ResetOffsetsRequest) ProtoMessage() {}
 
 func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[36]
+	mi := &file_quipu_v1_group_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,7 +3331,7 @@ func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ResetOffsetsRequest) GetGroup() string {
@@ -3321,7 +3407,7 @@ type OffsetReset struct {
 
 func (x *OffsetReset) Reset() {
 	*x = OffsetReset{}
-	mi := &file_quipu_v1_group_proto_msgTypes[37]
+	mi := &file_quipu_v1_group_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3419,7 @@ func (x *OffsetReset) String() string {
 func (*OffsetReset) ProtoMessage() {}
 
 func (x *OffsetReset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[37]
+	mi := &file_quipu_v1_group_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3432,7 @@ func (x *OffsetReset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetReset.ProtoReflect.Descriptor instead.
 func (*OffsetReset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *OffsetReset) GetTopic() string {
@@ -3411,7 +3497,7 @@ type ResetOffsetsResponse struct {
 
 func (x *ResetOffsetsResponse) Reset() {
 	*x = ResetOffsetsResponse{}
-	mi := &file_quipu_v1_group_proto_msgTypes[38]
+	mi := &file_quipu_v1_group_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3423,7 +3509,7 @@ func (x *ResetOffsetsResponse) String() string {
 func (*ResetOffsetsResponse) ProtoMessage() {}
 
 func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_group_proto_msgTypes[38]
+	mi := &file_quipu_v1_group_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3436,7 +3522,7 @@ func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_group_proto_rawDescGZIP(), []int{38}
+	return file_quipu_v1_group_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ResetOffsetsResponse) GetResets() []*OffsetReset {
@@ -3462,7 +3548,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\rR\n" +
-	"partitions\"\xf4\x04\n" +
+	"partitions\"\xa5\x05\n" +
 	"\x12CreateGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x13.quipu.v1.GroupModeR\x04mode\x12\x16\n" +
@@ -3480,8 +3566,15 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x0ereturned_first\x18\r \x01(\bR\rreturnedFirst\x122\n" +
 	"\n" +
 	"max_length\x18\x0e \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
-	"\x11dead_letter_route\x18\x0f \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRouteB\x13\n" +
-	"\x11_breaker_failures\"D\n" +
+	"\x11dead_letter_route\x18\x0f \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRoute\x12/\n" +
+	"\town_topic\x18\x10 \x01(\v2\x12.quipu.v1.OwnTopicR\bownTopicB\x13\n" +
+	"\x11_breaker_failures\"\xa6\x01\n" +
+	"\bOwnTopic\x12'\n" +
+	"\x0fpartition_count\x18\x01 \x01(\rR\x0epartitionCount\x126\n" +
+	"\x06config\x18\x02 \x03(\v2\x1e.quipu.v1.OwnTopic.ConfigEntryR\x06config\x1a9\n" +
+	"\vConfigEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"D\n" +
 	"\tMaxLength\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x1d\n" +
 	"\n" +
@@ -3523,7 +3616,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
 	"\x13CreateGroupResponse\x12%\n" +
-	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xa9\a\n" +
+	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xc8\a\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3550,7 +3643,9 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"max_length\x18\x12 \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
 	"\x11dead_letter_route\x18\x13 \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRoute\x127\n" +
-	"\vdeclaration\x18\x14 \x01(\v2\x15.quipu.v1.DeclarationR\vdeclarationB\x0f\n" +
+	"\vdeclaration\x18\x14 \x01(\v2\x15.quipu.v1.DeclarationR\vdeclaration\x12\x1d\n" +
+	"\n" +
+	"own_topics\x18\x15 \x03(\tR\townTopicsB\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
@@ -3655,10 +3750,11 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\fRecordStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.quipu.v1.RecordStateR\x05state\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"@\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"n\n" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"0\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\x12,\n" +
+	"\x12with_shared_topics\x18\x03 \x01(\bR\x10withSharedTopics\"0\n" +
 	"\x13DeleteGroupResponse\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\tR\agroupId\"\xdd\x01\n" +
 	"\fOffsetCommit\x12\x14\n" +
@@ -3785,11 +3881,10 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xd2\n" +
-	"\n" +
-	"\fGroupService\x12\xc3\x01\n" +
-	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"w\x9a\xb7\x18s\n" +
-	"\rnames(topics)\x12\x18route(dead_letter_route)\x1a rejecting_topic(name,max_length)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x99\v\n" +
+	"\fGroupService\x12\xf9\x01\n" +
+	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"\xac\x01\x9a\xb7\x18\xa7\x01\n" +
+	"'own_topic(name,own_topic) names(topics)\x129route(dead_letter_route) topic_settings(own_topic.config)\x1a\x19own_topic(name,own_topic)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
 	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12R\n" +
 	"\n" +
 	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12\xc5\x01\n" +
@@ -3800,8 +3895,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05topic\"\x1egroup copied_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
 	"\vTraceRecord\x12\x1c.quipu.v1.TraceRecordRequest\x1a\x1d.quipu.v1.TraceRecordResponse\"\x15\x9a\xb7\x18\x0e\n" +
-	"\x05topic\x1a\x05topic\x90\x02\x01\x12W\n" +
-	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\v\x9a\xb7\x18\a\"\x05group\x12r\n" +
+	"\x05topic\x1a\x05topic\x90\x02\x01\x12h\n" +
+	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\x1c\x9a\xb7\x18\x18\x1a\x0fowned_by(group)\"\x05group\x12r\n" +
 	"\rCommitOffsets\x12\x1e.quipu.v1.CommitOffsetsRequest\x1a\x1f.quipu.v1.CommitOffsetsResponse\" \x9a\xb7\x18\x19\n" +
 	"\x10topics_of(group)\"\x05group\x90\x02\x02\x12h\n" +
 	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12\x86\x01\n" +
@@ -3822,129 +3917,133 @@ func file_quipu_v1_group_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_group_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_quipu_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_quipu_v1_group_proto_goTypes = []any{
 	(GroupMode)(0),                // 0: quipu.v1.GroupMode
 	(TraceKind)(0),                // 1: quipu.v1.TraceKind
 	(RecordState)(0),              // 2: quipu.v1.RecordState
 	(*TopicPartitions)(nil),       // 3: quipu.v1.TopicPartitions
 	(*CreateGroupRequest)(nil),    // 4: quipu.v1.CreateGroupRequest
-	(*MaxLength)(nil),             // 5: quipu.v1.MaxLength
-	(*DeadLetterRoute)(nil),       // 6: quipu.v1.DeadLetterRoute
-	(*Declaration)(nil),           // 7: quipu.v1.Declaration
-	(*Webhook)(nil),               // 8: quipu.v1.Webhook
-	(*WebhookSummary)(nil),        // 9: quipu.v1.WebhookSummary
-	(*Subscription)(nil),          // 10: quipu.v1.Subscription
-	(*CreateGroupResponse)(nil),   // 11: quipu.v1.CreateGroupResponse
-	(*Group)(nil),                 // 12: quipu.v1.Group
-	(*GroupMember)(nil),           // 13: quipu.v1.GroupMember
-	(*GroupPartition)(nil),        // 14: quipu.v1.GroupPartition
-	(*DescribeGroupRequest)(nil),  // 15: quipu.v1.DescribeGroupRequest
-	(*DescribeGroupResponse)(nil), // 16: quipu.v1.DescribeGroupResponse
-	(*ListGroupsRequest)(nil),     // 17: quipu.v1.ListGroupsRequest
-	(*GroupSummary)(nil),          // 18: quipu.v1.GroupSummary
-	(*ListGroupsResponse)(nil),    // 19: quipu.v1.ListGroupsResponse
-	(*AlterGroupRequest)(nil),     // 20: quipu.v1.AlterGroupRequest
-	(*AlterGroupResponse)(nil),    // 21: quipu.v1.AlterGroupResponse
-	(*SubscribeRequest)(nil),      // 22: quipu.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 23: quipu.v1.SubscribeResponse
-	(*UnsubscribeRequest)(nil),    // 24: quipu.v1.UnsubscribeRequest
-	(*UnsubscribeResponse)(nil),   // 25: quipu.v1.UnsubscribeResponse
-	(*TraceRecordRequest)(nil),    // 26: quipu.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),   // 27: quipu.v1.TraceRecordResponse
-	(*TraceEvent)(nil),            // 28: quipu.v1.TraceEvent
-	(*RecordStatus)(nil),          // 29: quipu.v1.RecordStatus
-	(*DeleteGroupRequest)(nil),    // 30: quipu.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil),   // 31: quipu.v1.DeleteGroupResponse
-	(*OffsetCommit)(nil),          // 32: quipu.v1.OffsetCommit
-	(*CommitOffsetsRequest)(nil),  // 33: quipu.v1.CommitOffsetsRequest
-	(*OffsetCommitOutcome)(nil),   // 34: quipu.v1.OffsetCommitOutcome
-	(*CommitOffsetsResponse)(nil), // 35: quipu.v1.CommitOffsetsResponse
-	(*FetchOffsetsRequest)(nil),   // 36: quipu.v1.FetchOffsetsRequest
-	(*GroupOffset)(nil),           // 37: quipu.v1.GroupOffset
-	(*FetchOffsetsResponse)(nil),  // 38: quipu.v1.FetchOffsetsResponse
-	(*ResetOffsetsRequest)(nil),   // 39: quipu.v1.ResetOffsetsRequest
-	(*OffsetReset)(nil),           // 40: quipu.v1.OffsetReset
-	(*ResetOffsetsResponse)(nil),  // 41: quipu.v1.ResetOffsetsResponse
-	nil,                           // 42: quipu.v1.Declaration.ArgumentsEntry
-	nil,                           // 43: quipu.v1.Subscription.ConfigEntry
-	nil,                           // 44: quipu.v1.SubscribeRequest.ConfigEntry
-	(*OffsetSpec)(nil),            // 45: quipu.v1.OffsetSpec
-	(*ErrorDetail)(nil),           // 46: quipu.v1.ErrorDetail
-	(*OffsetRange)(nil),           // 47: quipu.v1.OffsetRange
+	(*OwnTopic)(nil),              // 5: quipu.v1.OwnTopic
+	(*MaxLength)(nil),             // 6: quipu.v1.MaxLength
+	(*DeadLetterRoute)(nil),       // 7: quipu.v1.DeadLetterRoute
+	(*Declaration)(nil),           // 8: quipu.v1.Declaration
+	(*Webhook)(nil),               // 9: quipu.v1.Webhook
+	(*WebhookSummary)(nil),        // 10: quipu.v1.WebhookSummary
+	(*Subscription)(nil),          // 11: quipu.v1.Subscription
+	(*CreateGroupResponse)(nil),   // 12: quipu.v1.CreateGroupResponse
+	(*Group)(nil),                 // 13: quipu.v1.Group
+	(*GroupMember)(nil),           // 14: quipu.v1.GroupMember
+	(*GroupPartition)(nil),        // 15: quipu.v1.GroupPartition
+	(*DescribeGroupRequest)(nil),  // 16: quipu.v1.DescribeGroupRequest
+	(*DescribeGroupResponse)(nil), // 17: quipu.v1.DescribeGroupResponse
+	(*ListGroupsRequest)(nil),     // 18: quipu.v1.ListGroupsRequest
+	(*GroupSummary)(nil),          // 19: quipu.v1.GroupSummary
+	(*ListGroupsResponse)(nil),    // 20: quipu.v1.ListGroupsResponse
+	(*AlterGroupRequest)(nil),     // 21: quipu.v1.AlterGroupRequest
+	(*AlterGroupResponse)(nil),    // 22: quipu.v1.AlterGroupResponse
+	(*SubscribeRequest)(nil),      // 23: quipu.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),     // 24: quipu.v1.SubscribeResponse
+	(*UnsubscribeRequest)(nil),    // 25: quipu.v1.UnsubscribeRequest
+	(*UnsubscribeResponse)(nil),   // 26: quipu.v1.UnsubscribeResponse
+	(*TraceRecordRequest)(nil),    // 27: quipu.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),   // 28: quipu.v1.TraceRecordResponse
+	(*TraceEvent)(nil),            // 29: quipu.v1.TraceEvent
+	(*RecordStatus)(nil),          // 30: quipu.v1.RecordStatus
+	(*DeleteGroupRequest)(nil),    // 31: quipu.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil),   // 32: quipu.v1.DeleteGroupResponse
+	(*OffsetCommit)(nil),          // 33: quipu.v1.OffsetCommit
+	(*CommitOffsetsRequest)(nil),  // 34: quipu.v1.CommitOffsetsRequest
+	(*OffsetCommitOutcome)(nil),   // 35: quipu.v1.OffsetCommitOutcome
+	(*CommitOffsetsResponse)(nil), // 36: quipu.v1.CommitOffsetsResponse
+	(*FetchOffsetsRequest)(nil),   // 37: quipu.v1.FetchOffsetsRequest
+	(*GroupOffset)(nil),           // 38: quipu.v1.GroupOffset
+	(*FetchOffsetsResponse)(nil),  // 39: quipu.v1.FetchOffsetsResponse
+	(*ResetOffsetsRequest)(nil),   // 40: quipu.v1.ResetOffsetsRequest
+	(*OffsetReset)(nil),           // 41: quipu.v1.OffsetReset
+	(*ResetOffsetsResponse)(nil),  // 42: quipu.v1.ResetOffsetsResponse
+	nil,                           // 43: quipu.v1.OwnTopic.ConfigEntry
+	nil,                           // 44: quipu.v1.Declaration.ArgumentsEntry
+	nil,                           // 45: quipu.v1.Subscription.ConfigEntry
+	nil,                           // 46: quipu.v1.SubscribeRequest.ConfigEntry
+	(*OffsetSpec)(nil),            // 47: quipu.v1.OffsetSpec
+	(*ErrorDetail)(nil),           // 48: quipu.v1.ErrorDetail
+	(*OffsetRange)(nil),           // 49: quipu.v1.OffsetRange
 }
 var file_quipu_v1_group_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.CreateGroupRequest.mode:type_name -> quipu.v1.GroupMode
-	45, // 1: quipu.v1.CreateGroupRequest.start:type_name -> quipu.v1.OffsetSpec
-	8,  // 2: quipu.v1.CreateGroupRequest.webhook:type_name -> quipu.v1.Webhook
-	5,  // 3: quipu.v1.CreateGroupRequest.max_length:type_name -> quipu.v1.MaxLength
-	6,  // 4: quipu.v1.CreateGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
-	42, // 5: quipu.v1.Declaration.arguments:type_name -> quipu.v1.Declaration.ArgumentsEntry
-	43, // 6: quipu.v1.Subscription.config:type_name -> quipu.v1.Subscription.ConfigEntry
-	12, // 7: quipu.v1.CreateGroupResponse.group:type_name -> quipu.v1.Group
-	0,  // 8: quipu.v1.Group.mode:type_name -> quipu.v1.GroupMode
-	45, // 9: quipu.v1.Group.start:type_name -> quipu.v1.OffsetSpec
-	13, // 10: quipu.v1.Group.members:type_name -> quipu.v1.GroupMember
-	14, // 11: quipu.v1.Group.partitions:type_name -> quipu.v1.GroupPartition
-	10, // 12: quipu.v1.Group.subscriptions:type_name -> quipu.v1.Subscription
-	9,  // 13: quipu.v1.Group.webhook:type_name -> quipu.v1.WebhookSummary
-	5,  // 14: quipu.v1.Group.max_length:type_name -> quipu.v1.MaxLength
-	6,  // 15: quipu.v1.Group.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
-	7,  // 16: quipu.v1.Group.declaration:type_name -> quipu.v1.Declaration
-	12, // 17: quipu.v1.DescribeGroupResponse.group:type_name -> quipu.v1.Group
-	0,  // 18: quipu.v1.GroupSummary.mode:type_name -> quipu.v1.GroupMode
-	18, // 19: quipu.v1.ListGroupsResponse.groups:type_name -> quipu.v1.GroupSummary
-	8,  // 20: quipu.v1.AlterGroupRequest.webhook:type_name -> quipu.v1.Webhook
-	5,  // 21: quipu.v1.AlterGroupRequest.max_length:type_name -> quipu.v1.MaxLength
-	6,  // 22: quipu.v1.AlterGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
-	12, // 23: quipu.v1.AlterGroupResponse.group:type_name -> quipu.v1.Group
-	45, // 24: quipu.v1.SubscribeRequest.start:type_name -> quipu.v1.OffsetSpec
-	44, // 25: quipu.v1.SubscribeRequest.config:type_name -> quipu.v1.SubscribeRequest.ConfigEntry
-	12, // 26: quipu.v1.SubscribeResponse.group:type_name -> quipu.v1.Group
-	12, // 27: quipu.v1.UnsubscribeResponse.group:type_name -> quipu.v1.Group
-	28, // 28: quipu.v1.TraceRecordResponse.events:type_name -> quipu.v1.TraceEvent
-	29, // 29: quipu.v1.TraceRecordResponse.groups:type_name -> quipu.v1.RecordStatus
-	1,  // 30: quipu.v1.TraceEvent.kind:type_name -> quipu.v1.TraceKind
-	2,  // 31: quipu.v1.RecordStatus.state:type_name -> quipu.v1.RecordState
-	32, // 32: quipu.v1.CommitOffsetsRequest.offsets:type_name -> quipu.v1.OffsetCommit
-	46, // 33: quipu.v1.OffsetCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	34, // 34: quipu.v1.CommitOffsetsResponse.outcomes:type_name -> quipu.v1.OffsetCommitOutcome
-	3,  // 35: quipu.v1.FetchOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
-	46, // 36: quipu.v1.GroupOffset.error:type_name -> quipu.v1.ErrorDetail
-	47, // 37: quipu.v1.GroupOffset.skips:type_name -> quipu.v1.OffsetRange
-	37, // 38: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
-	3,  // 39: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
-	45, // 40: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
-	46, // 41: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
-	47, // 42: quipu.v1.OffsetReset.skips:type_name -> quipu.v1.OffsetRange
-	40, // 43: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
-	4,  // 44: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
-	15, // 45: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
-	17, // 46: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
-	20, // 47: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
-	22, // 48: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
-	24, // 49: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
-	26, // 50: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
-	30, // 51: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
-	33, // 52: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
-	36, // 53: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
-	39, // 54: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
-	11, // 55: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
-	16, // 56: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
-	19, // 57: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
-	21, // 58: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
-	23, // 59: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
-	25, // 60: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
-	27, // 61: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
-	31, // 62: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
-	35, // 63: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
-	38, // 64: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
-	41, // 65: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
-	55, // [55:66] is the sub-list for method output_type
-	44, // [44:55] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	47, // 1: quipu.v1.CreateGroupRequest.start:type_name -> quipu.v1.OffsetSpec
+	9,  // 2: quipu.v1.CreateGroupRequest.webhook:type_name -> quipu.v1.Webhook
+	6,  // 3: quipu.v1.CreateGroupRequest.max_length:type_name -> quipu.v1.MaxLength
+	7,  // 4: quipu.v1.CreateGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	5,  // 5: quipu.v1.CreateGroupRequest.own_topic:type_name -> quipu.v1.OwnTopic
+	43, // 6: quipu.v1.OwnTopic.config:type_name -> quipu.v1.OwnTopic.ConfigEntry
+	44, // 7: quipu.v1.Declaration.arguments:type_name -> quipu.v1.Declaration.ArgumentsEntry
+	45, // 8: quipu.v1.Subscription.config:type_name -> quipu.v1.Subscription.ConfigEntry
+	13, // 9: quipu.v1.CreateGroupResponse.group:type_name -> quipu.v1.Group
+	0,  // 10: quipu.v1.Group.mode:type_name -> quipu.v1.GroupMode
+	47, // 11: quipu.v1.Group.start:type_name -> quipu.v1.OffsetSpec
+	14, // 12: quipu.v1.Group.members:type_name -> quipu.v1.GroupMember
+	15, // 13: quipu.v1.Group.partitions:type_name -> quipu.v1.GroupPartition
+	11, // 14: quipu.v1.Group.subscriptions:type_name -> quipu.v1.Subscription
+	10, // 15: quipu.v1.Group.webhook:type_name -> quipu.v1.WebhookSummary
+	6,  // 16: quipu.v1.Group.max_length:type_name -> quipu.v1.MaxLength
+	7,  // 17: quipu.v1.Group.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	8,  // 18: quipu.v1.Group.declaration:type_name -> quipu.v1.Declaration
+	13, // 19: quipu.v1.DescribeGroupResponse.group:type_name -> quipu.v1.Group
+	0,  // 20: quipu.v1.GroupSummary.mode:type_name -> quipu.v1.GroupMode
+	19, // 21: quipu.v1.ListGroupsResponse.groups:type_name -> quipu.v1.GroupSummary
+	9,  // 22: quipu.v1.AlterGroupRequest.webhook:type_name -> quipu.v1.Webhook
+	6,  // 23: quipu.v1.AlterGroupRequest.max_length:type_name -> quipu.v1.MaxLength
+	7,  // 24: quipu.v1.AlterGroupRequest.dead_letter_route:type_name -> quipu.v1.DeadLetterRoute
+	13, // 25: quipu.v1.AlterGroupResponse.group:type_name -> quipu.v1.Group
+	47, // 26: quipu.v1.SubscribeRequest.start:type_name -> quipu.v1.OffsetSpec
+	46, // 27: quipu.v1.SubscribeRequest.config:type_name -> quipu.v1.SubscribeRequest.ConfigEntry
+	13, // 28: quipu.v1.SubscribeResponse.group:type_name -> quipu.v1.Group
+	13, // 29: quipu.v1.UnsubscribeResponse.group:type_name -> quipu.v1.Group
+	29, // 30: quipu.v1.TraceRecordResponse.events:type_name -> quipu.v1.TraceEvent
+	30, // 31: quipu.v1.TraceRecordResponse.groups:type_name -> quipu.v1.RecordStatus
+	1,  // 32: quipu.v1.TraceEvent.kind:type_name -> quipu.v1.TraceKind
+	2,  // 33: quipu.v1.RecordStatus.state:type_name -> quipu.v1.RecordState
+	33, // 34: quipu.v1.CommitOffsetsRequest.offsets:type_name -> quipu.v1.OffsetCommit
+	48, // 35: quipu.v1.OffsetCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	35, // 36: quipu.v1.CommitOffsetsResponse.outcomes:type_name -> quipu.v1.OffsetCommitOutcome
+	3,  // 37: quipu.v1.FetchOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
+	48, // 38: quipu.v1.GroupOffset.error:type_name -> quipu.v1.ErrorDetail
+	49, // 39: quipu.v1.GroupOffset.skips:type_name -> quipu.v1.OffsetRange
+	38, // 40: quipu.v1.FetchOffsetsResponse.offsets:type_name -> quipu.v1.GroupOffset
+	3,  // 41: quipu.v1.ResetOffsetsRequest.topics:type_name -> quipu.v1.TopicPartitions
+	47, // 42: quipu.v1.ResetOffsetsRequest.target:type_name -> quipu.v1.OffsetSpec
+	48, // 43: quipu.v1.OffsetReset.error:type_name -> quipu.v1.ErrorDetail
+	49, // 44: quipu.v1.OffsetReset.skips:type_name -> quipu.v1.OffsetRange
+	41, // 45: quipu.v1.ResetOffsetsResponse.resets:type_name -> quipu.v1.OffsetReset
+	4,  // 46: quipu.v1.GroupService.CreateGroup:input_type -> quipu.v1.CreateGroupRequest
+	16, // 47: quipu.v1.GroupService.DescribeGroup:input_type -> quipu.v1.DescribeGroupRequest
+	18, // 48: quipu.v1.GroupService.ListGroups:input_type -> quipu.v1.ListGroupsRequest
+	21, // 49: quipu.v1.GroupService.AlterGroup:input_type -> quipu.v1.AlterGroupRequest
+	23, // 50: quipu.v1.GroupService.Subscribe:input_type -> quipu.v1.SubscribeRequest
+	25, // 51: quipu.v1.GroupService.Unsubscribe:input_type -> quipu.v1.UnsubscribeRequest
+	27, // 52: quipu.v1.GroupService.TraceRecord:input_type -> quipu.v1.TraceRecordRequest
+	31, // 53: quipu.v1.GroupService.DeleteGroup:input_type -> quipu.v1.DeleteGroupRequest
+	34, // 54: quipu.v1.GroupService.CommitOffsets:input_type -> quipu.v1.CommitOffsetsRequest
+	37, // 55: quipu.v1.GroupService.FetchOffsets:input_type -> quipu.v1.FetchOffsetsRequest
+	40, // 56: quipu.v1.GroupService.ResetOffsets:input_type -> quipu.v1.ResetOffsetsRequest
+	12, // 57: quipu.v1.GroupService.CreateGroup:output_type -> quipu.v1.CreateGroupResponse
+	17, // 58: quipu.v1.GroupService.DescribeGroup:output_type -> quipu.v1.DescribeGroupResponse
+	20, // 59: quipu.v1.GroupService.ListGroups:output_type -> quipu.v1.ListGroupsResponse
+	22, // 60: quipu.v1.GroupService.AlterGroup:output_type -> quipu.v1.AlterGroupResponse
+	24, // 61: quipu.v1.GroupService.Subscribe:output_type -> quipu.v1.SubscribeResponse
+	26, // 62: quipu.v1.GroupService.Unsubscribe:output_type -> quipu.v1.UnsubscribeResponse
+	28, // 63: quipu.v1.GroupService.TraceRecord:output_type -> quipu.v1.TraceRecordResponse
+	32, // 64: quipu.v1.GroupService.DeleteGroup:output_type -> quipu.v1.DeleteGroupResponse
+	36, // 65: quipu.v1.GroupService.CommitOffsets:output_type -> quipu.v1.CommitOffsetsResponse
+	39, // 66: quipu.v1.GroupService.FetchOffsets:output_type -> quipu.v1.FetchOffsetsResponse
+	42, // 67: quipu.v1.GroupService.ResetOffsets:output_type -> quipu.v1.ResetOffsetsResponse
+	57, // [57:68] is the sub-list for method output_type
+	46, // [46:57] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_group_proto_init() }
@@ -3957,24 +4056,24 @@ func file_quipu_v1_group_proto_init() {
 	file_quipu_v1_log_proto_init()
 	file_quipu_v1_record_proto_init()
 	file_quipu_v1_group_proto_msgTypes[1].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[3].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[5].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[9].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[15].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[17].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[31].OneofWrappers = []any{
+	file_quipu_v1_group_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[6].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[10].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[16].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[18].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[32].OneofWrappers = []any{
 		(*OffsetCommitOutcome_NextOffset)(nil),
 		(*OffsetCommitOutcome_Error)(nil),
 	}
-	file_quipu_v1_group_proto_msgTypes[34].OneofWrappers = []any{}
-	file_quipu_v1_group_proto_msgTypes[37].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[35].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[38].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_group_proto_rawDesc), len(file_quipu_v1_group_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   42,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

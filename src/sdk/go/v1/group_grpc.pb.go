@@ -62,7 +62,7 @@ type GroupServiceClient interface {
 	Unsubscribe(ctx context.Context, in *UnsubscribeRequest, opts ...grpc.CallOption) (*UnsubscribeResponse, error)
 	// Returns the history of one record, and its present state in each group that reads its topic.
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
-	// Deletes a group and its committed offsets permanently.
+	// Deletes a group and its committed offsets permanently, and the topics that it owns.
 	DeleteGroup(ctx context.Context, in *DeleteGroupRequest, opts ...grpc.CallOption) (*DeleteGroupResponse, error)
 	// Commits offsets. Each partition accepts or rejects its offset; the call succeeds in both cases.
 	CommitOffsets(ctx context.Context, in *CommitOffsetsRequest, opts ...grpc.CallOption) (*CommitOffsetsResponse, error)
@@ -219,7 +219,7 @@ type GroupServiceServer interface {
 	Unsubscribe(context.Context, *UnsubscribeRequest) (*UnsubscribeResponse, error)
 	// Returns the history of one record, and its present state in each group that reads its topic.
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)
-	// Deletes a group and its committed offsets permanently.
+	// Deletes a group and its committed offsets permanently, and the topics that it owns.
 	DeleteGroup(context.Context, *DeleteGroupRequest) (*DeleteGroupResponse, error)
 	// Commits offsets. Each partition accepts or rejects its offset; the call succeeds in both cases.
 	CommitOffsets(context.Context, *CommitOffsetsRequest) (*CommitOffsetsResponse, error)

@@ -1801,7 +1801,9 @@ type OriginTopic struct {
 	OwnerClusterId string `protobuf:"bytes,9,opt,name=owner_cluster_id,json=ownerClusterId,proto3" json:"owner_cluster_id,omitempty"`
 	OwnerTopicId   string `protobuf:"bytes,10,opt,name=owner_topic_id,json=ownerTopicId,proto3" json:"owner_topic_id,omitempty"`
 	// The last additions of partitions, the latest one last. At most 8.
-	Additions     []*PartitionAddition `protobuf:"bytes,11,rep,name=additions,proto3" json:"additions,omitempty"`
+	Additions []*PartitionAddition `protobuf:"bytes,11,rep,name=additions,proto3" json:"additions,omitempty"`
+	// The id of the queue that owns the topic, or empty.
+	QueueId       string `protobuf:"bytes,12,opt,name=queue_id,json=queueId,proto3" json:"queue_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1911,6 +1913,13 @@ func (x *OriginTopic) GetAdditions() []*PartitionAddition {
 		return x.Additions
 	}
 	return nil
+}
+
+func (x *OriginTopic) GetQueueId() string {
+	if x != nil {
+		return x.QueueId
+	}
+	return ""
 }
 
 // An addition of partitions to a topic.
@@ -3250,7 +3259,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1c\n" +
 	"\taddresses\x18\x03 \x03(\tR\taddresses\x12#\n" +
-	"\rwith_webhooks\x18\x04 \x01(\bR\fwithWebhooks\"\xe1\x03\n" +
+	"\rwith_webhooks\x18\x04 \x01(\bR\fwithWebhooks\"\xfc\x03\n" +
 	"\vOriginTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3264,7 +3273,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x10owner_cluster_id\x18\t \x01(\tR\x0eownerClusterId\x12$\n" +
 	"\x0eowner_topic_id\x18\n" +
 	" \x01(\tR\fownerTopicId\x129\n" +
-	"\tadditions\x18\v \x03(\v2\x1b.quipu.v1.PartitionAdditionR\tadditions\x1a9\n" +
+	"\tadditions\x18\v \x03(\v2\x1b.quipu.v1.PartitionAdditionR\tadditions\x12\x19\n" +
+	"\bqueue_id\x18\f \x01(\tR\aqueueId\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\".\n" +

@@ -23,6 +23,60 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// A decision about the bindings, alternate exchanges and dead-letter routes that would keep
+// delivering records to or from a user after it has lost the permission for them.
+type RouteAction int32
+
+const (
+	// The call fails if there is such a route, and lists the routes.
+	RouteAction_ROUTE_ACTION_UNSPECIFIED RouteAction = 0
+	// The routes are removed together with the permissions.
+	RouteAction_ROUTE_ACTION_UNBIND RouteAction = 1
+	// The routes keep delivering.
+	RouteAction_ROUTE_ACTION_KEEP RouteAction = 2
+)
+
+// Enum value maps for RouteAction.
+var (
+	RouteAction_name = map[int32]string{
+		0: "ROUTE_ACTION_UNSPECIFIED",
+		1: "ROUTE_ACTION_UNBIND",
+		2: "ROUTE_ACTION_KEEP",
+	}
+	RouteAction_value = map[string]int32{
+		"ROUTE_ACTION_UNSPECIFIED": 0,
+		"ROUTE_ACTION_UNBIND":      1,
+		"ROUTE_ACTION_KEEP":        2,
+	}
+)
+
+func (x RouteAction) Enum() *RouteAction {
+	p := new(RouteAction)
+	*p = x
+	return p
+}
+
+func (x RouteAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RouteAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_quipu_v1_user_proto_enumTypes[0].Descriptor()
+}
+
+func (RouteAction) Type() protoreflect.EnumType {
+	return &file_quipu_v1_user_proto_enumTypes[0]
+}
+
+func (x RouteAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RouteAction.Descriptor instead.
+func (RouteAction) EnumDescriptor() ([]byte, []int) {
+	return file_quipu_v1_user_proto_rawDescGZIP(), []int{0}
+}
+
 // A permission for some topics or groups.
 type Grant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -657,7 +711,9 @@ type AlterUserRequest struct {
 	// External identities that no longer log in as this user.
 	RevokeIdentities []string `protobuf:"bytes,7,rep,name=revoke_identities,json=revokeIdentities,proto3" json:"revoke_identities,omitempty"`
 	// The limits that change.
-	Quota         *Quota `protobuf:"bytes,8,opt,name=quota,proto3" json:"quota,omitempty"`
+	Quota *Quota `protobuf:"bytes,8,opt,name=quota,proto3" json:"quota,omitempty"`
+	// What happens to the routes that depend on a lost permission.
+	Routes        RouteAction `protobuf:"varint,9,opt,name=routes,proto3,enum=quipu.v1.RouteAction" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -748,16 +804,22 @@ func (x *AlterUserRequest) GetQuota() *Quota {
 	return nil
 }
 
+func (x *AlterUserRequest) GetRoutes() RouteAction {
+	if x != nil {
+		return x.Routes
+	}
+	return RouteAction_ROUTE_ACTION_UNSPECIFIED
+}
+
 // Response of AlterUser.
 type AlterUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The changed user.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// True if a binding, an alternate exchange or a dead-letter route passes no records, because this
-	// user has made it and now lacks a permission for it.
-	HasSuspendedRoutes bool `protobuf:"varint,2,opt,name=has_suspended_routes,json=hasSuspendedRoutes,proto3" json:"has_suspended_routes,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Descriptions of the routes that were kept or removed.
+	Routes        []string `protobuf:"bytes,3,rep,name=routes,proto3" json:"routes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AlterUserResponse) Reset() {
@@ -797,18 +859,20 @@ func (x *AlterUserResponse) GetUser() *User {
 	return nil
 }
 
-func (x *AlterUserResponse) GetHasSuspendedRoutes() bool {
+func (x *AlterUserResponse) GetRoutes() []string {
 	if x != nil {
-		return x.HasSuspendedRoutes
+		return x.Routes
 	}
-	return false
+	return nil
 }
 
 // Request of DeleteUser.
 type DeleteUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the user.
-	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// What happens to the routes that depend on a lost permission.
+	Routes        RouteAction `protobuf:"varint,2,opt,name=routes,proto3,enum=quipu.v1.RouteAction" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -850,9 +914,18 @@ func (x *DeleteUserRequest) GetName() string {
 	return ""
 }
 
+func (x *DeleteUserRequest) GetRoutes() RouteAction {
+	if x != nil {
+		return x.Routes
+	}
+	return RouteAction_ROUTE_ACTION_UNSPECIFIED
+}
+
 // Response of DeleteUser.
 type DeleteUserResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Descriptions of the routes that were kept or removed.
+	Routes        []string `protobuf:"bytes,1,rep,name=routes,proto3" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -885,6 +958,13 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_user_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DeleteUserResponse) GetRoutes() []string {
+	if x != nil {
+		return x.Routes
+	}
+	return nil
 }
 
 var File_quipu_v1_user_proto protoreflect.FileDescriptor
@@ -950,7 +1030,7 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\"a\n" +
 	"\x11ListUsersResponse\x12$\n" +
 	"\x05users\x18\x01 \x03(\v2\x0e.quipu.v1.UserR\x05users\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc9\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf8\x02\n" +
 	"\x10AlterUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x05grant\x18\x02 \x03(\v2\x0f.quipu.v1.GrantR\x05grant\x12'\n" +
@@ -960,13 +1040,20 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"\rrevoke_tokens\x18\x05 \x03(\tR\frevokeTokens\x12%\n" +
 	"\x0eadd_identities\x18\x06 \x03(\tR\raddIdentities\x12+\n" +
 	"\x11revoke_identities\x18\a \x03(\tR\x10revokeIdentities\x12%\n" +
-	"\x05quota\x18\b \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\"i\n" +
+	"\x05quota\x18\b \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\x12-\n" +
+	"\x06routes\x18\t \x01(\x0e2\x15.quipu.v1.RouteActionR\x06routes\"U\n" +
 	"\x11AlterUserResponse\x12\"\n" +
-	"\x04user\x18\x01 \x01(\v2\x0e.quipu.v1.UserR\x04user\x120\n" +
-	"\x14has_suspended_routes\x18\x02 \x01(\bR\x12hasSuspendedRoutes\"'\n" +
+	"\x04user\x18\x01 \x01(\v2\x0e.quipu.v1.UserR\x04user\x12\x16\n" +
+	"\x06routes\x18\x03 \x03(\tR\x06routesJ\x04\b\x02\x10\x03\"V\n" +
 	"\x11DeleteUserRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x14\n" +
-	"\x12DeleteUserResponse2\xd1\x02\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12-\n" +
+	"\x06routes\x18\x02 \x01(\x0e2\x15.quipu.v1.RouteActionR\x06routes\",\n" +
+	"\x12DeleteUserResponse\x12\x16\n" +
+	"\x06routes\x18\x01 \x03(\tR\x06routes*[\n" +
+	"\vRouteAction\x12\x1c\n" +
+	"\x18ROUTE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13ROUTE_ACTION_UNBIND\x10\x01\x12\x15\n" +
+	"\x11ROUTE_ACTION_KEEP\x10\x022\xd1\x02\n" +
 	"\vUserService\x12O\n" +
 	"\n" +
 	"CreateUser\x12\x1b.quipu.v1.CreateUserRequest\x1a\x1c.quipu.v1.CreateUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
@@ -988,51 +1075,55 @@ func file_quipu_v1_user_proto_rawDescGZIP() []byte {
 	return file_quipu_v1_user_proto_rawDescData
 }
 
+var file_quipu_v1_user_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_quipu_v1_user_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_quipu_v1_user_proto_goTypes = []any{
-	(*Grant)(nil),              // 0: quipu.v1.Grant
-	(*Token)(nil),              // 1: quipu.v1.Token
-	(*Quota)(nil),              // 2: quipu.v1.Quota
-	(*User)(nil),               // 3: quipu.v1.User
-	(*NewToken)(nil),           // 4: quipu.v1.NewToken
-	(*CreateUserRequest)(nil),  // 5: quipu.v1.CreateUserRequest
-	(*CreateUserResponse)(nil), // 6: quipu.v1.CreateUserResponse
-	(*ListUsersRequest)(nil),   // 7: quipu.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),  // 8: quipu.v1.ListUsersResponse
-	(*AlterUserRequest)(nil),   // 9: quipu.v1.AlterUserRequest
-	(*AlterUserResponse)(nil),  // 10: quipu.v1.AlterUserResponse
-	(*DeleteUserRequest)(nil),  // 11: quipu.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil), // 12: quipu.v1.DeleteUserResponse
-	(Permission)(0),            // 13: quipu.v1.Permission
+	(RouteAction)(0),           // 0: quipu.v1.RouteAction
+	(*Grant)(nil),              // 1: quipu.v1.Grant
+	(*Token)(nil),              // 2: quipu.v1.Token
+	(*Quota)(nil),              // 3: quipu.v1.Quota
+	(*User)(nil),               // 4: quipu.v1.User
+	(*NewToken)(nil),           // 5: quipu.v1.NewToken
+	(*CreateUserRequest)(nil),  // 6: quipu.v1.CreateUserRequest
+	(*CreateUserResponse)(nil), // 7: quipu.v1.CreateUserResponse
+	(*ListUsersRequest)(nil),   // 8: quipu.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),  // 9: quipu.v1.ListUsersResponse
+	(*AlterUserRequest)(nil),   // 10: quipu.v1.AlterUserRequest
+	(*AlterUserResponse)(nil),  // 11: quipu.v1.AlterUserResponse
+	(*DeleteUserRequest)(nil),  // 12: quipu.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil), // 13: quipu.v1.DeleteUserResponse
+	(Permission)(0),            // 14: quipu.v1.Permission
 }
 var file_quipu_v1_user_proto_depIdxs = []int32{
-	13, // 0: quipu.v1.Grant.permission:type_name -> quipu.v1.Permission
-	0,  // 1: quipu.v1.User.grants:type_name -> quipu.v1.Grant
-	1,  // 2: quipu.v1.User.tokens:type_name -> quipu.v1.Token
-	2,  // 3: quipu.v1.User.quota:type_name -> quipu.v1.Quota
-	0,  // 4: quipu.v1.CreateUserRequest.grants:type_name -> quipu.v1.Grant
-	4,  // 5: quipu.v1.CreateUserRequest.tokens:type_name -> quipu.v1.NewToken
-	2,  // 6: quipu.v1.CreateUserRequest.quota:type_name -> quipu.v1.Quota
-	3,  // 7: quipu.v1.CreateUserResponse.user:type_name -> quipu.v1.User
-	3,  // 8: quipu.v1.ListUsersResponse.users:type_name -> quipu.v1.User
-	0,  // 9: quipu.v1.AlterUserRequest.grant:type_name -> quipu.v1.Grant
-	0,  // 10: quipu.v1.AlterUserRequest.revoke:type_name -> quipu.v1.Grant
-	4,  // 11: quipu.v1.AlterUserRequest.add_tokens:type_name -> quipu.v1.NewToken
-	2,  // 12: quipu.v1.AlterUserRequest.quota:type_name -> quipu.v1.Quota
-	3,  // 13: quipu.v1.AlterUserResponse.user:type_name -> quipu.v1.User
-	5,  // 14: quipu.v1.UserService.CreateUser:input_type -> quipu.v1.CreateUserRequest
-	7,  // 15: quipu.v1.UserService.ListUsers:input_type -> quipu.v1.ListUsersRequest
-	9,  // 16: quipu.v1.UserService.AlterUser:input_type -> quipu.v1.AlterUserRequest
-	11, // 17: quipu.v1.UserService.DeleteUser:input_type -> quipu.v1.DeleteUserRequest
-	6,  // 18: quipu.v1.UserService.CreateUser:output_type -> quipu.v1.CreateUserResponse
-	8,  // 19: quipu.v1.UserService.ListUsers:output_type -> quipu.v1.ListUsersResponse
-	10, // 20: quipu.v1.UserService.AlterUser:output_type -> quipu.v1.AlterUserResponse
-	12, // 21: quipu.v1.UserService.DeleteUser:output_type -> quipu.v1.DeleteUserResponse
-	18, // [18:22] is the sub-list for method output_type
-	14, // [14:18] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	14, // 0: quipu.v1.Grant.permission:type_name -> quipu.v1.Permission
+	1,  // 1: quipu.v1.User.grants:type_name -> quipu.v1.Grant
+	2,  // 2: quipu.v1.User.tokens:type_name -> quipu.v1.Token
+	3,  // 3: quipu.v1.User.quota:type_name -> quipu.v1.Quota
+	1,  // 4: quipu.v1.CreateUserRequest.grants:type_name -> quipu.v1.Grant
+	5,  // 5: quipu.v1.CreateUserRequest.tokens:type_name -> quipu.v1.NewToken
+	3,  // 6: quipu.v1.CreateUserRequest.quota:type_name -> quipu.v1.Quota
+	4,  // 7: quipu.v1.CreateUserResponse.user:type_name -> quipu.v1.User
+	4,  // 8: quipu.v1.ListUsersResponse.users:type_name -> quipu.v1.User
+	1,  // 9: quipu.v1.AlterUserRequest.grant:type_name -> quipu.v1.Grant
+	1,  // 10: quipu.v1.AlterUserRequest.revoke:type_name -> quipu.v1.Grant
+	5,  // 11: quipu.v1.AlterUserRequest.add_tokens:type_name -> quipu.v1.NewToken
+	3,  // 12: quipu.v1.AlterUserRequest.quota:type_name -> quipu.v1.Quota
+	0,  // 13: quipu.v1.AlterUserRequest.routes:type_name -> quipu.v1.RouteAction
+	4,  // 14: quipu.v1.AlterUserResponse.user:type_name -> quipu.v1.User
+	0,  // 15: quipu.v1.DeleteUserRequest.routes:type_name -> quipu.v1.RouteAction
+	6,  // 16: quipu.v1.UserService.CreateUser:input_type -> quipu.v1.CreateUserRequest
+	8,  // 17: quipu.v1.UserService.ListUsers:input_type -> quipu.v1.ListUsersRequest
+	10, // 18: quipu.v1.UserService.AlterUser:input_type -> quipu.v1.AlterUserRequest
+	12, // 19: quipu.v1.UserService.DeleteUser:input_type -> quipu.v1.DeleteUserRequest
+	7,  // 20: quipu.v1.UserService.CreateUser:output_type -> quipu.v1.CreateUserResponse
+	9,  // 21: quipu.v1.UserService.ListUsers:output_type -> quipu.v1.ListUsersResponse
+	11, // 22: quipu.v1.UserService.AlterUser:output_type -> quipu.v1.AlterUserResponse
+	13, // 23: quipu.v1.UserService.DeleteUser:output_type -> quipu.v1.DeleteUserResponse
+	20, // [20:24] is the sub-list for method output_type
+	16, // [16:20] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_user_proto_init() }
@@ -1047,13 +1138,14 @@ func file_quipu_v1_user_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_user_proto_rawDesc), len(file_quipu_v1_user_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_quipu_v1_user_proto_goTypes,
 		DependencyIndexes: file_quipu_v1_user_proto_depIdxs,
+		EnumInfos:         file_quipu_v1_user_proto_enumTypes,
 		MessageInfos:      file_quipu_v1_user_proto_msgTypes,
 	}.Build()
 	File_quipu_v1_user_proto = out.File

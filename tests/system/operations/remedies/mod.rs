@@ -196,10 +196,6 @@ impl Site {
 
     /// Restarts all nodes, and destroys the log with `text` from there on.
     async fn damage(&mut self, text: &str) {
-        self.damage_with(text, |rest| rest.fill(0)).await;
-    }
-
-    async fn damage_with(&mut self, text: &str, change: fn(&mut [u8])) {
         let logs = |root: &Path| format!("grep -rl {text} {}/logs", root.display());
         let mut damaged = Vec::new();
         for node in self.0.iter() {
@@ -212,7 +208,7 @@ impl Site {
             let file = file.lines().next().unwrap();
             let mut content = fs::read(file).unwrap();
             let at = content.windows(text.len()).position(|found| found == text.as_bytes());
-            change(&mut content[at.unwrap()..]);
+            content[at.unwrap()..].fill(0);
             fs::write(file, content).unwrap();
         }
         self.0.iter_mut().for_each(Node::start);

@@ -84,7 +84,7 @@ class TopicPartitions(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CreateGroupRequest(_message.Message):
-    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route")
+    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "own_topic")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +100,7 @@ class CreateGroupRequest(_message.Message):
     RETURNED_FIRST_FIELD_NUMBER: _ClassVar[int]
     MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
+    OWN_TOPIC_FIELD_NUMBER: _ClassVar[int]
     name: str
     mode: GroupMode
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -115,7 +116,23 @@ class CreateGroupRequest(_message.Message):
     returned_first: bool
     max_length: MaxLength
     dead_letter_route: DeadLetterRoute
-    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
+    own_topic: OwnTopic
+    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., own_topic: _Optional[_Union[OwnTopic, _Mapping]] = ...) -> None: ...
+
+class OwnTopic(_message.Message):
+    __slots__ = ("partition_count", "config")
+    class ConfigEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    partition_count: int
+    config: _containers.ScalarMap[str, str]
+    def __init__(self, partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class MaxLength(_message.Message):
     __slots__ = ("records", "reject_new")
@@ -204,7 +221,7 @@ class CreateGroupResponse(_message.Message):
     def __init__(self, group: _Optional[_Union[Group, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
-    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "declaration")
+    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "declaration", "own_topics")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +242,7 @@ class Group(_message.Message):
     MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
     DECLARATION_FIELD_NUMBER: _ClassVar[int]
+    OWN_TOPICS_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     mode: GroupMode
@@ -245,7 +263,8 @@ class Group(_message.Message):
     max_length: MaxLength
     dead_letter_route: DeadLetterRoute
     declaration: Declaration
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ...) -> None: ...
+    own_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ..., own_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "rack", "node_id", "partition_count", "address", "lag", "stalled_since_ms")
@@ -453,12 +472,14 @@ class RecordStatus(_message.Message):
     def __init__(self, group: _Optional[str] = ..., state: _Optional[_Union[RecordState, str]] = ..., error: _Optional[str] = ...) -> None: ...
 
 class DeleteGroupRequest(_message.Message):
-    __slots__ = ("group", "force")
+    __slots__ = ("group", "force", "with_shared_topics")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    WITH_SHARED_TOPICS_FIELD_NUMBER: _ClassVar[int]
     group: str
     force: bool
-    def __init__(self, group: _Optional[str] = ..., force: bool = ...) -> None: ...
+    with_shared_topics: bool
+    def __init__(self, group: _Optional[str] = ..., force: bool = ..., with_shared_topics: bool = ...) -> None: ...
 
 class DeleteGroupResponse(_message.Message):
     __slots__ = ("group_id",)

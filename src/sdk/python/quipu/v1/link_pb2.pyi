@@ -318,7 +318,7 @@ class DescribeOriginRequest(_message.Message):
     def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., with_webhooks: bool = ...) -> None: ...
 
 class OriginTopic(_message.Message):
-    __slots__ = ("name", "id", "partition_count", "config", "role", "role_version", "owner_epoch", "root_id", "owner_cluster_id", "owner_topic_id", "additions")
+    __slots__ = ("name", "id", "partition_count", "config", "role", "role_version", "owner_epoch", "root_id", "owner_cluster_id", "owner_topic_id", "additions", "queue_id")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -337,6 +337,7 @@ class OriginTopic(_message.Message):
     OWNER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ADDITIONS_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     partition_count: int
@@ -348,7 +349,8 @@ class OriginTopic(_message.Message):
     owner_cluster_id: str
     owner_topic_id: str
     additions: _containers.RepeatedCompositeFieldContainer[PartitionAddition]
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., role: _Optional[_Union[TopicRole, str]] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ..., root_id: _Optional[str] = ..., owner_cluster_id: _Optional[str] = ..., owner_topic_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ...) -> None: ...
+    queue_id: str
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., role: _Optional[_Union[TopicRole, str]] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ..., root_id: _Optional[str] = ..., owner_cluster_id: _Optional[str] = ..., owner_topic_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ..., queue_id: _Optional[str] = ...) -> None: ...
 
 class PartitionAddition(_message.Message):
     __slots__ = ("log_ends",)

@@ -1,10 +1,20 @@
 from quipu.v1 import access_pb2 as _access_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class RouteAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ROUTE_ACTION_UNSPECIFIED: _ClassVar[RouteAction]
+    ROUTE_ACTION_UNBIND: _ClassVar[RouteAction]
+    ROUTE_ACTION_KEEP: _ClassVar[RouteAction]
+ROUTE_ACTION_UNSPECIFIED: RouteAction
+ROUTE_ACTION_UNBIND: RouteAction
+ROUTE_ACTION_KEEP: RouteAction
 
 class Grant(_message.Message):
     __slots__ = ("permission", "name")
@@ -105,7 +115,7 @@ class ListUsersResponse(_message.Message):
     def __init__(self, users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AlterUserRequest(_message.Message):
-    __slots__ = ("name", "grant", "revoke", "add_tokens", "revoke_tokens", "add_identities", "revoke_identities", "quota")
+    __slots__ = ("name", "grant", "revoke", "add_tokens", "revoke_tokens", "add_identities", "revoke_identities", "quota", "routes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +124,7 @@ class AlterUserRequest(_message.Message):
     ADD_IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     REVOKE_IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
+    ROUTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     grant: _containers.RepeatedCompositeFieldContainer[Grant]
     revoke: _containers.RepeatedCompositeFieldContainer[Grant]
@@ -122,22 +133,27 @@ class AlterUserRequest(_message.Message):
     add_identities: _containers.RepeatedScalarFieldContainer[str]
     revoke_identities: _containers.RepeatedScalarFieldContainer[str]
     quota: Quota
-    def __init__(self, name: _Optional[str] = ..., grant: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., add_tokens: _Optional[_Iterable[_Union[NewToken, _Mapping]]] = ..., revoke_tokens: _Optional[_Iterable[str]] = ..., add_identities: _Optional[_Iterable[str]] = ..., revoke_identities: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ...) -> None: ...
+    routes: RouteAction
+    def __init__(self, name: _Optional[str] = ..., grant: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., add_tokens: _Optional[_Iterable[_Union[NewToken, _Mapping]]] = ..., revoke_tokens: _Optional[_Iterable[str]] = ..., add_identities: _Optional[_Iterable[str]] = ..., revoke_identities: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ..., routes: _Optional[_Union[RouteAction, str]] = ...) -> None: ...
 
 class AlterUserResponse(_message.Message):
-    __slots__ = ("user", "has_suspended_routes")
+    __slots__ = ("user", "routes")
     USER_FIELD_NUMBER: _ClassVar[int]
-    HAS_SUSPENDED_ROUTES_FIELD_NUMBER: _ClassVar[int]
+    ROUTES_FIELD_NUMBER: _ClassVar[int]
     user: User
-    has_suspended_routes: bool
-    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ..., has_suspended_routes: bool = ...) -> None: ...
+    routes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ..., routes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteUserRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "routes")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    ROUTES_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    routes: RouteAction
+    def __init__(self, name: _Optional[str] = ..., routes: _Optional[_Union[RouteAction, str]] = ...) -> None: ...
 
 class DeleteUserResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("routes",)
+    ROUTES_FIELD_NUMBER: _ClassVar[int]
+    routes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, routes: _Optional[_Iterable[str]] = ...) -> None: ...
