@@ -458,7 +458,7 @@ async fn attributes_show_delayed_messages_and_the_setting_for_encryption() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_is_empty_although_the_topic_of_its_predecessor_has_stayed() {
+async fn a_queue_is_not_deleted_while_a_group_reads_its_topic() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;
     let small = json!({"QueueName": "jobs", "Attributes": {"MaximumMessageSize": "1024"}});
@@ -468,6 +468,10 @@ async fn a_queue_is_empty_although_the_topic_of_its_predecessor_has_stayed() {
     let created = post(address, "/quipu.v1.GroupService/CreateGroup", audit.to_string()).await;
     assert_eq!(created.status, 200, "{created:?}");
     call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": "old"})).await;
+    let refused = fail(address, "DeleteQueue", json!({"QueueUrl": url("jobs")})).await;
+    assert_eq!(refused, "UnsupportedOperation");
+    post(address, "/quipu.v1.GroupService/DeleteGroup", json!({"group": "audit"}).to_string())
+        .await;
     call(address, "DeleteQueue", json!({"QueueUrl": url("jobs")})).await;
     call(address, "CreateQueue", json!({"QueueName": "jobs"})).await;
     let large = "x".repeat(2_000);

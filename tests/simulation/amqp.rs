@@ -816,8 +816,9 @@ async fn many_priorities_share_ten_levels() {
 async fn a_busy_queue_serves_the_partitions_of_all_nodes_equally() {
     let cluster = Cluster::start(3).await;
     let admin = cluster.client();
-    admin.create_topic(NewTopic::new(JOBS).partitions(3)).await.unwrap();
-    queues::create_group_of(&admin, JOBS, &[JOBS]).await;
+    let mut queue = queues::with_own_topic(JOBS);
+    queue.own_topic.as_mut().unwrap().partition_count = 3;
+    admin.create_group(queue).await.unwrap();
     for n in 0..3 {
         admin.call(records(JOBS, Some(n), &vec![n.to_string(); 300])).await.unwrap();
     }

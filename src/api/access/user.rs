@@ -23,7 +23,7 @@ const IDENTITIES_MAX: usize = 100;
 const IDENTITY_BYTES_MAX: usize = 300;
 const HASH_BYTES: usize = 32;
 /// Maximum number of routes that an error lists.
-const LISTED_ROUTES_MAX: usize = 20;
+const LISTED_ROUTES_MAX: usize = 5;
 
 /// Serves a CreateUser request: validates the user, and stores it in the metadata. A retry of a
 /// request with a token or an identity succeeds, although the user exists by then.
@@ -156,8 +156,8 @@ fn action_of(value: i32) -> Result<RouteAction, Error> {
 }
 
 /// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
-/// this function creates a missing user, and deletes a user without grants, logins and quota. Such a
-/// tool cannot be asked about routes, so they stay.
+/// this function creates a missing user, and deletes a user without grants, logins and quota. Such
+/// a tool cannot be asked about routes, so they stay.
 pub async fn edit(
     context: &Context,
     name: &str,
@@ -232,8 +232,8 @@ fn undecided_routes(user: &str, routes: &[String]) -> Error {
         list += &format!(" and {} more", routes.len() - LISTED_ROUTES_MAX);
     }
     Error::Precondition(format!(
-        "nothing was changed, because these routes would keep delivering records without the \
-         permissions of {user}: {list}; add --unbind to remove them, or --keep-routes"
+        "nothing was changed; add --keep-routes, or --unbind to remove these routes, which would \
+         keep delivering records without the permissions of {user}: {list}"
     ))
 }
 

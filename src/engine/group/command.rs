@@ -36,7 +36,7 @@ impl Mode {
     }
 }
 
-/// The configured start of a group, for display. [`super::Group::starts`] has the resulting offsets.
+/// The configured start of a group, for display. [`super::Group::starts`] has its offsets.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Start {
     #[prost(oneof = "StartOffset", tags = "1, 2, 3, 4, 5")]
@@ -267,7 +267,8 @@ pub struct AlterGroup {
     /// Replaces the route. The default value removes it.
     #[prost(message, optional, tag = "11")]
     pub dead_letter_route: Option<DeadLetterRoute>,
-    /// Raises [`super::Group::idle_since_ms`], because a client has used the queue without joining it.
+    /// Raises [`super::Group::idle_since_ms`], because a client has used the queue without
+    /// joining it.
     #[prost(int64, optional, tag = "12")]
     pub idle_since_ms: Option<i64>,
 }

@@ -566,8 +566,10 @@ pub(super) async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorRe
         let config = ClientConfig { token: Some(token.clone()), ..admin.config().clone() };
         Client::new(config).unwrap().describe_topic("t").await.unwrap();
     }
+    let routes = api::RouteAction::Keep.into();
     let of = |token: &Token| api::AlterUserRequest {
         name: token.user().to_owned(),
+        routes,
         ..Default::default()
     };
     let revoke = vec![api::Grant { permission: Admin.into(), name: String::new() }];
@@ -576,10 +578,7 @@ pub(super) async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorRe
     admin.call(api::AlterUserRequest { revoke, add_tokens, ..of(&revoked) }).await.unwrap();
     let revoke_tokens = vec![quipu::tls::token_id(without_token.hash().bytes())];
     admin.call(api::AlterUserRequest { revoke_tokens, ..of(&without_token) }).await.unwrap();
-    admin
-        .call(api::DeleteUserRequest { name: deleted.user().to_owned(), ..Default::default() })
-        .await
-        .unwrap();
+    admin.call(api::DeleteUserRequest { name: deleted.user().to_owned(), routes }).await.unwrap();
     let invalid = [expired, without_token, deleted].map(|token| (token, ErrorReason::InvalidToken));
     invalid.into_iter().chain([(revoked, ErrorReason::PermissionDenied)]).collect()
 }

@@ -124,8 +124,10 @@ async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
     assert_eq!(quipu("queue redrive mails"), "redrove 1 record\n");
     assert_eq!(quipu("consume --queue mails --until-end"), "bad\n");
 
-    // A new queue must not repeat the finished jobs unless the user asks for that.
+    // The user decides whether a new queue delivers the records of an existing topic.
     assert!(quipu("queue delete mails").starts_with("deleted mails"));
+    nodes.run(&["topic", "create", "mails", "--partitions", "1", "--keep", "until-consumed"]);
+    send(&["e", "f", "g", "h", "i"]).await;
     assert!(quipu("queue create mails").contains("--from earliest"));
     nodes.run(&["group", "create", "readers", "--topic", "mails", "--from", "latest"]);
     assert!(quipu("queue delete readers").contains("not a queue"));
@@ -238,7 +240,7 @@ async fn a_queue_is_deleted_with_the_topic_that_it_owns() {
     for _ in 0..2 {
         run("queue create mails").unwrap();
         send_one(&cluster.client(), "mails", "", "hello", Duration::ZERO).await;
-        assert!(run("queue delete mails --yes").unwrap_err().contains("1 unfinished"));
+        assert!(run("queue delete mails --yes").unwrap_err().contains("unfinished records (1)"));
         run("consume --queue mails --until-end").unwrap();
         run("queue delete mails --yes").unwrap();
     }

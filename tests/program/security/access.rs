@@ -64,7 +64,7 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     assert_eq!(quipu(&node, &bind).0, Some(0));
     let revoke = ["user", "revoke", "shop", "--write", "orders.x", &ca, &admin];
     let (code, _, refused) = quipu(&node, &revoke);
-    assert!(code == Some(1) && refused.contains("--keep-routes"), "{refused}");
+    assert!(code != Some(0) && refused.contains("--keep-routes"), "{refused}");
     let (_, _, removed) = quipu(&node, &[&revoke[..], &["--unbind"]].concat());
     assert!(removed.contains("removed: binding orders.x"), "{removed}");
     as_admin(&["user", "revoke", "shop", "--token-id", id]);

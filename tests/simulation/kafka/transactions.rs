@@ -22,8 +22,8 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{
-     CreateGroupRequest, CreateLinkRequest, DescribeCopyRequest,
-    DrainNodeRequest, GroupMode, MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
+    CreateGroupRequest, CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode,
+    MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::http1::get;

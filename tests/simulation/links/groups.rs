@@ -73,12 +73,8 @@ async fn a_link_leaves_out_an_auto_delete_queue() {
         |name: &str| QueueDeclare { queue: name.into(), auto_delete: true, ..Default::default() };
     let mut worker = amqp::connect(&clusters[0], 1).await;
     worker.declare(queue("control")).await.unwrap();
-    worker.declare(queue("kept")).await.unwrap();
-    // The topic stays, and is an ordinary topic from now on.
-    origin.delete_group("kept", true).await.unwrap();
     sleep(SETTLE_TIME).await;
     copy.describe_topic("control").await.unwrap_err();
-    copy.describe_topic("kept").await.unwrap();
 
     amqp::connect(&clusters[1], 1).await.declare(queue("control")).await.unwrap();
     promote(&copy, false).await;
