@@ -322,13 +322,17 @@ impl Consumers {
             // Only this count proves that the queue is empty: a search also finds nothing while the
             // partition has no leader.
             let waiting = worker.measure(&queue, call()).await?.waiting;
-            if waiting == 0 {
-                break;
-            }
-            let Some(found) = source.find(wait).await? else {
-                continue;
+            // Even an empty queue is asked, because after a change of leaders, only a worker's request
+            // restarts the clock by which leases end.
+            let found = source.find(if waiting == 0 { Duration::ZERO } else { wait }).await?;
+            let delivery = match &found {
+                Some(found) => source.lease(found, 1, LEASE, None).await?.pop(),
+                None => None,
             };
-            let Some(delivery) = source.lease(&found, 1, LEASE, None).await?.pop() else {
+            let Some((found, delivery)) = found.zip(delivery) else {
+                if waiting == 0 {
+                    break;
+                }
                 continue;
             };
             self.deliveries.deliver(found.queue(), delivery, get.no_ack, None, |envelope| {
@@ -338,7 +342,7 @@ impl Consumers {
                     redelivered,
                     exchange,
                     routing_key,
-                    messages: count(waiting - 1),
+                    messages: count(waiting.saturating_sub(1)),
                 }
                 .into()
             });

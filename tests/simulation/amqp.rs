@@ -832,3 +832,16 @@ async fn a_busy_queue_serves_the_partitions_of_all_nodes_equally() {
     }
     assert!(counts.iter().all(|count| *count > 60), "{counts:?}");
 }
+
+#[apply(simulated)]
+async fn a_client_that_polls_gets_an_unacknowledged_message_again_after_a_crash() {
+    let (mut cluster, mut client) = start(1, Table::default()).await;
+    publish(&mut client, &["a"]).await;
+    client.get(JOBS).await.unwrap().unwrap();
+    cluster.node(1).kill();
+    cluster.start_all().await;
+    let mut client = connect(&cluster, 1).await;
+    assert!(client.get(JOBS).await.unwrap().is_none());
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["a"]);
+}

@@ -68,7 +68,7 @@ async fn the_time_in_another_cluster_does_not_count_as_idle() {
 #[apply(simulated)]
 async fn a_link_leaves_out_an_auto_delete_queue() {
     let clusters: [Cluster; 2] = start().await;
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
+    let copy = clusters[1].client();
     let queue =
         |name: &str| QueueDeclare { queue: name.into(), auto_delete: true, ..Default::default() };
     let mut worker = amqp::connect(&clusters[0], 1).await;
