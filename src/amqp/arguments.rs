@@ -97,7 +97,12 @@ pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, 
         settings.insert("vhost".to_owned(), format!("/{}", declaration.virtual_host));
         settings
     };
-    let present = settings(present.settings().declaration.as_ref().unwrap_or(&plain));
+    let queue = present.settings();
+    let mut present = settings(queue.declaration.as_ref().unwrap_or(&plain));
+    if queue.dead_letter_route.is_none() {
+        // An operator has removed the route. The application must not rely on it.
+        present.retain(|name, _| name != EXCHANGE && name != ROUTING_KEY);
+    }
     let new = settings(new);
     let name =
         present.keys().chain(new.keys()).find(|name| present.get(*name) != new.get(*name))?;
