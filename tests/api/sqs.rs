@@ -478,3 +478,22 @@ async fn a_queue_is_not_deleted_while_a_group_reads_its_topic() {
     call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": large})).await;
     assert_eq!(bodies(&receive(address, "jobs", 10).await), [large]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_protocol_does_not_delete_the_messages_of_a_dead_letter_queue() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    call(address, "CreateQueue", json!({"QueueName": "failed"})).await;
+    let target = "arn:aws:sqs:eu-1:000000000000:failed";
+    let policy = json!({"deadLetterTargetArn": target, "maxReceiveCount": 1}).to_string();
+    let source = json!({"QueueName": "jobs", "Attributes": {"RedrivePolicy": policy}});
+    call(address, "CreateQueue", source).await;
+    call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": "bad"})).await;
+    let briefly = json!({"QueueUrl": url("jobs"), "VisibilityTimeout": 1, "WaitTimeSeconds": 3});
+    for _ in 0..2 {
+        call(address, "ReceiveMessage", briefly.clone()).await;
+    }
+    let delete = json!({"group": "jobs", "force": true}).to_string();
+    assert_eq!(post(address, "/quipu.v1.GroupService/DeleteGroup", delete).await.status, 400);
+    assert_eq!(bodies(&receive(address, "failed", 1).await), ["bad"]);
+}

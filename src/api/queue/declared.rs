@@ -13,6 +13,7 @@ use quipu_engine::group::{
     Session, Sessions,
 };
 use quipu_engine::partition::Settlement;
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{DeleteGroupRequest, OwnTopic};
 use quipu_protocol::types::now_ms;
@@ -21,6 +22,7 @@ use uuid::Uuid;
 
 use super::expiry::has_letters_to_publish;
 use super::settle;
+use crate::access::dead_letter_queue_in;
 use crate::bucket::flush::flush_all;
 use crate::commands::execute;
 use crate::group::{lag, partitions};
@@ -144,6 +146,7 @@ pub async fn delete(
 ) -> Result<(), Error> {
     let DeleteGroupRequest { force, with_shared_topics, .. } = *request;
     let state = context.local_state()?;
+    check_redriven_letters(context, &state, queue, call).await?;
     let mut with_topics = false;
     // The topics of a queue that has moved are copies, which belong to their link.
     for topic in state.own_topics(queue).filter(|topic| topic.remote_owner().is_none()) {
@@ -176,6 +179,35 @@ pub async fn delete(
         flush_all(context, call).await;
     }
     applied(context, is_deleted, call).await
+}
+
+/// Fails if the queue has dead letters that clients of SQS see as the messages of another queue.
+async fn check_redriven_letters(
+    context: &Context,
+    state: &State,
+    queue: &Group,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let topic = state.own_topic(queue, &queue.name).filter(|topic| topic.accepts_records());
+    let target =
+        topic.and_then(|topic| dead_letter_queue_in(topic.settings.get(REDRIVE_POLICY_KEY)?));
+    let Some(target) =
+        target.filter(|target| *target != queue.name && state.groups().named(target).is_some())
+    else {
+        return Ok(());
+    };
+    let partitions = partitions::all(state, queue);
+    for found in lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await
+    {
+        if found?.dead_letters > 0 {
+            return Err(Error::Precondition(format!(
+                "queue {0} stores messages of its dead-letter queue {target}: delete it through \
+                 SQS, which moves them, or first run `quipu queue redrive {0}`",
+                queue.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Postpones the expiry of a queue that a client uses without being its consumer.
