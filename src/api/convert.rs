@@ -141,8 +141,8 @@ pub fn check_time(time_ms: i64, allow_future: bool) -> Result<i64, Error> {
     let now = UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
     let now = humantime::format_rfc3339_seconds(now);
     let expected = format!(
-        "at most {now}, the server's time: a later start skips all records that exist and needs \
-         allow_future_time"
+        "at most {now}, the server's time: a later start would skip all existing records; to do \
+         that, start at `latest`"
     );
     Err(Error::field("time_ms", expected))
 }

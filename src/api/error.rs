@@ -7,7 +7,7 @@ use quipu_engine::partition::{FetchError, Rejection, RequestError};
 use quipu_engine::storage;
 use quipu_protocol::batch;
 use quipu_protocol::proto::error::Effect;
-use quipu_protocol::proto::v1::{ErrorReason as Reason, ProduceResponse};
+use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason, ProduceResponse};
 use quipu_protocol::types::{NodeId, is_sequence_from};
 
 use super::access::AccessError;
@@ -268,7 +268,7 @@ pub enum Error {
         /// The positions of the records that are stored.
         stored: ProduceResponse,
     },
-    /// The error of another node, forwarded unchanged.
+    /// An error in its form for clients: that of another node, or the result of `amend`.
     #[error(transparent)]
     Upstream(Box<CallError>),
 }
@@ -317,6 +317,28 @@ impl Error {
             }
             (_, Some(reason)) => reason.effect(),
         }
+    }
+
+    /// Adds to the description for clients, and keeps the reason.
+    pub(crate) fn amend(self, change: impl FnOnce(&mut ErrorDetail)) -> Self {
+        let mut detail = self.detail();
+        change(&mut detail);
+        CallError { detail, was_sent: true }.into()
+    }
+
+    /// Marks a refusal after a look-up has found no earlier attempt of the call.
+    ///
+    /// DURABILITY: a temporary refusal is not marked, because a delayed attempt may still succeed.
+    pub(crate) fn not_stored(self) -> Self {
+        if self.reason().map(Reason::effect) != Some(Effect::Final) {
+            return self;
+        }
+        self.amend(|detail| detail.is_not_stored = true)
+    }
+
+    /// Returns true if no attempt of the call has stored its records.
+    pub(crate) fn is_not_stored(&self) -> bool {
+        matches!(self, Self::Upstream(error) if error.detail.is_not_stored)
     }
 
     /// Returns the generation that the error names: the current one of the partition.

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use quipu_engine::cluster::{PlacementError, Rejection as MetadataRejection};
-use quipu_engine::partition::{FetchError, Rejection, RequestError};
+use quipu_engine::partition::{Conflict, FetchError, Rejection, RequestError};
 use quipu_engine::{raft, storage};
 use quipu_protocol::batch;
 use quipu_protocol::proto::error::Handling;
@@ -60,7 +60,14 @@ impl Error {
         let Handling { code, retry_after_ms, .. } = reason.handling();
         let metadata = bounded(metadata);
         let message = shorten(self.to_string(), TEXT_BYTES_MAX);
-        ErrorDetail { code: code.into(), reason: reason.into(), message, metadata, retry_after_ms }
+        ErrorDetail {
+            code: code.into(),
+            reason: reason.into(),
+            message,
+            metadata,
+            retry_after_ms,
+            is_not_stored: false,
+        }
     }
 }
 
@@ -311,6 +318,11 @@ fn of_rejection(rejection: &Rejection) -> (Reason, Metadata) {
         Rejection::WriteNumberPassed { last } => {
             (Reason::WriteNumberPassed, vec![("last", text(last))])
         }
+        Rejection::Conflict(Conflict::Record(offset)) => {
+            (Reason::ConditionFailed, vec![("offset", text(offset))])
+        }
+        Rejection::Conflict(_) => (Reason::ConditionFailed, vec![]),
+        Rejection::NotStored => (Reason::FailedPrecondition, vec![]),
         Rejection::LeaseLost => (Reason::ReceiptLost, vec![]),
         Rejection::ReadOnlyMirror => (Reason::ReadOnlyMirror, vec![]),
         Rejection::Sealed => (Reason::TopicMoved, vec![]),

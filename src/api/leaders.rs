@@ -50,7 +50,11 @@ pub(super) async fn send_to_leader<T, F: Future<Output = Result<T, Error>>>(
         may_be_done |= kind != Kind::Query && error.effect() == Effect::Unknown;
         hint = error.leader().filter(|leader| hint != Some(*leader));
         if !may_repeat || !pauses.wait(call.deadline).await {
-            return Err(if may_be_done { Error::OutcomeUnknown } else { error });
+            return Err(if may_be_done && !error.is_not_stored() {
+                Error::OutcomeUnknown
+            } else {
+                error
+            });
         }
     }
 }

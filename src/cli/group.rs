@@ -1,5 +1,7 @@
 //! `quipu group`: creates, shows, resets and deletes consumer groups.
 
+pub(crate) mod subscribe;
+
 pub(super) mod print;
 
 use std::cmp::Reverse;
@@ -39,6 +41,10 @@ enum Subcommand {
     Alter(Alter),
     /// Replay or skip records: set the offsets of a group. Active members continue there
     Reset(Reset),
+    /// Add a topic to a group, or change the filter for a topic
+    Subscribe(subscribe::Subscribe),
+    /// Remove a topic that the members no longer read
+    Unsubscribe(subscribe::Unsubscribe),
     /// Delete a group and its committed offsets
     Delete(Delete),
 }
@@ -188,6 +194,8 @@ pub(super) async fn run(
         }
         Subcommand::Alter(alter) => alter.run(client, output).await?,
         Subcommand::Reset(reset) => return reset.run(client, output).await,
+        Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
+        Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
         Subcommand::Delete(delete) => delete.run(client, output).await?,
     }
     Ok(ExitStatus::Good)

@@ -340,7 +340,9 @@ fn remote_exit_code(error: &client::Error) -> u8 {
     match error {
         E::NotFound(_) | E::OffsetOutOfRange(_) => EXIT_NOT_FOUND,
         E::Unavailable(_) | E::ResourceExhausted(_) | E::OutcomeUnknown(_) => EXIT_UNAVAILABLE,
-        E::FailedPrecondition(_) | E::AlreadyExists(_) | E::Fenced(_) => EXIT_PRECONDITION,
+        E::FailedPrecondition(_) | E::AlreadyExists(_) | E::Fenced(_) | E::ConditionFailed(_) => {
+            EXIT_PRECONDITION
+        }
         E::InvalidRequest(_) | E::DataLoss(_) | E::Internal(_) => EXIT_FAILED,
         E::Record(_) | E::CorruptBatch { .. } | E::Closed => EXIT_FAILED,
     }

@@ -5,7 +5,6 @@
 
 mod dead_letters;
 mod settings;
-mod subscribe;
 
 use std::collections::HashMap;
 
@@ -24,6 +23,7 @@ use super::offset_spec::{Consent, parse_group_start};
 use super::output::{Output, count};
 use super::topic::keep::{self, Keep};
 use super::{ExitStatus, completions};
+use crate::group::subscribe;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

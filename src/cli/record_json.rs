@@ -31,7 +31,7 @@ pub(super) fn line(record: &Record) -> RecordLine<'_> {
 /// A record that is read.
 ///
 /// * Only `value` is required. So a misspelled field is an error and no tombstone.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct InputLine {
     #[serde(rename = "topic")]

@@ -22,6 +22,8 @@ pub(super) enum Target<'a> {
 
 /// Time limit of an attempt that can be repeated at another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Less than the five minutes for which a partition recognizes a repeated batch.
+const PRODUCE_TIMEOUT_MAX: Duration = Duration::from_secs(240);
 /// Time for which a caller waits for the topology that another caller is fetching.
 const SHARED_FETCH_WAIT: Duration = Duration::from_secs(2);
 /// Time that the client waits after the server's deadline, to get the error of the server.
@@ -64,7 +66,11 @@ impl Client {
         method: Method,
         request: BytesList,
     ) -> Result<BytesList, Error> {
-        let mut attempts = Attempts::new(self.config().timeout);
+        let stores_records = matches!(method, Method::Produce | Method::Write);
+        let timeout_max =
+            if method == Method::Produce { PRODUCE_TIMEOUT_MAX } else { Duration::MAX };
+        let mut attempts = Attempts::new(self.config().timeout.min(timeout_max));
+        let mut may_be_stored = false;
         loop {
             let route = self.nodes().reachable(self.route(target)).await;
             let allowed = attempts.time_for_one(idempotency);
@@ -80,9 +86,13 @@ impl Client {
                 }
                 Err(failure) => failure.requested_from(&route.address),
             };
+            may_be_stored |= stores_records && failure.effect() == Effect::Unknown;
             let names_leader = self.note_failure(target, &route, &failure);
             let Some(pause) = attempts.pause(self, idempotency, names_leader, &failure) else {
                 return Err(match idempotency {
+                    _ if may_be_stored && !failure.is_not_stored => {
+                        Error::OutcomeUnknown(Arc::new(failure))
+                    }
                     Idempotency::Repeatable => Error::of_read(failure),
                     Idempotency::Once => failure.into(),
                 });

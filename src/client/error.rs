@@ -26,6 +26,9 @@ pub enum Error {
     /// or the user lacks a token or a permission.
     #[error("{0}")]
     FailedPrecondition(Arc<ErrorDetail>),
+    /// The key of a conditional append has changed, or may have. Read again, and decide again.
+    #[error("{0}")]
+    ConditionFailed(Arc<ErrorDetail>),
     /// Another member joined the group with the same instance id. Stop this one.
     #[error("{0}")]
     Fenced(Arc<ErrorDetail>),
@@ -82,6 +85,7 @@ impl Error {
             | Self::AlreadyExists(_)
             | Self::FailedPrecondition(_)
             | Self::Fenced(_)
+            | Self::ConditionFailed(_)
             | Self::OffsetOutOfRange(_)
             | Self::OutcomeUnknown(_)
             | Self::DataLoss(_)
@@ -111,6 +115,7 @@ impl Error {
             | Self::AlreadyExists(failure)
             | Self::FailedPrecondition(failure)
             | Self::Fenced(failure)
+            | Self::ConditionFailed(failure)
             | Self::OffsetOutOfRange(failure)
             | Self::Unavailable(failure)
             | Self::ResourceExhausted(failure)
@@ -140,6 +145,7 @@ impl From<ErrorDetail> for Error {
         let failure = Arc::new(failure);
         match failure.reason {
             ErrorReason::OffsetOutOfRange => return Self::OffsetOutOfRange(failure),
+            ErrorReason::ConditionFailed => return Self::ConditionFailed(failure),
             ErrorReason::FencedInstanceId => return Self::Fenced(failure),
             _ => {}
         }
@@ -178,6 +184,8 @@ pub struct ErrorDetail {
     /// The address of the server. Empty if nothing was sent.
     pub server: String,
     pub(super) code: Code,
+    /// True if the server has verified that no attempt has stored the records.
+    pub(super) is_not_stored: bool,
 }
 
 /// The source of a failure.
@@ -202,6 +210,7 @@ impl ErrorDetail {
             origin: FailureSource::NotSent,
             server: String::new(),
             code,
+            is_not_stored: false,
         }
     }
 
@@ -298,6 +307,7 @@ impl From<api::ErrorDetail> for ErrorDetail {
             origin: FailureSource::Server,
             server: String::new(),
             code: Code::from_i32(error.code),
+            is_not_stored: error.is_not_stored,
         }
     }
 }

@@ -25,6 +25,7 @@
 
 mod admin;
 mod call;
+mod conditional;
 mod connection;
 mod consumer;
 mod credit;
@@ -48,7 +49,7 @@ use std::time::{Duration, Instant};
 pub use admin::GroupStart;
 use connection::Nodes;
 pub use connection::check_address;
-pub use consumer::{Consumer, ConsumerConfig, Event, OffsetSpec};
+pub use consumer::{Consumer, ConsumerConfig, Event, OffsetSpec, Replay};
 pub use error::{Error, ErrorDetail, FailureSource};
 pub use group::{
     Assigned, Commit, CommitFuture, GroupConsumer, GroupConsumerConfig, GroupEvent, Lost,
@@ -59,7 +60,8 @@ pub use producer::{
 };
 pub use queue::{Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 pub use quipu_protocol::batch::{Codec, Record as ProducerRecord};
-pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason};
+use quipu_protocol::proto::v1::ProducerSequence;
+pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason, ReadPosition};
 pub use quipu_protocol::tls::{Tls, TlsError, Token};
 pub use quipu_protocol::types::TraceContext;
 pub use record::{Gap, Header, Record, deliver_at, expires_at};
@@ -130,6 +132,8 @@ struct Shared {
     budget: Mutex<Budget>,
     retried: watch::Sender<Option<Arc<ErrorDetail>>>,
     successors: Arc<Successors>,
+    /// The producer ids for conditional appends, each with its next epoch.
+    idle_producers: Mutex<Vec<ProducerSequence>>,
 }
 
 impl Client {
@@ -149,7 +153,16 @@ impl Client {
         let nodes = Nodes::new(&config)?;
         let budget = Mutex::new(Budget::new(Instant::now()));
         let retried = watch::Sender::new(None);
-        Ok(Self { shared: Arc::new(Shared { config, nodes, budget, retried, successors }) })
+        Ok(Self {
+            shared: Arc::new(Shared {
+                config,
+                nodes,
+                budget,
+                retried,
+                successors,
+                idle_producers: Mutex::default(),
+            }),
+        })
     }
 
     /// Returns the last failure of a request that the client retries, or that has no answer yet.

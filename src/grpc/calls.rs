@@ -26,7 +26,7 @@ use quipu_api::lifetime::{Messages, StreamContext};
 use quipu_api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use quipu_api::limits::calls::{CallPermit, Holder};
 use quipu_api::limits::quota::{Throttle, WAIT_MAX};
-use quipu_api::log::{fetch, init_producer, offsets, produce, produce_stream};
+use quipu_api::log::{conditional, fetch, init_producer, offsets, produce, produce_stream};
 use quipu_api::peer::RequestContext;
 use quipu_api::queue::session::Session;
 use quipu_api::queue::work::WorkStream;
@@ -41,7 +41,9 @@ use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
 use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage, Share};
-use quipu_protocol::proto::v1::{FetchRequest, FindProblemsRequest, PullRequest, PullResponse};
+use quipu_protocol::proto::v1::{
+    FetchRequest, FindProblemsRequest, ProduceRequest, PullRequest, PullResponse,
+};
 use quipu_protocol::proto::{Method, UnaryRequest};
 use tokio::time::{Instant, timeout};
 use tokio_stream::Stream;
@@ -234,7 +236,12 @@ fn dispatch(call: Call) -> Answering {
         Method::DeleteAllRecords => unary!(call, topic::describe::delete_all_records),
         Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
         Method::RecoverPartition => unary!(call, topic::recover::recover),
-        Method::Produce => unary!(call, produce::produce),
+        Method::Produce => call.unary(async |call, request: ProduceRequest| {
+            if request.unchanged_since.is_none() {
+                return produce::produce(&call.state, request, call.context).await;
+            }
+            Box::pin(conditional::produce(&call.state, &call.caller, request, call.context)).await
+        }),
         Method::ProduceStream => call.stream(async |state, caller, request, stream| {
             // A client may send to several topics, and lack the permission for one of them. So a
             // refused request gets an error as its response, and the stream continues.

@@ -23,7 +23,7 @@ use quipu_protocol::proto::stream::{self, Client, Share};
 use quipu_protocol::proto::v1::consume_response::Message;
 use quipu_protocol::proto::v1::{
     Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
-    ErrorReason, StoredRecord, consume_request,
+    ErrorReason, ReadPosition, StoredRecord, consume_request,
 };
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
@@ -53,14 +53,8 @@ impl FromStr for Position {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let mut offsets = BTreeMap::new();
-        for part in text.split(',') {
-            let (partition, offset) = part.split_once(':').ok_or(())?;
-            let partition = partition.parse::<u32>().map_err(|_| ())?;
-            let offset = offset.parse::<u64>().map_err(|_| ())?;
-            offsets.insert(partition, offset);
-        }
-        Ok(Self(offsets))
+        let position: ReadPosition = text.parse().map_err(drop)?;
+        Ok(Self(position.offsets.into_iter().collect()))
     }
 }
 

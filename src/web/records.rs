@@ -78,7 +78,13 @@ async fn produce(
     head: &Parts,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let query = Query::of(&head.uri, &["key", "partition", "header", "tombstone"])?;
+    let query =
+        Query::of(&head.uri, &["key", "partition", "header", "tombstone", "unchanged_since"])?;
+    let unchanged_since = query
+        .get("unchanged_since")
+        .map(str::parse)
+        .transpose()
+        .map_err(|_| Error::field("unchanged_since", "a position, such as 0:42,1:7"))?;
     let is_tombstone = query.flag("tombstone")?;
     let message_id = head
         .headers
@@ -118,7 +124,14 @@ async fn produce(
         let mut batch = BatchBuilder::new(Limits::LARGEST);
         batch.append(&record).map_err(Error::from)?;
         let batch = batch.build(Codec::None).map_err(Error::from)?;
-        let request = ProduceRequest { topic, partition, batch, message_id, ..Default::default() };
+        let request = ProduceRequest {
+            topic,
+            partition,
+            batch,
+            message_id,
+            unchanged_since,
+            ..Default::default()
+        };
         Ok(BytesList::encode(request, None))
     };
     let stored = call::encoded(port, head, proto::Method::Produce, request).await?;

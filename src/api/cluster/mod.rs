@@ -251,7 +251,9 @@ pub async fn topology(
     let nodes = nodes(context, &state, &node.health());
     // The addresses of the other clusters that this cluster knows, one text for each cluster.
     let partners = state.clusters().map(|other| other.servers.join(",")).collect();
-    let mut response = api::GetTopologyResponse { nodes, partners, ..Default::default() };
+    let cluster_id = node.cluster().0.to_string();
+    let mut response =
+        api::GetTopologyResponse { nodes, partners, cluster_id, ..Default::default() };
     // Only the size of the response limits the page, not the number of topics.
     let (topics, next) = Page::beside(&response).take(topics, usize::MAX);
     response.topics = topics;

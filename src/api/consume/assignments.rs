@@ -171,6 +171,15 @@ impl Assignments {
         actions
     }
 
+    /// Gives the member more time to release its revoked assignments.
+    pub(super) fn extend_revocations(&mut self, release_by: Instant) {
+        for assigned in self.by_number.values_mut() {
+            if let AssignmentPhase::Revoked(until) = &mut assigned.phase {
+                *until = release_by;
+            }
+        }
+    }
+
     /// Takes back assignments that the member did not release in time.
     pub(super) fn expire_revocations(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();

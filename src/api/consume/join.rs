@@ -6,7 +6,9 @@ use std::time::Duration;
 use quipu_engine::cluster::Rejection;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::group::subscription::topics;
-use quipu_engine::group::{Group, JoinGroup, Member, Mode, Session, Sessions, session_timeout};
+use quipu_engine::group::{
+    Group, JoinGroup, Member, Mode, Session, Sessions, TOPICS_MAX, session_timeout,
+};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ConsumeJoin, ErrorReason};
 use quipu_protocol::types::NAME_BYTES_MAX;
@@ -17,7 +19,8 @@ use uuid::Uuid;
 use crate::context::Context;
 use crate::group::admin::{check_cluster, find};
 use crate::group::offsets::member_of;
-use crate::peer::Backoff;
+use crate::group::subscribe::add_topics_of;
+use crate::peer::{Backoff, CallSource, RequestContext};
 use crate::{Error, Freshness};
 
 /// Time limit for joining.
@@ -62,6 +65,11 @@ pub(super) async fn join(
     }
     if !join.group_id.is_empty() && !has_taken_over(context, &group, &join.group_id).await {
         return Err(Rejection::UnknownGroup(join.group).into());
+    }
+    // A returning member must not change a group that was deleted and created again.
+    if requested_id.is_none() && join.topics.iter().any(|topic| group.entry_for(topic).is_none()) {
+        add_topics_of(context, &join, RequestContext::with_default_timeout(CallSource::INTERNAL))
+            .await?;
     }
     let mut returned = None;
     if let Some(id) = requested_id {
@@ -127,6 +135,10 @@ fn check(join: &ConsumeJoin) -> Result<(), Error> {
         // single records, because one stored batch can be hours of work.
         return Err(Error::field("credit_bytes", "given, because `stored_batches` is"));
     }
+    if join.topics.len() > TOPICS_MAX || join.topics.iter().any(|name| name.len() > NAME_BYTES_MAX)
+    {
+        return Err(Error::field("topics", format!("at most {TOPICS_MAX} valid names")));
+    }
     if join.positions.len() > POSITIONS_MAX {
         return Err(Error::field("positions", format!("at most {POSITIONS_MAX}")));
     }
@@ -148,6 +160,7 @@ async fn propose(
         instance: join.instance_id.clone(),
         client_id: join.client_id.clone(),
         rack: join.rack.clone(),
+        topics: join.topics.clone(),
         node: context.node().id().0,
         join_id: Uuid::new_v4().into(),
         address,

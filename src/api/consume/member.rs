@@ -100,7 +100,7 @@ pub(super) struct Member {
     pace: Option<Pace>,
     /// The time for which the member may keep a revoked partition.
     revocation_timeout: Duration,
-    /// The time at which the client last got records or committed.
+    /// The time at which the client last showed progress, or ceased to be idle.
     active_at: Instant,
     /// True once the client has sent a commit on this stream.
     commits_on_stream: bool,
@@ -129,8 +129,9 @@ impl Member {
         let is_paced = join.credit_bytes == 0;
         // A member without credit may ignore revocations, and process all records that it has got.
         // If it lost the partition before that, two members would process the same partition.
+        let has_own_timeout = (1..u32::MAX).contains(&join.processing_timeout_ms);
         let revocation_timeout =
-            if is_paced { processing_timeout } else { session_timeout(&group) };
+            if is_paced || has_own_timeout { processing_timeout } else { session_timeout(&group) };
         let mut member = Self {
             context: context.clone(),
             group,
@@ -148,7 +149,7 @@ impl Member {
             releasing: FuturesUnordered::new(),
             outputs: vec![Output::Send(Response::Joined(response))],
             is_leaving: false,
-            pace: is_paced.then(Pace::default),
+            pace: is_paced.then(|| Pace::new(processing_timeout)),
             revocation_timeout,
             active_at: Instant::now(),
             commits_on_stream: false,
@@ -199,7 +200,7 @@ impl Member {
         self.pace.as_ref().map_or(MESSAGE_RECORDS_MAX, Pace::room)
     }
 
-    /// Returns the time at which the client last got records or committed.
+    /// Returns the time at which the client last showed progress, or ceased to be idle.
     pub(super) fn active_at(&self) -> Instant {
         self.active_at
     }
@@ -209,7 +210,10 @@ impl Member {
         // A client that commits only the records that it gets is not slow, so offsets after the
         // last record do not count.
         let Some(end_offset) = end_of_records(data) else { return };
-        self.active_at = Instant::now();
+        // A library receives records in the background, even while its application hangs.
+        if self.is_paced() || !self.has_uncommitted() {
+            self.active_at = Instant::now();
+        }
         self.assignments.on_delivered(data.assignment_id, end_offset);
         if let Some(pace) = &mut self.pace {
             let bytes = data.credit_used_bytes as usize;
@@ -237,13 +241,26 @@ impl Member {
             }
             // The client has processed these records, so it may get further ones before the commit
             // is stored.
-            if let Some(pace) = &mut self.pace {
-                pace.on_commit(offset.assignment_id, offset.next_offset, self.active_at);
-            }
+            self.on_processed(offset.assignment_id, offset.next_offset);
         }
         self.enqueue(commit);
         self.run_queue();
         Ok(())
+    }
+
+    pub(super) fn on_credit(&mut self) {
+        self.active_at = Instant::now();
+    }
+
+    /// Notes the progress of a paced member.
+    fn on_processed(&mut self, assignment_id: u64, next_offset: u64) {
+        let Some(pace) = &mut self.pace else { return };
+        let oldest = pace.oldest();
+        pace.on_commit(assignment_id, next_offset, self.active_at);
+        // The member works through its messages in order, and sees a revocation only after them.
+        if pace.oldest() != oldest {
+            self.assignments.extend_revocations(self.active_at + self.revocation_timeout);
+        }
     }
 
     /// Adds a commit to the queue. Commits without an answer are merged while they wait. Otherwise,
@@ -614,9 +631,7 @@ impl Member {
                 continue;
             }
             self.active_at = Instant::now();
-            if let Some(pace) = &mut self.pace {
-                pace.on_commit(assignment_id, next_offset, self.active_at);
-            }
+            self.on_processed(assignment_id, next_offset);
         }
         self.release_processed();
     }

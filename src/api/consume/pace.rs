@@ -28,8 +28,6 @@ const WORK_AHEAD: Duration = Duration::from_secs(1);
 const MESSAGES_PER_WINDOW: usize = 4;
 /// The time that a message may take, as a multiple of the time of a single record.
 const MESSAGE_TIME_FACTOR: f64 = 2.5;
-/// The upper limit for the time that [`MESSAGE_TIME_FACTOR`] allows.
-const MESSAGE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The largest window, in records. It limits the backlog of a member that was fast and suddenly
 /// becomes slow.
 const WINDOW_MAX: usize = 4_000;
@@ -37,8 +35,8 @@ const WINDOW_MAX: usize = 4_000;
 const BYTES_MAX: usize = 16 << 20;
 
 /// A message whose records are not all committed.
-#[derive(Debug, Clone, Copy)]
-struct Sent {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Sent {
     assignment_id: u64,
     /// The offset after its last record.
     end_offset: u64,
@@ -65,19 +63,30 @@ pub(super) struct Pace {
     work_records: f64,
     /// The time that the member needed when it last committed a single record.
     single_time: Duration,
+    /// The upper limit for the time that [`MESSAGE_TIME_FACTOR`] allows.
+    message_time_max: Duration,
 }
 
 impl Pace {
+    pub(super) fn new(processing_timeout: Duration) -> Self {
+        Self { message_time_max: processing_timeout / 4, ..Self::default() }
+    }
+
     /// Returns the number of records that the next message may have. 0 means that the member must
     /// commit first.
     pub(super) fn room(&self) -> usize {
         let window = (1 + self.work_records as usize).min(WINDOW_MAX);
-        let message_time = self.single_time.mul_f64(MESSAGE_TIME_FACTOR).min(MESSAGE_TIME_MAX);
+        let message_time = self.single_time.mul_f64(MESSAGE_TIME_FACTOR).min(self.message_time_max);
         let in_message_time = self.work_records * message_time.div_duration_f64(WORK_AHEAD);
         let message = (window / MESSAGES_PER_WINDOW).max(in_message_time as usize);
         let message = message.clamp(1, MESSAGE_RECORDS_MAX);
         let is_full = self.records + message > window.max(message) || self.bytes >= BYTES_MAX;
         if is_full { 0 } else { message }
+    }
+
+    /// Returns the uncommitted rest of the oldest message.
+    pub(super) fn oldest(&self) -> Option<Sent> {
+        self.sent.front().copied()
     }
 
     /// Notes a message with records. `end_offset` is the offset after its last record.
@@ -157,7 +166,7 @@ mod tests {
 
     impl Member {
         fn new() -> Self {
-            Self { pace: Pace::default(), now: Instant::now(), next_offset: 0 }
+            Self { pace: Pace::new(Duration::from_secs(300)), now: Instant::now(), next_offset: 0 }
         }
 
         fn fill(&mut self) {
@@ -192,7 +201,7 @@ mod tests {
 
     #[test]
     fn messages_grow_if_the_cost_is_for_each_message() {
-        for per_message_ms in [20, 150, 300, 2_000] {
+        for per_message_ms in [20, 150, 300, 2_000, 10_000] {
             let mut member = Member::new();
             for _ in 0..100 {
                 member.fill();

@@ -41,6 +41,8 @@ pub(crate) enum Form {
     Records { accepted_bytes: usize },
     /// Batches as the log stores them.
     StoredBatches,
+    /// Batches that are neither compressed nor compacted.
+    PlainBatches,
 }
 
 /// Collects the single records of one message.

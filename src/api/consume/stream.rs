@@ -1,11 +1,13 @@
 //! A consume stream: moves messages between the client, the fetcher and the member.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, pending};
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use quipu_engine::group::session_timeout;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::consume_request::Message as Request;
 use quipu_protocol::proto::v1::consume_response::Message as Response;
@@ -65,6 +67,8 @@ struct Running {
     member: Option<Member>,
     /// The topic of a stream without a group.
     topic: String,
+    /// Selects the only key that a stream without a group reads.
+    key_filter: Option<Arc<Filter>>,
     /// The partitions that are added to `topic` while the stream runs.
     additions: BoxStream<'static, Result<Assigned, Error>>,
     /// Responses that wait for space in the queue of the connection.
@@ -130,7 +134,7 @@ impl Stream {
         origin: CallSource,
     ) -> Result<(), Error> {
         let mut feed = self.fetcher(origin, request.credit_bytes)?;
-        let form = form_of(request.stored_batches, origin);
+        let form = form_of(request.stored_batches, request.decompress, origin);
         let processing_timeout = match request.processing_timeout_ms {
             0 => self.context.limits().processing_timeout,
             ms => Duration::from_millis(ms.into()),
@@ -159,7 +163,9 @@ impl Stream {
         let call = RequestContext::with_default_timeout(origin);
         let assigned = assign::assign(&self.context, &request, call).await?;
         let additions = assign::additions(&self.context, &request, &assigned, origin);
-        let mut running = Running::new(self, feed, form_of(request.stored_batches, origin));
+        let mut running =
+            Running::new(self, feed, form_of(request.stored_batches, request.decompress, origin));
+        running.key_filter = request.key.map(|key| Arc::new(Filter::of_key(&key)));
         running.topic = request.topic;
         running.additions = additions;
         running.on_assigned(assigned);
@@ -177,6 +183,7 @@ impl Running {
             feed,
             member: None,
             topic: String::new(),
+            key_filter: None,
             additions: stream::pending().boxed(),
             outbox: VecDeque::new(),
             unsent: None,
@@ -339,7 +346,10 @@ impl Running {
         let Some(request) = request else { return Ok(()) };
         match (request, &mut self.member) {
             (Request::Heartbeat(_), _) => {}
-            (Request::Credit(credit), _) => {
+            (Request::Credit(credit), member) => {
+                if let Some(member) = member {
+                    member.on_credit();
+                }
                 let bytes = credit.bytes;
                 if self.feed.credit().saturating_add(bytes.into()) > CREDIT_BYTES_MAX.into() {
                     let expected = format!("at most {CREDIT_BYTES_MAX} unused bytes in total");
@@ -416,6 +426,7 @@ impl Running {
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
+                let filter = filter.or_else(|| self.key_filter.clone());
                 // `step` fetches only while `unsent` is `None`, so this replaces no batches.
                 self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
                 self.read_at = Instant::now();
@@ -482,11 +493,11 @@ impl Running {
     }
 }
 
-fn form_of(stored_batches: bool, origin: CallSource) -> Form {
-    if stored_batches {
-        Form::StoredBatches
-    } else {
-        Form::Records { accepted_bytes: origin.accepted_bytes }
+fn form_of(stored_batches: bool, decompress: bool, origin: CallSource) -> Form {
+    match (stored_batches, decompress) {
+        (true, true) => Form::PlainBatches,
+        (true, false) => Form::StoredBatches,
+        (false, _) => Form::Records { accepted_bytes: origin.accepted_bytes },
     }
 }
 

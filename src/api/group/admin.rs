@@ -1,14 +1,14 @@
 //! Creates, describes, lists and deletes groups.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
     AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, Group, GroupKind, MaxLength,
-    Mode, QueueSettings, Start, StartOffset, Subscription, TOPICS_MAX, TopicStartOffsets,
-    UNLIMITED_FAILURES, Webhook, subscription,
+    Mode, QueueSettings, Start, StartOffset, Subscription, TOPICS_MAX, UNLIMITED_FAILURES, Webhook,
+    subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
@@ -79,7 +79,9 @@ pub async fn create(
     if let Some(topic) = &request.own_topic {
         declared::create(context, &group, topic, None, call).await?;
     } else {
-        group.starts = starts(context, &state, &group, &start, call).await?;
+        group.starts =
+            partitions::start_offsets(context, &partitions::all(&state, &group), &start, call)
+                .await?;
     }
     if request.own_topic.is_none() && !request.validate_only {
         let create = CommandKind::CreateGroup(CreateGroup { group: group.clone().into() });
@@ -295,7 +297,7 @@ fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
 
 /// Checks that the topics exist, that the patterns can match a name, and that the settings allow
 /// topics which the group does not own.
-fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
+pub(super) fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
     for topic in &group.topics {
         // A wildcard may stand for a valid character.
         if convert::check_name(&topic.replace('*', "x")).is_err() {
@@ -309,23 +311,6 @@ fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
         Some(conflict) => Err(Rejection::Invalid(conflict).into()),
         None => Ok(()),
     }
-}
-
-/// Looks up the start offsets of the group in all existing partitions.
-async fn starts(
-    context: &Context,
-    state: &State,
-    group: &Group,
-    start: &StartOffset,
-    call: RequestContext,
-) -> Result<Vec<TopicStartOffsets>, Error> {
-    let partitions = partitions::all(state, group);
-    let offsets = partitions::offsets(context, start, &partitions, call).await?;
-    let mut starts: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
-    for (partition, offset) in partitions.iter().zip(offsets) {
-        starts.entry(partition.target.topic_id.into()).or_default().push(offset?);
-    }
-    Ok(starts.into_iter().map(|(topic, offsets)| TopicStartOffsets { topic, offsets }).collect())
 }
 
 /// Finds a group by name in the newest metadata.

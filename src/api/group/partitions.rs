@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::{Group, StartOffset, subscription};
+use quipu_engine::group::{Group, StartOffset, TopicStartOffsets, subscription};
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::LogId;
+use quipu_protocol::types::{Id, LogId};
 use tokio::time::Instant;
 
 use super::lag;
@@ -196,4 +196,19 @@ pub fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId, u64)>
         starts.push((log, group.start_offset(topic_id.into(), partition).unwrap_or(0)));
     }
     starts
+}
+
+/// Looks up the start offsets of a group in all partitions of some topics.
+pub(super) async fn start_offsets(
+    context: &Context,
+    partitions: &[GroupPartition],
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<Vec<TopicStartOffsets>, Error> {
+    let offsets = offsets(context, start, partitions, call).await?;
+    let mut starts: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
+    for (partition, offset) in partitions.iter().zip(offsets) {
+        starts.entry(partition.target.topic_id.into()).or_default().push(offset?);
+    }
+    Ok(starts.into_iter().map(|(topic, offsets)| TopicStartOffsets { topic, offsets }).collect())
 }

@@ -1,4 +1,4 @@
-//! Subscribe and Unsubscribe: change the filters of a group, and the topics of a queue.
+//! Subscribe and Unsubscribe: change the topics and filters of a group or a queue.
 //!
 //! Each call reads the group, and proposes a change for the generation that it has read. If the
 //! group has changed in the meantime, the call begins again.
@@ -14,7 +14,7 @@ use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::admin::{check_cluster, find, settings_of};
+use super::admin::{check_cluster, check_topics, find, settings_of};
 use super::lag;
 use super::partitions::{self, GroupPartition};
 use crate::commands::execute;
@@ -117,8 +117,10 @@ async fn try_subscribe(
     if !request.config.is_empty() {
         subscription.config = request.config.clone().into_iter().collect();
     }
+    if is_new && !group.mode().is_queue() {
+        return add_to_group(context, &state, &group, subscription, &start?, call).await;
+    }
     if is_new {
-        require_queue(&group)?;
         convert::check_name(topic)?;
         let found = state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
         let partitions: Vec<_> = partitions::partitions_of(found).collect();
@@ -127,6 +129,67 @@ async fn try_subscribe(
     }
     // `false` stores the subscription instead of removing the topic.
     propose(context, &group, subscription, false).await
+}
+
+/// Adds the topics of a joining member that its group lacks.
+pub(crate) async fn add_topics_of(
+    context: &Context,
+    join: &api::ConsumeJoin,
+    call: RequestContext,
+) -> Result<(), Error> {
+    for topic in &join.topics {
+        while has_lost_race(try_add_topic(context, join, topic, call).await, call)? {}
+    }
+    Ok(())
+}
+
+async fn try_add_topic(
+    context: &Context,
+    join: &api::ConsumeJoin,
+    topic: &str,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let (state, group) = find(context, &join.group).await?;
+    if group.entry_for(topic).is_some() {
+        return Ok(());
+    }
+    subscription_to_change(context, &group, topic)?;
+    if group.has_filter() {
+        // The member would expect the filter to apply to the new topic, too.
+        return Err(Error::Precondition(format!(
+            "the group has a filter, so add the topic with `quipu group subscribe {} --topic \
+             {topic} --from earliest --filter CONDITION`",
+            group.name
+        )));
+    }
+    let start = join.start.clone().unwrap_or_else(|| OffsetSpec::Earliest.into());
+    // This refuses the offsets of another group, which need a further permission.
+    convert::parse_offset_spec("start", Some(start.clone()))?;
+    let start = partitions::parse_start_offset(Some(start), "start")?;
+    add_to_group(context, &state, &group, Subscription::to(topic), &start, call).await
+}
+
+/// Adds a topic or a pattern to a consumer group. Offsets of an earlier subscription stay valid.
+async fn add_to_group(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    subscription: Subscription,
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let mut extended = Group { topics: vec![subscription.topic.clone()], ..group.clone() };
+    check_topics(state, &extended)?;
+    extended.topics.extend_from_slice(&group.topics);
+    let added = only_through(state, &extended, &subscription.topic);
+    let set = SetSubscription {
+        group: group.id,
+        generation: group.generation,
+        subscription: Subscription { is_added: false, ..subscription },
+        removes_topic: false,
+        starts: partitions::start_offsets(context, &added, start, call).await?,
+    };
+    context.propose(CommandKind::SetSubscription(set)).await.map(drop)
 }
 
 /// Sets the offsets of a queue in a topic that it does not read yet. The partitions can still have
@@ -165,10 +228,20 @@ async fn try_unsubscribe(
     call: RequestContext,
 ) -> Result<(), Error> {
     let (state, group) = find(context, &request.group).await?;
-    require_queue(&group)?;
     let Some(subscription) = subscription_to_change(context, &group, &request.topic)? else {
         return Ok(());
     };
+    if !group.mode().is_queue() {
+        if let Some(member) = group.members.iter().find(|member| {
+            member.topics.iter().any(|topic| group.entry_for(topic) == Some(&request.topic))
+        }) {
+            return Err(Error::Precondition(format!(
+                "the member {} still reads {}: first deploy a version without that topic",
+                member.client_id, request.topic
+            )));
+        }
+        return propose(context, &group, subscription, true).await;
+    }
     if request.topic == group.name {
         state.check_unbound(&group.name)?;
     }
@@ -272,16 +345,6 @@ fn subscription_to_change(
     }
 }
 
-fn require_queue(group: &Group) -> Result<(), Error> {
-    if group.mode().is_queue() {
-        return Ok(());
-    }
-    Err(Error::WrongGroupMode(format!(
-        "group {:?} is not a queue, so its topics cannot change; create another group",
-        group.name
-    )))
-}
-
 /// Returns the partitions that a queue would no longer read without one of its topics or patterns.
 fn only_through(state: &State, queue: &Group, entry: &str) -> Vec<GroupPartition> {
     let mut without = queue.clone();
@@ -331,6 +394,7 @@ async fn propose(
         generation: group.generation,
         subscription,
         removes_topic,
+        starts: Vec::new(),
     };
     context.propose(CommandKind::SetSubscription(set)).await.map(drop)
 }

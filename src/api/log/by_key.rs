@@ -48,7 +48,10 @@ pub(super) async fn produce_by_key(
     if request.producer.is_some() {
         return Err(Error::field("partition", "given, because `producer` is"));
     }
-    let (request, split_batch) = split_request(context, request).await?;
+    // A message with an id is a single record. Its partition applies the limits, after it has
+    // looked for an earlier attempt.
+    let checks_limits = request.message_id.is_empty();
+    let (request, split_batch) = split_request(context, request, checks_limits).await?;
     let SplitBatch { record_partitions, batches } = split_batch;
     if !request.message_id.is_empty() {
         produce::check_message_id(&request, record_partitions.len() as u32)?;
@@ -67,13 +70,15 @@ pub(super) async fn produce_by_key(
 async fn split_request(
     context: &Context,
     request: ProduceRequest,
+    checks_limits: bool,
 ) -> Result<(ProduceRequest, SplitBatch), Error> {
     // With an outdated number of partitions, two records of a key would get into different
     // partitions, in no order.
     context.state(Freshness::Recent).await?;
     let found = context.lookup(&request.topic, &request.topic_id).await?;
     let count = found.topic().partitions.len() as u32;
-    let limits = produce::batch_limits(&found.topic().config);
+    let limits =
+        if checks_limits { produce::batch_limits(&found.topic().config) } else { Limits::LARGEST };
     let batch = request.batch.clone();
     let crc = request.crc;
     let bytes = plain_bytes(&batch);
@@ -81,7 +86,7 @@ async fn split_request(
         "" => (Uuid::new_v4().as_u128() % u128::from(count)) as u32,
         id => key::partition_of(id.as_bytes(), count),
     };
-    let needs_keys = found.topic().is_compacted();
+    let needs_keys = checks_limits && found.topic().is_compacted();
     let split = move |scratch: &mut Scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
         // After the split, a missing key would fail only one part, and the others would be stored.
@@ -104,7 +109,7 @@ pub(crate) async fn requests_of(
     if request.partition.is_some() {
         return Ok(vec![request]);
     }
-    let (mut request, SplitBatch { batches, .. }) = split_request(context, request).await?;
+    let (mut request, SplitBatch { batches, .. }) = split_request(context, request, true).await?;
     request.message_id.clear();
     let mut requests = Vec::new();
     for (partition, batches) in batches {

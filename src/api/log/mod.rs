@@ -2,7 +2,7 @@
 //!
 //! | method | file |
 //! |---|---|
-//! | Produce | `produce`, `by_key` |
+//! | Produce | `produce`, `by_key`, `conditional` |
 //! | ProduceStream | `produce_stream`, `oversized` |
 //! | Produce of Kafka clients | `submit`, `retry` |
 //! | batches for other nodes | `leader_streams` |
@@ -11,6 +11,7 @@
 //! | InitProducer | `init_producer`, `producer_ids` |
 
 pub(crate) mod by_key;
+pub mod conditional;
 pub mod fetch;
 mod fit;
 pub mod init_producer;

@@ -12,7 +12,7 @@ use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{
-    FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
+    ErrorReason, FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
 };
 use quipu_protocol::skips;
 use quipu_protocol::types::{NodeId, now_ms};
@@ -175,7 +175,13 @@ async fn look_up_one(
         let attempt = attempt(context, topic, target, spec, call, hint);
         timeout_at(call.deadline, attempt).await.unwrap_or(Err(Error::NoLeader))
     };
-    send_to_leader(Kind::Query, call, attempt).await
+    match send_to_leader(Kind::Query, call, attempt).await {
+        Err(error) if error.reason() == Some(ErrorReason::OffsetOutOfRange) && call.may_forward => {
+            let partition = format!("{topic}/{}: ", target.partition);
+            Err(error.amend(|detail| detail.message.insert_str(0, &partition)))
+        }
+        found => found,
+    }
 }
 
 /// Makes one attempt to look up a position at the leader, on this node or by forwarding. `hint` is

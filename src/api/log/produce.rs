@@ -4,6 +4,9 @@
 //! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
 //! producer or message id can be retried until its deadline, because it is stored only once.
 
+use std::future::ready;
+use std::time::Duration;
+
 use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
@@ -12,16 +15,16 @@ use quipu_engine::partition::{
     Rejection, RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
-use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes};
+use quipu_protocol::batch::{self, Summary, Verified, decompressed_bytes, payload_crc};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
     Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
 };
 use quipu_protocol::types::NodeId;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::by_key::produce_by_key;
-use super::retry;
+use super::{conditional, retry};
 use crate::context::{Context, Route};
 use crate::counters::{Counters, add};
 use crate::leaders::{Kind, send_to_leader};
@@ -29,14 +32,17 @@ use crate::limits::compute::Computation;
 use crate::limits::quota::check_space;
 use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::lookup::PartitionRef;
-use crate::peer::RequestContext;
+use crate::peer::{CallSource, RequestContext};
 use crate::queue::length;
 use crate::{Error, convert};
 
 /// Maximum length of the id of a message.
 const MESSAGE_ID_BYTES_MAX: usize = 1_024;
 
-/// Serves a Produce request.
+/// Time for which a refusal waits for the look-up of an earlier attempt.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Serves a Produce request without a condition.
 pub async fn produce(
     context: &Context,
     request: ProduceRequest,
@@ -88,6 +94,12 @@ async fn append(
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<ProduceResponse, Error> {
+    if let Some(position) = &checked.request.unchanged_since
+        && !checked.is_lookup()
+    {
+        let appending = Box::pin(conditional::append(context, handle, checked, position));
+        return timeout_at(call.deadline, appending).await.unwrap_or(Err(Error::OutcomeUnknown));
+    }
     let appending = submit_to(context, handle, checked, call).await?;
     let outcome = checked.outcome(context, appending);
     timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
@@ -104,6 +116,7 @@ pub(super) async fn submit_to(
     let batch = checked.batch.clone();
     let submitted = async {
         match checked.transaction {
+            _ if checked.is_lookup() => handle.look_up(batch),
             Some(transaction) if transaction.number > 0 => {
                 handle.begin_and_submit(transaction, batch, checked.acks).await
             }
@@ -144,46 +157,94 @@ pub(crate) fn check_for(
     request: ProduceRequest,
     target: PartitionRef,
 ) -> Computation<ValidatedRequest> {
+    if request.is_lookup {
+        return Either::Left(ready(ValidatedRequest::lookup(request, target)));
+    }
+    let admission = match admit(context, &request, target) {
+        Either::Left(admitted) => match admitted.into_inner() {
+            Ok((summary, crc)) if !length::is_limited_here(context, &target) => {
+                return Either::Left(ready(ValidatedRequest::new(request, target, summary, crc)));
+            }
+            admitted => Either::Left(ready(admitted)),
+        },
+        pending @ Either::Right(_) => pending,
+    };
+    let context = context.clone();
+    Either::Right(Box::pin(async move {
+        let (summary, crc) = match admission.await {
+            Ok(admitted) => admitted,
+            Err(refusal) => return find_first_attempt(&context, request, target, refusal).await,
+        };
+        let checked = ValidatedRequest::new(request, target, summary, crc)?;
+        if length::is_limited_here(&context, &target)
+            && let Err(refusal) = length::check_room(&context, &target, &checked.batch).await
+        {
+            return find_first_attempt(&context, checked.request, target, refusal).await;
+        }
+        Ok(checked)
+    }))
+}
+
+/// Fails with `refusal`, unless an earlier attempt has stored the batch. In that case, returns a
+/// request that only repeats the result of that attempt.
+///
+/// DURABILITY: limits and settings can change between two attempts. A client that took the refusal
+/// of a retry for the outcome would store its records a second time.
+async fn find_first_attempt(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+    refusal: Error,
+) -> Result<ValidatedRequest, Error> {
+    // Transactions and Kafka's protocol have their own rules for retries.
+    if !request.transaction.is_empty() || request.kafka() != KafkaBatch::Unspecified {
+        return Err(refusal);
+    }
+    let lookup = ValidatedRequest::lookup(request, target);
+    let Some(lookup) = lookup.ok().filter(ValidatedRequest::is_idempotent) else {
+        return Err(refusal);
+    };
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    let call = RequestContext { deadline: Instant::now() + LOOKUP_TIMEOUT, ..call };
+    match Box::pin(store(context, &lookup, call)).await {
+        Ok(_) => Ok(lookup),
+        Err(error) if error.is_not_stored() => Err(refusal.not_stored()),
+        Err(_) => Err(refusal),
+    }
+}
+
+/// Checks that a topic accepts a batch: its checksum, encoding and sizes, and that each record has
+/// a key if the topic is compacted. Returns the summary and the checksum.
+fn admit(
+    context: &Context,
+    request: &ProduceRequest,
+    target: PartitionRef,
+) -> Computation<(Summary, u32)> {
     if !target.accepts_records {
         let context = context.clone();
-        let refuse = async move { Err(context.confirmed_read_only_error(&request.topic).await) };
+        let topic = request.topic.clone();
+        let refuse = async move { Err(context.confirmed_read_only_error(&topic).await) };
         return Either::Right(Box::pin(refuse));
     }
     if let Err(full) = check_space(context, target.topic_id.into()) {
-        return Either::Right(Box::pin(std::future::ready(Err(full))));
+        return Either::Left(ready(Err(full)));
     }
-    let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
-    let checking = context.compute(bytes, move |scratch| validate(request, target, scratch));
-    if length::is_limited_here(context, &target) {
-        let context = context.clone();
-        return Either::Right(Box::pin(async move {
-            let checked = checking.await?;
-            length::check_room(&context, &target, &checked.batch).await?;
-            Ok(checked)
-        }));
-    }
-    checking
-}
-
-/// Checks the checksum, the encoding and the sizes of a batch against the limits of its topic, and
-/// that each record has a key if the topic is compacted. `scratch` is the memory for decompression.
-fn validate(
-    request: ProduceRequest,
-    target: PartitionRef,
-    scratch: &mut Scratch,
-) -> Result<ValidatedRequest, Error> {
-    let mut limits = batch_limits(&target.config);
-    if request.kafka != KafkaBatch::Unspecified as i32 {
+    let decompressed = decompressed_bytes(&request.batch);
+    let limits = if request.kafka == KafkaBatch::Unspecified as i32 {
+        batch_limits(&target.config)
+    } else {
         // The node that converted this Kafka batch has checked its original size already.
-        limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
-    }
-    let verified = batch::verify(&request.batch, request.crc, &limits, scratch)?;
-    if target.needs_keys {
-        check_keys(&verified)?;
-    }
-    let summary = verified.summary();
-    let crc = verified.crc();
-    ValidatedRequest::new(request, target, summary, crc)
+        converted_limits(&target.config, decompressed.is_some())
+    };
+    let batch = request.batch.clone();
+    let crc = request.crc;
+    context.compute(decompressed.unwrap_or(0), move |scratch| {
+        let verified = batch::verify(&batch, crc, &limits, scratch)?;
+        if target.needs_keys {
+            check_keys(&verified)?;
+        }
+        Ok((verified.summary(), verified.crc()))
+    })
 }
 
 /// Checks that all records have a key.
@@ -315,6 +376,23 @@ impl ValidatedRequest {
         Ok(Self { target, batch, acks, transaction, request })
     }
 
+    /// Creates a request that only looks for an earlier attempt, so the batch need not be valid.
+    fn lookup(request: ProduceRequest, target: PartitionRef) -> Result<Self, Error> {
+        let summary = batch::skim(&request.batch, &batch::Limits::LARGEST)?;
+        let crc = payload_crc(&request.batch);
+        Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc)
+    }
+
+    /// Submits the batch to the local replica if there is memory for it at once.
+    pub(super) fn try_submit(&self, handle: &Handle) -> Result<PendingAppend, RequestError> {
+        let batch = self.batch.clone();
+        if self.is_lookup() { handle.look_up(batch) } else { handle.try_submit(batch, self.acks) }
+    }
+
+    fn is_lookup(&self) -> bool {
+        self.request.is_lookup
+    }
+
     /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it
     /// in the partition.
     pub(crate) fn add_to(&mut self, transaction: TransactionRef, base_sequence: u32) {
@@ -383,7 +461,7 @@ impl ValidatedRequest {
     }
 
     /// Creates the response for the result of the local replica. Counts a stored batch.
-    fn response(
+    pub(super) fn response(
         &self,
         context: &Context,
         appended: Result<Appended, RequestError>,
@@ -392,6 +470,12 @@ impl ValidatedRequest {
             RequestError::NotLeader { .. } => context.not_leader(self.target.log),
             RequestError::Rejected(Rejection::ReadOnlyMirror | Rejection::Sealed) => {
                 context.read_only_error(&self.request.topic)
+            }
+            // The leader looks for an earlier attempt before it rejects for these reasons.
+            RequestError::Rejected(Rejection::NotStored | Rejection::Conflict(_))
+                if self.is_idempotent() =>
+            {
+                Error::from(error).not_stored()
             }
             error => error.into(),
         })?;
@@ -402,6 +486,7 @@ impl ValidatedRequest {
             record_count: self.batch.header.record_count,
             durability: convert::durability(appended.durability).into(),
             positions: Vec::new(),
+            scanned_bytes: 0,
             is_duplicate: appended.is_duplicate,
         })
     }

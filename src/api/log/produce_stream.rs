@@ -286,6 +286,10 @@ impl ProduceStream {
         let Some(produce) = produce else {
             return self.push(None, info.failed(Error::field("produce", "given")));
         };
+        if produce.unchanged_since.is_some() {
+            return self
+                .push(None, info.failed(Error::field("unchanged_since", "missing in a stream")));
+        }
         let Some(partition) = produce.partition else {
             return self.push(None, info.failed(no_partition()));
         };
@@ -334,7 +338,7 @@ impl ProduceStream {
             Route::Local(handle) if let Err(error) = self.context.check_has_skipped(&handle) => {
                 State::Failed(Some(error))
             }
-            Route::Local(handle) => match handle.try_submit(checked.batch.clone(), checked.acks) {
+            Route::Local(handle) => match checked.try_submit(&handle) {
                 Ok(submitted) => State::Local(submitted, Box::new(checked)),
                 Err(RequestError::Overloaded(SubmitError::Overloaded)) => {
                     self.delayed = Some(Box::pin(async move {

@@ -132,6 +132,7 @@ fn rejections() -> impl Iterator<Item = Rejection> {
         Rejection::TransactionOpen,
         Rejection::WriteNumberPassed { last: 7 },
         Rejection::LeaseLost,
+        Rejection::Conflict(quipu_engine::partition::Conflict::Record(7)),
         Rejection::Undecodable(CommandError::UnknownCommand),
     ]
     .into_iter()

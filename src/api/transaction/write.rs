@@ -41,6 +41,9 @@ use crate::queue::settle::finishing;
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;
 
+/// The start of the names in [`Writers`].
+const POOL_PREFIX: &str = "__quipu.";
+
 /// A pool of transactional ids for Write calls without a `writer`, each with its last call number.
 /// Each running call borrows one id.
 #[derive(Debug, Default)]
@@ -60,7 +63,7 @@ impl Writers {
         let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
         match free {
             Some(Writer { name, number }) => Writer { name, number: number + 1 },
-            None => Writer { name: format!("__quipu.{}", Uuid::new_v4().simple()), number: 1 },
+            None => Writer { name: format!("{POOL_PREFIX}{}", Uuid::new_v4().simple()), number: 1 },
         }
     }
 
@@ -77,11 +80,10 @@ struct Changes {
     offsets: Vec<(LogId, OffsetCommit)>,
     /// The acknowledgements of records in queues.
     finished: Vec<(LogId, SettleRecords)>,
-    /// The reason why this cluster does not accept the changes now.
+    /// The reason why the changes are not accepted now.
     ///
-    /// DURABILITY: after a refusal, the client repeats the call in the cluster to which the topic
-    /// has moved. But an earlier attempt may have committed the changes before the move. So the
-    /// client gets the refusal only if the coordinator knows no such commit.
+    /// DURABILITY: an earlier attempt may have committed them, before a topic moved or a limit
+    /// changed. So the client gets the refusal only if the coordinator knows no such commit.
     refusal: Option<Error>,
 }
 
@@ -105,18 +107,18 @@ pub async fn write(
     };
     // The calls of all users share the ids of the pool.
     let user = if has_writer { user } else { String::new() };
-    let checked = match Changes::check(context, request, &writer, call).await {
-        // A call without a writer is never a retry, so no earlier attempt can have committed.
-        Ok(Changes { refusal: Some(refusal), .. }) if !has_writer => Err(refusal),
-        checked => checked,
-    };
+    let mut changes = Changes::default();
+    if let Err(refusal) = changes.add(context, request, &writer, call).await {
+        changes.refusal = Some(refusal);
+    }
     // The task ends the transaction even if the client disconnects. Otherwise, the open transaction
     // would block readers until the partitions ask the coordinator for the outcome.
     let context = context.clone();
     let written = tokio::spawn(async move {
-        let written = match checked {
-            Ok(changes) => run(&context, changes, user, writer.clone(), call).await,
-            Err(error) => Err(error),
+        // A call without a writer is never a retry, so no earlier attempt can have committed.
+        let written = match changes.refusal.take_if(|_| !has_writer) {
+            Some(refusal) => Err(refusal),
+            None => run(&context, changes, user, writer.clone(), call).await,
         };
         if !has_writer {
             writers.put(writer);
@@ -136,14 +138,14 @@ fn is_abort(error: &Error) -> bool {
 }
 
 impl Changes {
-    /// Validates a request, and splits it into the changes of each partition. Changes nothing.
-    async fn check(
+    /// Validates a request, and splits it into the changes of each partition.
+    async fn add(
+        &mut self,
         context: &Context,
         mut request: WriteRequest,
         writer: &Writer,
         call: RequestContext,
-    ) -> Result<Self, Error> {
-        let mut changes = Self::default();
+    ) -> Result<(), Error> {
         for (n, mut records) in std::mem::take(&mut request.records).into_iter().enumerate() {
             check_records(&records)?;
             if records.partition.is_none() {
@@ -154,34 +156,18 @@ impl Changes {
                 let topic = request.topic.clone();
                 let partition = request.partition.ok_or_else(no_partition)?;
                 let target = context.target(&topic, &request.topic_id, partition).await?;
-                if !target.accepts_records && changes.refusal.is_none() {
-                    changes.refusal = Some(context.confirmed_read_only_error(&topic).await);
+                if !target.accepts_records && self.refusal.is_none() {
+                    self.refusal = Some(context.confirmed_read_only_error(&topic).await);
                 }
-                // `check_for` must not refuse a read-only topic yet: see `Changes::refusal`.
+                // The batches are kept, so that a retry after a move can return their offsets.
                 let target = PartitionRef { accepts_records: true, ..target };
-                changes.batches.push((topic, check_for(context, request, target).await?));
+                self.batches.push((topic, check_for(context, request, target).await?));
             }
         }
-        match changes.add_consumed(context, &request, call).await {
-            // An earlier attempt may have committed before the move, or before the new generation.
-            Err(error)
-                if matches!(
-                    error.reason(),
-                    Some(ErrorReason::TopicMoved | ErrorReason::IllegalGeneration)
-                ) =>
-            {
-                changes.refusal = Some(error);
-            }
-            // An earlier attempt may have committed while the member still had the partition.
-            Err(Error::NotOwner) => changes.refusal = Some(Error::NotOwner),
-            added => added?,
-        }
-        if changes.refusal.is_some() {
-            return Ok(changes);
-        }
-        match changes.logs().len() {
+        self.add_consumed(context, &request, call).await?;
+        match self.logs().len() {
             0 => Err(Error::field("records", "given, or `offsets` or `acks`")),
-            1..=NAMED_PARTITIONS_MAX => Ok(changes),
+            1..=NAMED_PARTITIONS_MAX => Ok(()),
             _ => {
                 let expected = format!("for at most {NAMED_PARTITIONS_MAX} partitions");
                 Err(Error::field("records", expected))
@@ -260,6 +246,9 @@ fn check_records(request: &ProduceRequest) -> Result<(), Error> {
     if request.acks != 0 {
         return Err(Error::field("records.acks", unused));
     }
+    if request.unchanged_since.is_some() || request.is_lookup {
+        return Err(Error::field("records.unchanged_since", unused));
+    }
     if request.producer.is_some() {
         return Err(Error::field("records.producer", unused));
     }
@@ -278,6 +267,7 @@ async fn run(
     Writer { name, number }: Writer,
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
+    let is_numbered = !name.starts_with(POOL_PREFIX);
     // Each user has its own writers, so a name needs no permission.
     let id = if user.is_empty() { name } else { format!("{user}/{name}") };
     let coordinator = coordinator_of(context, &id, call).await?;
@@ -337,10 +327,13 @@ async fn run(
         Err(error) => {
             add(&context.counters().transactions_aborted, 1);
             // If the abort has failed, the coordinator aborts the transaction after its timeout.
+            // Then a delayed attempt may have replaced this transaction.
+            let is_certain = is_numbered && finished.is_ok();
             if let Ok(Coordinated { ended: Some(ended), .. }) = finished {
                 deliver_soon(context, coordinator, ended).await;
             }
-            return Err(error);
+            // The new transaction has fenced all earlier attempts.
+            return Err(if is_certain { error.not_stored() } else { error });
         }
     };
     let ended = match finished {

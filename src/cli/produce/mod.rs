@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::builder::NonEmptyStringValueParser;
+use quipu_protocol::proto::v1::ReadPosition;
 use serde::Serialize;
 
+mod conditional;
 mod lines;
 mod sender;
 
@@ -49,6 +51,11 @@ pub(super) struct Args {
     /// ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
+    /// Store all lines together, unless their key has a record at or after this position, such as
+    /// 0:42,1:7; without a key, no record may follow the position
+    #[arg(long, value_name = "POSITION")]
+    #[arg(conflicts_with_all = ["partition", "delay", "ttl", "acks", "codec"])]
+    unchanged_since: Option<ReadPosition>,
     #[command(flatten)]
     sending: Sending,
 }
@@ -119,6 +126,7 @@ Examples:
   echo '{\"key\":\"k1\",\"value\":null}' | quipu produce orders --input json
   tail -f app.log | quipu produce logs --codec lz4
   echo 'reminder 7' | quipu produce reminders --delay 24h
+  echo bob:-30 | quipu produce accounts --key-separator : --unchanged-since 0:42
 
 JSON: {topic, records, bytes, seconds, records_per_second, bytes_per_second}";
 
@@ -136,7 +144,7 @@ pub(super) fn run(
         InputFormat::Json => LineFormat::Json,
     };
     let lines = Lines::open(args.file.as_deref(), is_json)?;
-    let headers =
+    let headers: Vec<_> =
         args.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let placement = args.partition.map_or(Placement::ByKey, Placement::Fixed);
     if args.ttl.is_some_and(|ttl| ttl <= args.delay.unwrap_or_default()) {
@@ -148,6 +156,9 @@ pub(super) fn run(
     let config =
         ProducerConfig { delivery_timeout: remote.timeout(), ..args.sending.config(&args.topic) };
     let sent = remote.run(async |client| {
+        if let Some(since) = &args.unchanged_since {
+            return conditional::send(&client, &args.topic, lines, format, &headers, since).await;
+        }
         let producer = with_topic_hint(&client, &args.topic, client.producer(config)).await?;
         if let Some(delay) = args.delay {
             warn_of_retention(&client, &args.topic, delay).await?;

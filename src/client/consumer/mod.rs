@@ -8,12 +8,14 @@
 //!   message after the application has taken all its records. So the server sends records only as
 //!   fast as the application takes them.
 
+mod replay;
 mod subscription;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::consume_response::Message;
@@ -24,11 +26,13 @@ use quipu_protocol::proto::v1::{
 use tokio::task::JoinSet;
 use tonic::Code;
 
+pub use self::replay::Replay;
 use self::subscription::Subscription;
 use super::call::Target;
 use super::decode::Decoder;
 use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, Gap, Record};
+use crate::ReadPosition;
 
 /// The maximum number of partitions of a subscription.
 const PARTITIONS_MAX: usize = 1000;
@@ -61,6 +65,8 @@ pub struct ConsumerConfig {
     pub partitions: Vec<(u32, OffsetSpec)>,
     /// The start offset if `partitions` is empty.
     pub start: OffsetSpec,
+    /// Read only the records with this key. The server still scans all records. Default: none.
+    pub key: Option<Bytes>,
     /// The number of bytes that the server may send ahead, 64 KiB to 64 MiB. Default: 8 MiB.
     pub credit_bytes: u32,
 }
@@ -68,7 +74,13 @@ pub struct ConsumerConfig {
 impl ConsumerConfig {
     /// Returns the configuration for all partitions of a topic with the same start.
     pub fn new(topic: impl Into<String>, start: OffsetSpec) -> Self {
-        Self { topic: topic.into(), partitions: Vec::new(), start, credit_bytes: 8 << 20 }
+        Self {
+            topic: topic.into(),
+            partitions: Vec::new(),
+            start,
+            key: None,
+            credit_bytes: 8 << 20,
+        }
     }
 }
 
@@ -87,6 +99,7 @@ struct Position {
     next_offset: u64,
     high_watermark: u64,
     log_start_offset: u64,
+    end_offset: Option<u64>,
 }
 
 /// A reader of one topic. It connects at the first call.
@@ -99,6 +112,8 @@ pub struct Consumer {
     config: ConsumerConfig,
     topic: Arc<str>,
     topic_id: String,
+    /// True for a [`Replay`].
+    has_end: bool,
     positions: BTreeMap<u32, Position>,
     subscription: Option<Subscription>,
     /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
@@ -119,6 +134,7 @@ impl Client {
             topic: config.topic.as_str().into(),
             config: ConsumerConfig { credit_bytes, ..config },
             topic_id: String::new(),
+            has_end: false,
             positions: BTreeMap::new(),
             subscription: None,
             opening: JoinSet::new(),
@@ -181,6 +197,21 @@ impl Consumer {
     /// the subscription has started.
     pub fn position(&self, partition: u32) -> Option<u64> {
         self.positions.get(&partition).map(|position| position.next_offset)
+    }
+
+    /// Returns the position after the returned records, for [`Client::send_if_unchanged`].
+    pub fn read_position(&self) -> ReadPosition {
+        let received = self.positions.iter().map(|(partition, at)| (*partition, at.next_offset));
+        // The waiting events belong to one partition.
+        let waiting = self.events.front().map(|event| match event {
+            Event::Record(record) => (record.partition, record.offset),
+            Event::Gap(gap) => (gap.partition, gap.from_offset),
+        });
+        ReadPosition {
+            offsets: received.chain(waiting).collect(),
+            topic_id: self.topic_id.clone(),
+            key: self.config.key.clone(),
+        }
     }
 
     /// Returns the latest known high watermark of a partition: the first offset that is not
@@ -268,6 +299,7 @@ impl Consumer {
             next_offset: assignment.next_offset,
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
+            end_offset: assignment.end_offset,
         };
         self.positions.extend(assignments.iter().map(|a| (a.partition, position(a))));
         if let Some(first) = assignments.into_iter().next() {
@@ -304,7 +336,11 @@ impl Consumer {
         let at = |partition, start| PartitionStart {
             partition,
             start: Some(api::OffsetSpec::from(start)),
-            end: None,
+            end: self
+                .positions
+                .get(&partition)
+                .and_then(|at| at.end_offset)
+                .map(|end| OffsetSpec::Offset(end).into()),
         };
         let resumed = self
             .positions
@@ -319,9 +355,11 @@ impl Consumer {
             partitions,
             start: Some(self.config.start.into()),
             credit_bytes: self.config.credit_bytes,
-            end: None,
+            end: self.has_end.then(|| OffsetSpec::Latest.into()),
+            key: self.config.key.clone(),
+            decompress: self.config.key.is_some(),
             stored_batches: true,
-            add_new_partitions: self.config.partitions.is_empty(),
+            add_new_partitions: self.config.partitions.is_empty() && !self.has_end,
         }
     }
 

@@ -45,6 +45,11 @@ impl Buffer {
         self.bytes
     }
 
+    /// Counts the events in the first `max` messages.
+    pub(super) fn count(&self, max: usize) -> usize {
+        self.queue.iter().take(max).map(|chunk| chunk.events.len()).sum()
+    }
+
     /// Returns the partition of the next event.
     pub(super) fn next_key(&self) -> Option<PartitionKey> {
         self.queue.front().map(|chunk| chunk.key)

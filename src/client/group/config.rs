@@ -22,6 +22,9 @@ pub enum Commit {
 pub struct GroupConsumerConfig {
     /// The name of the group. The group must exist.
     pub group: String,
+    /// The topics that this member reads. Those that the group lacks are added to it, from their
+    /// earliest records. Default: empty, which means all topics of the group.
+    pub topics: Vec<String>,
     /// An instance id, which survives restarts of the application. A member with an instance id
     /// keeps its partitions while it is disconnected for less than the session timeout. A new
     /// member with the same instance id replaces it. Default: none.
@@ -49,6 +52,7 @@ impl GroupConsumerConfig {
     pub fn new(group: impl Into<String>) -> Self {
         Self {
             group: group.into(),
+            topics: Vec::new(),
             instance: None,
             client_id: "quipu-rust".to_owned(),
             rack: String::new(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Shared;
-use crate::{Error, Gap, LostReason, Record};
+use crate::{Error, Event, Gap, LostReason, Record};
 
 /// A partition of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -122,5 +122,14 @@ impl RevokedPartitions<'_> {
     ) -> Result<(), Error> {
         let request = super::commits::CommitRequest::new(next_offset, metadata.to_owned());
         self.shared.commit(at, request, None)
+    }
+}
+
+impl From<Event> for GroupEvent {
+    fn from(event: Event) -> Self {
+        match event {
+            Event::Record(record) => Self::Record(record),
+            Event::Gap(gap) => Self::Gap(gap),
+        }
     }
 }

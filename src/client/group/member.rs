@@ -30,16 +30,10 @@ pub(super) enum Notification {
     Lost(Lost),
 }
 
-/// The last event that the application has taken, if it has to be marked as processed.
-#[derive(Debug, Default)]
+/// An event that the application has taken, and that has to be marked as processed.
+#[derive(Debug)]
 enum Delivered {
-    #[default]
-    Nothing,
-    Record {
-        key: PartitionKey,
-        next_offset: u64,
-        leader_epoch: u64,
-    },
+    Record { key: PartitionKey, next_offset: u64, leader_epoch: u64 },
     Revoked(Vec<PartitionKey>),
 }
 
@@ -75,7 +69,7 @@ pub(super) struct Member {
     /// The error for the application. It is returned after all events.
     error: Option<Error>,
     pub(super) intent: Intent,
-    last_event: Delivered,
+    in_hand: Vec<Delivered>,
     /// The time when the application took the last event. `None` after it was processed.
     delivered_at: Option<Instant>,
     /// The time of the next automatic commit.
@@ -101,7 +95,7 @@ impl Member {
             session: None,
             error: None,
             intent: Intent::Stay,
-            last_event: Delivered::Nothing,
+            in_hand: Vec::new(),
             delivered_at: None,
             auto_at: now,
             lease_until: None,
@@ -126,6 +120,9 @@ impl Member {
             // The member checks the processing timeout of the application itself.
             processing_timeout_ms: u32::MAX,
             stored_batches: true,
+            decompress: false,
+            topics: self.config.topics.clone(),
+            start: None,
             group_id: self.group_id.clone(),
         }
     }
@@ -135,20 +132,24 @@ impl Member {
     /// Marks the last event as processed. Returns true if partitions can now be released.
     pub(super) fn finish(&mut self, now: Instant) -> bool {
         self.delivered_at = None;
-        match std::mem::take(&mut self.last_event) {
-            Delivered::Nothing => {}
-            Delivered::Record { key, next_offset, leader_epoch } => {
-                if let Some(state) = self.partitions.get_mut(key) {
-                    state.done = state.done.max(next_offset);
-                    state.done_leader_epoch = leader_epoch;
+        let mut has_released = false;
+        while let Some(delivered) = self.in_hand.pop() {
+            match delivered {
+                Delivered::Record { key, next_offset, leader_epoch } => {
+                    if let Some(state) = self.partitions.get_mut(key)
+                        && next_offset > state.done
+                    {
+                        state.done = next_offset;
+                        state.done_leader_epoch = leader_epoch;
+                    }
+                }
+                Delivered::Revoked(keys) => {
+                    self.release(now, &keys);
+                    has_released = true;
                 }
             }
-            Delivered::Revoked(keys) => {
-                self.release(now, &keys);
-                return true;
-            }
         }
-        false
+        has_released
     }
 
     /// Commits the processed records of revoked partitions. The partitions are released after that.
@@ -168,12 +169,29 @@ impl Member {
 
     /// Returns the next event.
     pub(super) fn next_event(&mut self, now: Instant) -> Option<GroupEvent> {
-        let event = self.next_notice().or_else(|| self.next_record(now))?;
+        let event = self.next_notice().or_else(|| self.next_record(now).map(GroupEvent::from))?;
         self.delivered_at = Some(now);
         Some(event)
     }
 
-    fn next_notice(&mut self) -> Option<GroupEvent> {
+    /// Returns true if a batch cannot grow any further.
+    pub(super) fn has_full_batch(&self, records_max: usize) -> bool {
+        self.buffer.count(records_max) >= records_max
+            || self.buffer.bytes() >= u64::from(self.config.credit_bytes / 2)
+    }
+
+    /// Returns up to `records_max` records and gaps, unless a change of assignments comes first.
+    pub(super) fn next_batch(&mut self, now: Instant, records_max: usize) -> Vec<Event> {
+        if !self.notifications.is_empty() {
+            return Vec::new();
+        }
+        let batch: Vec<_> =
+            std::iter::from_fn(|| self.next_record(now)).take(records_max).collect();
+        self.delivered_at = (!batch.is_empty()).then_some(now);
+        batch
+    }
+
+    pub(super) fn next_notice(&mut self) -> Option<GroupEvent> {
         loop {
             match self.notifications.pop_front()? {
                 Notification::Assigned(assigned) if assigned.is_empty() => {}
@@ -184,7 +202,7 @@ impl Member {
                 Notification::Revoked(keys, _) if keys.is_empty() => {}
                 Notification::Revoked(keys, deadline) => {
                     let partitions = self.names(&keys);
-                    self.last_event = Delivered::Revoked(keys);
+                    self.in_hand.push(Delivered::Revoked(keys));
                     return Some(GroupEvent::Revoked(Revoked { partitions, deadline }));
                 }
                 Notification::Lost(lost) => return Some(GroupEvent::Lost(lost)),
@@ -196,7 +214,7 @@ impl Member {
         keys.iter().filter_map(|key| self.partitions.get(*key)).map(PartitionState::name).collect()
     }
 
-    fn next_record(&mut self, now: Instant) -> Option<GroupEvent> {
+    fn next_record(&mut self, now: Instant) -> Option<Event> {
         while self.may_deliver(now) {
             let Taken { key, event, next_offset, freed_bytes } = self.buffer.take()?;
             self.return_credit(freed_bytes);
@@ -206,18 +224,21 @@ impl Member {
                 .expect("buffered records belong to an assigned partition");
             state.position = next_offset;
             let Some(event) = event else {
-                state.done = next_offset;
+                // DURABILITY: earlier records of a batch are not processed yet.
+                if self.in_hand.is_empty() {
+                    state.done = next_offset;
+                } else {
+                    let leader_epoch = state.done_leader_epoch;
+                    self.in_hand.push(Delivered::Record { key, next_offset, leader_epoch });
+                }
                 continue;
             };
             let leader_epoch = match &event {
                 Event::Record(record) => record.leader_epoch,
                 Event::Gap(_) => state.done_leader_epoch,
             };
-            self.last_event = Delivered::Record { key, next_offset, leader_epoch };
-            return Some(match event {
-                Event::Record(record) => GroupEvent::Record(record),
-                Event::Gap(gap) => GroupEvent::Gap(gap),
-            });
+            self.in_hand.push(Delivered::Record { key, next_offset, leader_epoch });
+            return Some(event);
         }
         None
     }
@@ -227,8 +248,11 @@ impl Member {
     fn may_deliver(&self, now: Instant) -> bool {
         let state = self.buffer.next_key().and_then(|key| self.partitions.get(key));
         let is_leased = self.lease_until.is_some_and(|until| now < until);
+        // After a freeze of the process, the application can run before the timers.
+        let is_alive =
+            self.session.as_ref().is_some_and(|session| now < session.liveness_deadline());
         self.intent == Intent::Stay
-            && state.is_some_and(|state| state.assignment.is_some() || is_leased)
+            && state.is_some_and(|state| (state.assignment.is_some() && is_alive) || is_leased)
     }
 
     pub(super) fn take_error(&mut self) -> Option<Error> {

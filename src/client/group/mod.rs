@@ -46,6 +46,7 @@ pub use self::event::{
 use self::member::Member;
 use self::task::Driver;
 use super::{Client, Error, ErrorDetail, Record};
+use crate::Event;
 
 /// The maximum number of unanswered commits with a caller that waits for them.
 const COMMITS_MAX: usize = 4096;
@@ -166,6 +167,59 @@ impl GroupConsumer {
         }
     }
 
+    /// Waits for up to `records_max` records and gaps of any partitions, at least one. Marks the
+    /// previous batch as processed. Rebalances are reported only to [`Self::on_rebalance`].
+    ///
+    /// An incomplete batch waits for `wait_max`, or until it has half of
+    /// [`GroupConsumerConfig::credit_bytes`].
+    ///
+    /// # Errors
+    /// Like [`GroupConsumer::next`].
+    ///
+    /// # Cancel safety
+    /// Like [`GroupConsumer::next`].
+    pub async fn next_batch(
+        &mut self,
+        records_max: usize,
+        wait_max: Duration,
+    ) -> Result<Vec<Event>, Error> {
+        self.mark_processed();
+        let records_max = records_max.max(1);
+        let mut began = None;
+        loop {
+            let notice = self.shared.member().next_notice();
+            if let Some(notice) = notice {
+                self.finish_rebalance(&notice);
+                continue;
+            }
+            let mut wait = Duration::ZERO;
+            {
+                let mut member = self.shared.member();
+                if member.buffer.count(records_max) > 0 && !member.has_full_batch(records_max) {
+                    wait =
+                        wait_max.saturating_sub(began.get_or_insert_with(Instant::now).elapsed());
+                }
+                if wait.is_zero() {
+                    let batch = member.next_batch(Instant::now(), records_max);
+                    if member.has_credit_to_give() {
+                        self.shared.to_driver.notify_one();
+                    }
+                    if !batch.is_empty() {
+                        return Ok(batch);
+                    }
+                }
+                if let Some(error) = member.take_error() {
+                    return Err(error);
+                }
+            }
+            self.ensure_running();
+            tokio::select! {
+                () = self.shared.to_application.notified() => {}
+                () = tokio::time::sleep(wait), if !wait.is_zero() => {}
+            }
+        }
+    }
+
     /// Returns the events as a stream. Each event is marked as processed when the next one is
     /// requested. After an error, the stream continues with the next attempt.
     pub fn into_stream(self) -> impl Stream<Item = Result<GroupEvent, Error>> {
@@ -191,11 +245,19 @@ impl GroupConsumer {
     fn take(&mut self) -> Option<GroupEvent> {
         loop {
             let event = self.next_event()?;
-            let Some(callback) = &mut self.callback else {
+            if self.callback.is_none()
+                || matches!(event, GroupEvent::Record(_) | GroupEvent::Gap(_))
+            {
                 return Some(event);
-            };
-            match &event {
-                GroupEvent::Record(_) | GroupEvent::Gap(_) => return Some(event),
+            }
+            self.finish_rebalance(&event);
+        }
+    }
+
+    fn finish_rebalance(&mut self, event: &GroupEvent) {
+        if let Some(callback) = &mut self.callback {
+            match event {
+                GroupEvent::Record(_) | GroupEvent::Gap(_) => {}
                 GroupEvent::Assigned(assigned) => callback(Rebalance::Assigned(assigned)),
                 GroupEvent::Revoked(revoked) => {
                     let shared = &self.shared;
@@ -203,8 +265,8 @@ impl GroupConsumer {
                 }
                 GroupEvent::Lost(lost) => callback(Rebalance::Lost(lost)),
             }
-            self.mark_processed();
         }
+        self.mark_processed();
     }
 
     fn next_event(&self) -> Option<GroupEvent> {

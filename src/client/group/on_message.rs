@@ -14,7 +14,7 @@ use super::buffer::FetchedRecords;
 use super::event::Assigned;
 use super::member::{Member, Notification};
 use super::partitions::{PartitionKey, PartitionState, RevocationPhase};
-use crate::{ErrorDetail, Event, Gap, LostReason};
+use crate::{ErrorDetail, ErrorReason, Event, Gap, LostReason};
 
 /// The partition of the records in a message.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Member {
         message: Message,
     ) -> Result<(), ErrorDetail> {
         match message {
-            Message::Joined(joined) => self.on_joined(now, &joined),
+            Message::Joined(joined) => self.on_joined(now, &joined)?,
             Message::Assigned(assigned) => self.on_assigned(assigned)?,
             Message::Revoke(revoke) => self.on_revoke(now, &revoke),
             Message::Lost(lost) => {
@@ -55,14 +55,27 @@ impl Member {
         Ok(())
     }
 
-    /// Notes that the server has sent a message.
-    pub(super) fn on_activity(&mut self, now: Instant) {
+    /// Notes that the server has sent a message. Fails after a freeze of the process, because the
+    /// message may be as old as the freeze.
+    pub(super) fn on_activity(&mut self, now: Instant) -> Result<(), ErrorDetail> {
         if let Some(session) = &mut self.session {
+            session.check(now)?;
             session.on_activity(now);
         }
+        Ok(())
     }
 
-    fn on_joined(&mut self, now: Instant, joined: &ConsumeJoined) {
+    fn on_joined(&mut self, now: Instant, joined: &ConsumeJoined) -> Result<(), ErrorDetail> {
+        if !self.joined_group_id.is_empty() && self.joined_group_id != joined.group_id {
+            // The new group may read other topics, from other offsets.
+            let message =
+                "the group was deleted and created again: create a new consumer".to_owned();
+            return Err(ErrorDetail::local(
+                tonic::Code::NotFound,
+                ErrorReason::UnknownGroup,
+                message,
+            ));
+        }
         if !self.id.is_empty() && self.id != joined.member_id {
             self.on_removed();
         }
@@ -71,6 +84,7 @@ impl Member {
         if let Some(session) = &mut self.session {
             session.on_joined(now, joined);
         }
+        Ok(())
     }
 
     fn on_assigned(&mut self, assigned: ConsumeAssigned) -> Result<(), ErrorDetail> {

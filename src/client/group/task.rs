@@ -228,7 +228,7 @@ impl Driver {
             None => return Err(ErrorDetail::cut("the server ended the stream").into()),
         };
         let now = Instant::now();
-        self.shared.member().on_activity(now);
+        self.shared.member().on_activity(now)?;
         match message {
             ServerMessage::Data(data) => self.on_data(now, data)?,
             message => self.shared.member().on_response(now, message)?,

@@ -259,7 +259,7 @@ impl InFlightBatches {
             return AckAction::Restart(failure);
         }
         self.needs_new_producer_epoch |= self.is_idempotent;
-        if entry.is_unknown && !is_ahead(&failure) {
+        if entry.is_unknown && !failure.is_not_stored && !is_ahead(&failure) {
             return self.done(at, Err(BatchFailure::Unknown(failure)));
         }
         if is_out_of_sequence(&failure) {

@@ -8,6 +8,7 @@ use prost::Message;
 use super::StoredGroup;
 use super::classic::ClassicMember;
 use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
+use super::subscription::matches;
 use crate::cluster::command::Id;
 
 /// Way in which a group distributes records.
@@ -119,12 +120,18 @@ pub struct Member {
     /// The time at which the member of a queue has joined, in milliseconds since 1970.
     #[prost(int64, tag = "12")]
     pub joined_ms: i64,
+    /// The topics and patterns that a gRPC client reads. Empty means all topics of the group.
+    #[prost(string, repeated, tag = "13")]
+    pub topics: Vec<String>,
 }
 
 impl Member {
     /// Returns true if the member reads a topic of its group.
     pub fn reads(&self, topic: &str) -> bool {
-        self.kafka.as_ref().is_none_or(|kafka| kafka.topics.iter().any(|name| name == topic))
+        match &self.kafka {
+            Some(kafka) => kafka.topics.iter().any(|name| name == topic),
+            None => self.topics.is_empty() || self.topics.iter().any(|entry| matches(entry, topic)),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use quipu_protocol::filter::FILTER_BYTES_MAX;
 
 use crate::cluster::command::{Id, Topic};
 use crate::cluster::{Rejection, State};
-use crate::group::{Group, GroupKind, Groups, Mode, TOPICS_MAX};
+use crate::group::{Group, GroupKind, Groups, Mode, TOPICS_MAX, TopicStartOffsets};
 
 /// Matches any number of characters in a pattern, including none.
 const WILDCARD: char = '*';
@@ -68,6 +68,9 @@ pub struct SetSubscription {
     pub subscription: Subscription,
     #[prost(bool, tag = "4")]
     pub removes_topic: bool,
+    /// The start of a consumer group in the added topics, unless it has offsets there.
+    #[prost(message, repeated, tag = "5")]
+    pub starts: Vec<TopicStartOffsets>,
 }
 
 impl LogEnds {
@@ -262,8 +265,7 @@ impl Groups {
         // Only a share group may be without topics.
         if unsubscribes && !known.has_topic_beside(topic) && !known.settings().is_share_group {
             return Err(Rejection::Invalid(format!(
-                "{topic:?} is the last topic from which the queue has not unsubscribed; delete \
-                 the queue instead"
+                "{topic:?} is the last topic of the group or queue; delete that instead"
             )));
         }
         let mut group = known.clone();
@@ -271,10 +273,12 @@ impl Groups {
             group.remove_topic(topic);
         } else {
             group.put_subscription(set.subscription.clone());
+            group.starts.retain(|known| set.starts.iter().all(|new| new.topic != known.topic));
+            group.starts.extend_from_slice(&set.starts);
         }
         if group.topics.len() > known.topics.len().max(TOPICS_MAX) {
             return Err(Rejection::Invalid(format!(
-                "a queue can have at most {TOPICS_MAX} topics"
+                "a group can have at most {TOPICS_MAX} topics"
             )));
         }
         group.check_subscriptions()?;

@@ -101,8 +101,7 @@ fn owners(group: &Group) -> BTreeMap<PartitionId, Id> {
         .collect()
 }
 
-/// Returns the partitions that a group reads, by the members that read their topics. Members can
-/// have different topics if they are Kafka clients.
+/// Returns the partitions that a group reads, by the members that read their topics.
 fn shares(state: &State, group: &Group) -> BTreeMap<BTreeSet<Id>, Vec<Quota<PartitionId>>> {
     let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for topic in subscription::topics(state, group) {

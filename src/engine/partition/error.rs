@@ -1,5 +1,7 @@
 //! Errors of batches and commands.
 
+use super::Conflict;
+
 /// Reason why a batch or a command was rejected and changed nothing.
 ///
 /// Depends only on the log, with one exception: every replica rejects the same entries.
@@ -130,6 +132,12 @@ pub enum Rejection {
     /// The worker has lost a record that a transaction should finish.
     #[error("a record of the queue was delivered again, so its receipt is no longer valid")]
     LeaseLost,
+    /// The condition of an append has failed.
+    #[error("the condition has failed: {0}")]
+    Conflict(Conflict),
+    /// A look-up has found no earlier attempt of a batch.
+    #[error("the batch is not stored")]
+    NotStored,
     /// A copied entry does not follow the last one.
     #[error("the copied entry does not follow the last one")]
     NotContinued,
@@ -173,6 +181,8 @@ impl Rejection {
             | Self::NoProducerId
             | Self::WriteNumberPassed { .. }
             | Self::LeaseLost
+            | Self::Conflict(_)
+            | Self::NotStored
             | Self::NotContinued => true,
         }
     }
@@ -210,6 +220,8 @@ impl Rejection {
             | Self::NoProducerId
             | Self::WriteNumberPassed { .. }
             | Self::LeaseLost
+            | Self::Conflict(_)
+            | Self::NotStored
             | Self::NotContinued
             | Self::Undecodable(_) => false,
         }

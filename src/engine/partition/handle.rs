@@ -18,6 +18,7 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use uuid::Uuid;
 
+use super::Condition;
 use super::archive::Archive;
 use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
@@ -261,6 +262,28 @@ impl Handle {
         self.check_disk()?;
         let permit = self.budget.appends.take(batch.payload.len()).await;
         self.send(Request::BeginAndAppend { transaction, batch, acks }, permit)
+    }
+
+    /// As [`Self::submit`], but the leader appends the batch only if the condition holds.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
+    pub async fn submit_if(
+        &self,
+        batch: Entry,
+        condition: Condition,
+    ) -> Result<PendingAppend, RequestError> {
+        self.check_disk()?;
+        let permit = self.budget.appends.take(batch.payload.len()).await;
+        self.send(Request::AppendIf { batch, condition: Box::new(condition) }, permit)
+    }
+
+    /// Asks for the result of an earlier attempt to append a batch. Stores nothing.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`].
+    pub fn look_up(&self, batch: Entry) -> Result<PendingAppend, RequestError> {
+        self.send(Request::LookUp(batch), None)
     }
 
     /// Submits a batch if there is memory for it at once.

@@ -10,6 +10,7 @@
 //! | state | `state` | the replicated state, and [`State::apply`] |
 //! | producers | `producers` | epochs and last batches of producers, to store a retry once |
 //! | message ids | `message_ids` | ids of recent messages, so that each one is stored once |
+//! | conditions | `condition` | the check of a conditional append |
 //! | groups | `groups` | the committed offset of each consumer group, and its queue if it has one |
 //! | queues | `queue/` | leases, retries and dead letters: chooses the records that a worker gets |
 //! | transactions | `transaction/` | records of several partitions that become visible together |
@@ -43,6 +44,7 @@ pub mod archive;
 mod checkpoint;
 mod command;
 mod compaction;
+mod condition;
 mod error;
 mod fetch;
 mod groups;
@@ -66,6 +68,7 @@ pub use self::compaction::{
     CompactError, CompactFacts, CompactReport, CompactionConfig, CopiedRecords, Pass, RecordCopy,
     compact, compacted_before, is_compaction_due,
 };
+pub use self::condition::{Condition, Conflict};
 pub use self::error::{CommandError, Rejection};
 pub use self::fetch::{CommittedLog, FetchError, Fetched};
 pub use self::groups::{

@@ -10,6 +10,7 @@ use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
 use quipu_protocol::skips;
 use quipu_protocol::types::{Level, ReplicaId};
 
+use super::Condition;
 use super::archive::Archive;
 use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
@@ -39,7 +40,7 @@ pub enum Acks {
 }
 
 /// A request to a partition replica.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum Request {
     /// Append a batch.
     Append {
@@ -60,6 +61,10 @@ pub enum Request {
         /// Condition for the response.
         acks: Acks,
     },
+    /// Append a batch if a condition holds. A retry of a stored batch succeeds without the check.
+    AppendIf { batch: Entry, condition: Box<Condition> },
+    /// Respond as to a retry of this batch, or with [`Rejection::NotStored`].
+    LookUp(Entry),
     /// Execute a command.
     Command(Command),
     /// Advance the log start to this offset on all replicas.
@@ -94,7 +99,7 @@ impl Request {
     /// Returns the level to which the entries of the request belong.
     pub(super) fn level(&self) -> Level {
         match self {
-            Self::Append { batch, .. } => batch.header.level(),
+            Self::Append { batch, .. } | Self::AppendIf { batch, .. } => batch.header.level(),
             Self::BeginAndAppend { transaction, batch, .. } => {
                 Command::BeginTransaction(*transaction).level().max(batch.header.level())
             }
@@ -110,6 +115,7 @@ impl Request {
             Self::DeleteRecords(_)
             | Self::DeleteConsumed { .. }
             | Self::Skip(_)
+            | Self::LookUp(_)
             | Self::ReadIndex
             | Self::QueueWait(_)
             | Self::OriginPosition => Level::FIRST,
@@ -120,6 +126,8 @@ impl Request {
     fn check_role(&self, state: &State) -> Result<(), Rejection> {
         let is_for_origin = match self {
             Self::Append { .. }
+            | Self::AppendIf { .. }
+            | Self::LookUp(_)
             | Self::BeginAndAppend { .. }
             | Self::DeleteRecords(_)
             | Self::Skip(_)
@@ -130,7 +138,8 @@ impl Request {
         let is_change = match self {
             Self::Command(
                 Command::SetRole(_) | Command::EndTransaction(_) | Command::SetArchive(_),
-            ) => false,
+            )
+            | Self::LookUp(_) => false,
             Self::Command(_) => true,
             _ => is_for_origin,
         };
@@ -249,6 +258,7 @@ impl Replica {
         self.awaiting_quorum.len() + self.awaiting_apply.len() + self.reads.len()
     }
 
+    /// Appends a batch unless it is a retry, or `admit` refuses it for the end of the log.
     fn append(
         &mut self,
         request_id: RequestId,
@@ -256,6 +266,7 @@ impl Replica {
         acks: Acks,
         group: &mut Group,
         now: Clock,
+        admit: impl FnOnce(&State, &Group) -> Result<(), Rejection>,
     ) -> Option<Response> {
         assert_eq!(batch.header.kind, Kind::Records, "only record batches are appended");
         let Some(leader_state) = leading(&mut self.leader_state, group) else {
@@ -292,10 +303,14 @@ impl Replica {
             }
             AppendDecision::Duplicate(now) => return Some(response(now)),
             AppendDecision::RespondAfterCommit { index, response: then } => (index, response(then)),
-            AppendDecision::Append => match propose(leader_state, batch, group, now) {
-                Ok(entry) => (entry.header.index, stored(entry.header.base_offset, false)),
-                Err(rejected) => return Some(rejected),
-            },
+            AppendDecision::Append => {
+                let admitted =
+                    admit(leader_state.uncommitted.tip(), group).map_err(Response::Rejected);
+                match admitted.and_then(|()| propose(leader_state, batch, group, now)) {
+                    Ok(entry) => (entry.header.index, stored(entry.header.base_offset, false)),
+                    Err(rejected) => return Some(rejected),
+                }
+            }
         };
         let term = leader_state.term;
         // The batch uses memory until it is committed, also if the producer does not wait for that.
@@ -744,10 +759,22 @@ impl StateMachine for Replica {
             Request::OriginPosition => Some(self.origin_position(group)),
             Request::StartCopy(start) => self.start_copy(request_id, &start, group),
             Request::Copy { after, entries } => self.copy(request_id, after, entries, group),
-            Request::Append { batch, acks } => self.append(request_id, batch, acks, group, now),
+            Request::Append { batch, acks } => {
+                self.append(request_id, batch, acks, group, now, |_, _| Ok(()))
+            }
+            Request::AppendIf { batch, condition } => {
+                self.append(request_id, batch, Acks::Quorum, group, now, |state, group| {
+                    condition.check(state, group).map_err(Rejection::Conflict)
+                })
+            }
+            Request::LookUp(batch) => {
+                self.append(request_id, batch, Acks::Quorum, group, now, |_, _| {
+                    Err(Rejection::NotStored)
+                })
+            }
             Request::BeginAndAppend { transaction, batch, acks } => {
                 match self.begin_transaction(transaction, group, now) {
-                    Ok(()) => self.append(request_id, batch, acks, group, now),
+                    Ok(()) => self.append(request_id, batch, acks, group, now, |_, _| Ok(())),
                     Err(refused) => Some(refused),
                 }
             }

@@ -40,6 +40,7 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
     fn evaluate(&self, condition: &Condition) -> Option<bool> {
         match condition {
             Condition::Constant(constant) => Some(*constant),
+            Condition::HasKey(key) => Some(self.key == Some(key)),
             Condition::Not(inner) => self.evaluate(inner).map(|is_true| !is_true),
             Condition::And(parts) => self.join(parts, false),
             Condition::Or(parts) => self.join(parts, true),

@@ -42,6 +42,11 @@ pub struct SyntaxError {
 }
 
 impl Filter {
+    /// Returns the filter that selects the records with exactly this key.
+    pub fn of_key(key: &[u8]) -> Self {
+        Self { condition: Condition::HasKey(key.into()), text_bytes: 0 }
+    }
+
     /// Returns true if the filter selects a record.
     ///
     /// A record that needs more than 100 steps for each of its bytes counts as a match, because a
@@ -72,6 +77,8 @@ impl Filter {
 #[derive(Debug, Clone)]
 enum Condition {
     Constant(bool),
+    /// Compares bytes, unlike the text of a filter.
+    HasKey(Box<[u8]>),
     Not(Box<Self>),
     And(Vec<Self>),
     Or(Vec<Self>),

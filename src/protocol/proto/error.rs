@@ -27,6 +27,9 @@ const UNSENT: &str = "operation was canceled";
 /// number forbids retries.
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
 
+/// The trailer for [`ErrorDetail::is_not_stored`].
+const NOT_STORED_HEADER: &str = "quipu-not-stored";
+
 /// The effect of a failed call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
@@ -159,6 +162,7 @@ pub fn detail_of(status: &Status) -> ErrorDetail {
         reason: reason_of(status).unwrap_or(Reason::Unspecified).into(),
         message: message_of(status).to_owned(),
         metadata,
+        is_not_stored: status.metadata().contains_key(NOT_STORED_HEADER),
         retry_after_ms: retry_after.and_then(|delay| u32::try_from(delay.as_millis()).ok()),
     }
 }
@@ -189,6 +193,9 @@ pub fn to_status(detail: ErrorDetail, more: Option<(&str, Vec<u8>)>) -> Status {
         encoded.details.push(own);
     }
     let mut status = Status::with_details(code, message, encoded.encode_to_vec().into());
+    if detail.is_not_stored {
+        status.metadata_mut().insert(NOT_STORED_HEADER, MetadataValue::from_static("true"));
+    }
     if detail.retry_after_ms.is_none() {
         // DURABILITY: the call may have stored records. A gRPC library that retries every
         // UNAVAILABLE would store them twice.

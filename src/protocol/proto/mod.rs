@@ -12,6 +12,7 @@ mod finding;
 pub mod json;
 pub mod limits;
 mod method;
+mod position;
 pub mod replicated;
 mod silence;
 pub mod stream;

@@ -2121,7 +2121,9 @@ type GetTopologyResponse struct {
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Other clusters that share topics with this one: the addresses of each, separated by commas. If
 	// this cluster is lost, one of them may take over its topics.
-	Partners      []string `protobuf:"bytes,4,rep,name=partners,proto3" json:"partners,omitempty"`
+	Partners []string `protobuf:"bytes,4,rep,name=partners,proto3" json:"partners,omitempty"`
+	// The id of this cluster.
+	ClusterId     string `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2182,6 +2184,13 @@ func (x *GetTopologyResponse) GetPartners() []string {
 		return x.Partners
 	}
 	return nil
+}
+
+func (x *GetTopologyResponse) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
 }
 
 // Request of DrainNode.
@@ -3300,12 +3309,14 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x03(\v2\x19.quipu.v1.PartitionLeaderR\n" +
 	"partitions\x12\x17\n" +
-	"\aroot_id\x18\x04 \x01(\tR\x06rootId\"\xb0\x01\n" +
+	"\aroot_id\x18\x04 \x01(\tR\x06rootId\"\xcf\x01\n" +
 	"\x13GetTopologyResponse\x12$\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x0e.quipu.v1.NodeR\x05nodes\x12/\n" +
 	"\x06topics\x18\x02 \x03(\v2\x17.quipu.v1.TopicTopologyR\x06topics\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x1a\n" +
-	"\bpartners\x18\x04 \x03(\tR\bpartners\"+\n" +
+	"\bpartners\x18\x04 \x03(\tR\bpartners\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x05 \x01(\tR\tclusterId\"+\n" +
 	"\x10DrainNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"7\n" +
 	"\x11DrainNodeResponse\x12\"\n" +

@@ -168,6 +168,9 @@ const (
 	ErrorReason_ERROR_REASON_SESSION_EXPIRED ErrorReason = 70
 	// The exchange does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_EXCHANGE ErrorReason = 71
+	// The key of a conditional append has changed since the position, or the server cannot check
+	// that.
+	ErrorReason_ERROR_REASON_CONDITION_FAILED ErrorReason = 72
 )
 
 // Enum value maps for ErrorReason.
@@ -239,6 +242,7 @@ var (
 		69: "ERROR_REASON_BUCKET_UNAVAILABLE",
 		70: "ERROR_REASON_SESSION_EXPIRED",
 		71: "ERROR_REASON_UNKNOWN_EXCHANGE",
+		72: "ERROR_REASON_CONDITION_FAILED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -307,6 +311,7 @@ var (
 		"ERROR_REASON_BUCKET_UNAVAILABLE":      69,
 		"ERROR_REASON_SESSION_EXPIRED":         70,
 		"ERROR_REASON_UNKNOWN_EXCHANGE":        71,
+		"ERROR_REASON_CONDITION_FAILED":        72,
 	}
 )
 
@@ -429,7 +434,11 @@ type ErrorDetail struct {
 	Metadata map[string]string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// When to send the same request again, in milliseconds. Absent if that is not safe or does not
 	// help.
-	RetryAfterMs  *uint32 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
+	RetryAfterMs *uint32 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
+	// True if the server has verified that no earlier attempt of this Produce or Write call has
+	// stored the records. After an attempt with an unknown outcome, any other error leaves the
+	// outcome unknown. A failed call also has this mark as the trailer `quipu-not-stored`.
+	IsNotStored   bool `protobuf:"varint,6,opt,name=is_not_stored,json=isNotStored,proto3" json:"is_not_stored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +508,13 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 	return 0
 }
 
+func (x *ErrorDetail) GetIsNotStored() bool {
+	if x != nil {
+		return x.IsNotStored
+	}
+	return false
+}
+
 var file_quipu_v1_error_proto_extTypes = []protoimpl.ExtensionInfo{
 	{
 		ExtendedType:  (*descriptorpb.EnumValueOptions)(nil),
@@ -528,17 +544,18 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rH\x00R\fretryAfterMs\x88\x01\x01\x12\x16\n" +
 	"\x06remedy\x18\x03 \x01(\tR\x06remedy\x12\x1a\n" +
 	"\bmetadata\x18\x04 \x03(\tR\bmetadataB\x11\n" +
-	"\x0f_retry_after_ms\"\xa6\x02\n" +
+	"\x0f_retry_after_ms\"\xca\x02\n" +
 	"\vErrorDetail\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12-\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x15.quipu.v1.ErrorReasonR\x06reason\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12?\n" +
 	"\bmetadata\x18\x04 \x03(\v2#.quipu.v1.ErrorDetail.MetadataEntryR\bmetadata\x12)\n" +
-	"\x0eretry_after_ms\x18\x05 \x01(\rH\x00R\fretryAfterMs\x88\x01\x01\x1a;\n" +
+	"\x0eretry_after_ms\x18\x05 \x01(\rH\x00R\fretryAfterMs\x88\x01\x01\x12\"\n" +
+	"\ris_not_stored\x18\x06 \x01(\bR\visNotStored\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xf2B\n" +
+	"\x0f_retry_after_ms*\xfcC\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -677,7 +694,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1cERROR_REASON_SESSION_EXPIRED\x10F\x1ar\xa2\xb7\x18n\n" +
 	"\vUNAVAILABLE\x102\x1a]join again; if it happens often, look for pauses of the process, or raise the session timeout\x12\x7f\n" +
 	"\x1dERROR_REASON_UNKNOWN_EXCHANGE\x10G\x1a\\\xa2\xb7\x18X\n" +
-	"\tNOT_FOUND\x1aAlist exchanges with `quipu exchange list`, or create the exchange\"\bexchange:X\n" +
+	"\tNOT_FOUND\x1aAlist exchanges with `quipu exchange list`, or create the exchange\"\bexchange\x12\x87\x01\n" +
+	"\x1dERROR_REASON_CONDITION_FAILED\x10H\x1ad\xa2\xb7\x18`\n" +
+	"\aABORTED\x1a>read the newer records, and decide again with the new position\"\x06offset\"\rscanned_bytes:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

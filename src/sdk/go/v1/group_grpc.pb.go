@@ -53,12 +53,13 @@ type GroupServiceClient interface {
 	ListGroups(ctx context.Context, in *ListGroupsRequest, opts ...grpc.CallOption) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(ctx context.Context, in *AlterGroupRequest, opts ...grpc.CallOption) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+	// Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
 	// to all records that are stored after the call, and to earlier records that the group has not
 	// reached. Only an administrator may add a topic to a queue that has a webhook.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (*SubscribeResponse, error)
 	// Removes a topic from a queue. The queue still delivers the records that were stored before the
-	// call, and forgets the topic when they are finished.
+	// call, and forgets the topic when they are finished. A consumer group loses the topic at once,
+	// but not while a member names the topic.
 	Unsubscribe(ctx context.Context, in *UnsubscribeRequest, opts ...grpc.CallOption) (*UnsubscribeResponse, error)
 	// Returns the history of one record, and its present state in each group that reads its topic.
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
@@ -210,12 +211,13 @@ type GroupServiceServer interface {
 	ListGroups(context.Context, *ListGroupsRequest) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(context.Context, *AlterGroupRequest) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+	// Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
 	// to all records that are stored after the call, and to earlier records that the group has not
 	// reached. Only an administrator may add a topic to a queue that has a webhook.
 	Subscribe(context.Context, *SubscribeRequest) (*SubscribeResponse, error)
 	// Removes a topic from a queue. The queue still delivers the records that were stored before the
-	// call, and forgets the topic when they are finished.
+	// call, and forgets the topic when they are finished. A consumer group loses the topic at once,
+	// but not while a member names the topic.
 	Unsubscribe(context.Context, *UnsubscribeRequest) (*UnsubscribeResponse, error)
 	// Returns the history of one record, and its present state in each group that reads its topic.
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)

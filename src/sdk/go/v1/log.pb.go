@@ -394,7 +394,17 @@ type ProduceRequest struct {
 	// Only nodes set this, when they forward the batch of a Kafka client.
 	Kafka KafkaBatch `protobuf:"varint,9,opt,name=kafka,proto3,enum=quipu.v1.KafkaBatch" json:"kafka,omitempty"`
 	// Only nodes set this: the transaction to which the batch belongs.
-	Transaction   []byte `protobuf:"bytes,10,opt,name=transaction,proto3" json:"transaction,omitempty"`
+	Transaction []byte `protobuf:"bytes,10,opt,name=transaction,proto3" json:"transaction,omitempty"`
+	// Makes the append conditional: the batch is stored only if its partition has no record with the
+	// same key at or after this position. If the batch has no key, no record at all may follow the
+	// position. Otherwise, or if the server cannot check that, the call fails with CONDITION_FAILED.
+	//
+	// All records of the batch must have the same key. The caller also needs the permission to read.
+	// To make the call safe to repeat, set `message_id`, or a `producer` with a new epoch. Not
+	// available in ProduceStream and Write.
+	UnchangedSince *ReadPosition `protobuf:"bytes,11,opt,name=unchanged_since,json=unchangedSince,proto3" json:"unchanged_since,omitempty"`
+	// Only nodes set this: stores nothing, and succeeds if an earlier attempt has stored the batch.
+	IsLookup      bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +509,85 @@ func (x *ProduceRequest) GetTransaction() []byte {
 	return nil
 }
 
+func (x *ProduceRequest) GetUnchangedSince() *ReadPosition {
+	if x != nil {
+		return x.UnchangedSince
+	}
+	return nil
+}
+
+func (x *ProduceRequest) GetIsLookup() bool {
+	if x != nil {
+		return x.IsLookup
+	}
+	return false
+}
+
+// The position up to which a client has read a topic.
+type ReadPosition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next offset of each partition: `ConsumeData.next_offset`, or `Assignment.end_offset` after
+	// a complete replay. Only the partition of the appended key is required.
+	Offsets map[uint32]uint64 `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The id of the topic. Optional: protects against a new topic with the same name.
+	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	// The only key that the client has read. Optional: a batch with another key is refused.
+	Key           []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadPosition) Reset() {
+	*x = ReadPosition{}
+	mi := &file_quipu_v1_log_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadPosition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadPosition) ProtoMessage() {}
+
+func (x *ReadPosition) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_log_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadPosition.ProtoReflect.Descriptor instead.
+func (*ReadPosition) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ReadPosition) GetOffsets() map[uint32]uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+func (x *ReadPosition) GetTopicId() string {
+	if x != nil {
+		return x.TopicId
+	}
+	return ""
+}
+
+func (x *ReadPosition) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 // Response of Produce. The batch is stored as `acks` requires.
 type ProduceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -514,14 +603,16 @@ type ProduceResponse struct {
 	// The position of each record, if the request names no partition.
 	Positions []*RecordPosition `protobuf:"bytes,5,rep,name=positions,proto3" json:"positions,omitempty"`
 	// True if an earlier request has stored the batch.
-	IsDuplicate   bool `protobuf:"varint,6,opt,name=is_duplicate,json=isDuplicate,proto3" json:"is_duplicate,omitempty"`
+	IsDuplicate bool `protobuf:"varint,6,opt,name=is_duplicate,json=isDuplicate,proto3" json:"is_duplicate,omitempty"`
+	// The bytes that a long scan for `unchanged_since` has read. They count towards the read quota.
+	ScannedBytes  uint64 `protobuf:"varint,7,opt,name=scanned_bytes,json=scannedBytes,proto3" json:"scanned_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ProduceResponse) Reset() {
 	*x = ProduceResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[2]
+	mi := &file_quipu_v1_log_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -533,7 +624,7 @@ func (x *ProduceResponse) String() string {
 func (*ProduceResponse) ProtoMessage() {}
 
 func (x *ProduceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[2]
+	mi := &file_quipu_v1_log_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -546,7 +637,7 @@ func (x *ProduceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceResponse.ProtoReflect.Descriptor instead.
 func (*ProduceResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{2}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ProduceResponse) GetTopicId() string {
@@ -591,6 +682,13 @@ func (x *ProduceResponse) GetIsDuplicate() bool {
 	return false
 }
 
+func (x *ProduceResponse) GetScannedBytes() uint64 {
+	if x != nil {
+		return x.ScannedBytes
+	}
+	return 0
+}
+
 // The position of a record.
 type RecordPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -604,7 +702,7 @@ type RecordPosition struct {
 
 func (x *RecordPosition) Reset() {
 	*x = RecordPosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[3]
+	mi := &file_quipu_v1_log_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +714,7 @@ func (x *RecordPosition) String() string {
 func (*RecordPosition) ProtoMessage() {}
 
 func (x *RecordPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[3]
+	mi := &file_quipu_v1_log_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +727,7 @@ func (x *RecordPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordPosition.ProtoReflect.Descriptor instead.
 func (*RecordPosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{3}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RecordPosition) GetPartition() uint32 {
@@ -659,7 +757,7 @@ type ProduceStreamRequest struct {
 
 func (x *ProduceStreamRequest) Reset() {
 	*x = ProduceStreamRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[4]
+	mi := &file_quipu_v1_log_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -671,7 +769,7 @@ func (x *ProduceStreamRequest) String() string {
 func (*ProduceStreamRequest) ProtoMessage() {}
 
 func (x *ProduceStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[4]
+	mi := &file_quipu_v1_log_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -684,7 +782,7 @@ func (x *ProduceStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceStreamRequest.ProtoReflect.Descriptor instead.
 func (*ProduceStreamRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{4}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ProduceStreamRequest) GetRequestId() uint64 {
@@ -722,7 +820,7 @@ type ProduceStreamResponse struct {
 
 func (x *ProduceStreamResponse) Reset() {
 	*x = ProduceStreamResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[5]
+	mi := &file_quipu_v1_log_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -734,7 +832,7 @@ func (x *ProduceStreamResponse) String() string {
 func (*ProduceStreamResponse) ProtoMessage() {}
 
 func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[5]
+	mi := &file_quipu_v1_log_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -747,7 +845,7 @@ func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceStreamResponse.ProtoReflect.Descriptor instead.
 func (*ProduceStreamResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{5}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ProduceStreamResponse) GetRequestId() uint64 {
@@ -828,7 +926,7 @@ type OffsetSpec struct {
 
 func (x *OffsetSpec) Reset() {
 	*x = OffsetSpec{}
-	mi := &file_quipu_v1_log_proto_msgTypes[6]
+	mi := &file_quipu_v1_log_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +938,7 @@ func (x *OffsetSpec) String() string {
 func (*OffsetSpec) ProtoMessage() {}
 
 func (x *OffsetSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[6]
+	mi := &file_quipu_v1_log_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +951,7 @@ func (x *OffsetSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetSpec.ProtoReflect.Descriptor instead.
 func (*OffsetSpec) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{6}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *OffsetSpec) GetSpec() isOffsetSpec_Spec {
@@ -968,7 +1066,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[7]
+	mi := &file_quipu_v1_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1078,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[7]
+	mi := &file_quipu_v1_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1091,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *FetchRequest) GetTopic() string {
@@ -1082,7 +1180,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[8]
+	mi := &file_quipu_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1192,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[8]
+	mi := &file_quipu_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1205,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FetchResponse) GetTopicId() string {
@@ -1174,7 +1272,7 @@ type PartitionStart struct {
 
 func (x *PartitionStart) Reset() {
 	*x = PartitionStart{}
-	mi := &file_quipu_v1_log_proto_msgTypes[9]
+	mi := &file_quipu_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1284,7 @@ func (x *PartitionStart) String() string {
 func (*PartitionStart) ProtoMessage() {}
 
 func (x *PartitionStart) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[9]
+	mi := &file_quipu_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1297,7 @@ func (x *PartitionStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStart.ProtoReflect.Descriptor instead.
 func (*PartitionStart) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PartitionStart) GetPartition() uint32 {
@@ -1244,8 +1342,11 @@ type ConsumeJoin struct {
 	// continues there, as long as no other member had the partition. Optional.
 	Positions []*ResumePosition `protobuf:"bytes,6,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The maximum time for processing records, in milliseconds. 0 means 300,000. It applies to a
-	// member that has uncommitted records and neither commits nor reads further ones. After this time
-	// the member loses its partitions, and the stream ends with SLOW_CONSUMER.
+	// member that has uncommitted records and neither commits nor sends `credit`. After this time the
+	// member loses its partitions, and the stream ends with SLOW_CONSUMER.
+	//
+	// It is also the time for releasing a revoked partition. For a member with credit that sets 0 or
+	// the largest value, that time is the session timeout.
 	ProcessingTimeoutMs uint32 `protobuf:"varint,7,opt,name=processing_timeout_ms,json=processingTimeoutMs,proto3" json:"processing_timeout_ms,omitempty"`
 	// The number of bytes that the server may send before it needs further credit, 64 KiB to 64 MiB.
 	//
@@ -1257,14 +1358,21 @@ type ConsumeJoin struct {
 	StoredBatches bool `protobuf:"varint,11,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
 	// The `group_id` of the error TOPIC_MOVED, after which the client connects to another cluster.
 	// The stream ends with UNKNOWN_GROUP if that cluster has not taken over the group. Optional.
-	GroupId       string `protobuf:"bytes,10,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	GroupId string `protobuf:"bytes,10,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	// The topics or patterns that this member reads. Empty means all topics of the group. Those that
+	// the group lacks are added to it, so members can differ during a rolling deployment.
+	Topics []string `protobuf:"bytes,12,rep,name=topics,proto3" json:"topics,omitempty"`
+	// The start in the topics that are added to the group. The default is the earliest record.
+	Start *OffsetSpec `protobuf:"bytes,13,opt,name=start,proto3" json:"start,omitempty"`
+	// See ConsumeAssign.decompress.
+	Decompress    bool `protobuf:"varint,14,opt,name=decompress,proto3" json:"decompress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumeJoin) Reset() {
 	*x = ConsumeJoin{}
-	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	mi := &file_quipu_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1384,7 @@ func (x *ConsumeJoin) String() string {
 func (*ConsumeJoin) ProtoMessage() {}
 
 func (x *ConsumeJoin) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	mi := &file_quipu_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1397,7 @@ func (x *ConsumeJoin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeJoin.ProtoReflect.Descriptor instead.
 func (*ConsumeJoin) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConsumeJoin) GetGroup() string {
@@ -1362,6 +1470,27 @@ func (x *ConsumeJoin) GetGroupId() string {
 	return ""
 }
 
+func (x *ConsumeJoin) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *ConsumeJoin) GetStart() *OffsetSpec {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ConsumeJoin) GetDecompress() bool {
+	if x != nil {
+		return x.Decompress
+	}
+	return false
+}
+
 // The offset that a member has reached in a partition.
 type ResumePosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1379,7 +1508,7 @@ type ResumePosition struct {
 
 func (x *ResumePosition) Reset() {
 	*x = ResumePosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	mi := &file_quipu_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1391,7 +1520,7 @@ func (x *ResumePosition) String() string {
 func (*ResumePosition) ProtoMessage() {}
 
 func (x *ResumePosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	mi := &file_quipu_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1404,7 +1533,7 @@ func (x *ResumePosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumePosition.ProtoReflect.Descriptor instead.
 func (*ResumePosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ResumePosition) GetTopicId() string {
@@ -1465,13 +1594,17 @@ type ConsumeAssign struct {
 	// further `assigned` message announces them, also if the topic gets them later. Set this when you
 	// continue to read a whole topic on a new stream. Cannot be combined with `end`.
 	AddNewPartitions bool `protobuf:"varint,9,opt,name=add_new_partitions,json=addNewPartitions,proto3" json:"add_new_partitions,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// With `stored_batches`, the server converts compressed and compacted batches to plain ones.
+	Decompress bool `protobuf:"varint,10,opt,name=decompress,proto3" json:"decompress,omitempty"`
+	// Sends only the records with this key. Optional. The server still scans all records.
+	Key           []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumeAssign) Reset() {
 	*x = ConsumeAssign{}
-	mi := &file_quipu_v1_log_proto_msgTypes[12]
+	mi := &file_quipu_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1483,7 +1616,7 @@ func (x *ConsumeAssign) String() string {
 func (*ConsumeAssign) ProtoMessage() {}
 
 func (x *ConsumeAssign) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[12]
+	mi := &file_quipu_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1496,7 +1629,7 @@ func (x *ConsumeAssign) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeAssign.ProtoReflect.Descriptor instead.
 func (*ConsumeAssign) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ConsumeAssign) GetTopic() string {
@@ -1555,6 +1688,20 @@ func (x *ConsumeAssign) GetAddNewPartitions() bool {
 	return false
 }
 
+func (x *ConsumeAssign) GetDecompress() bool {
+	if x != nil {
+		return x.Decompress
+	}
+	return false
+}
+
+func (x *ConsumeAssign) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 // Allows the server to send further records. Only for streams that began with credit.
 type ConsumeCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1566,7 +1713,7 @@ type ConsumeCredit struct {
 
 func (x *ConsumeCredit) Reset() {
 	*x = ConsumeCredit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[13]
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1578,7 +1725,7 @@ func (x *ConsumeCredit) String() string {
 func (*ConsumeCredit) ProtoMessage() {}
 
 func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[13]
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1591,7 +1738,7 @@ func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCredit.ProtoReflect.Descriptor instead.
 func (*ConsumeCredit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ConsumeCredit) GetBytes() uint32 {
@@ -1619,7 +1766,7 @@ type AssignmentCommit struct {
 
 func (x *AssignmentCommit) Reset() {
 	*x = AssignmentCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1778,7 @@ func (x *AssignmentCommit) String() string {
 func (*AssignmentCommit) ProtoMessage() {}
 
 func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1791,7 @@ func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommit.ProtoReflect.Descriptor instead.
 func (*AssignmentCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AssignmentCommit) GetAssignmentId() uint64 {
@@ -1693,7 +1840,7 @@ type ConsumeCommit struct {
 
 func (x *ConsumeCommit) Reset() {
 	*x = ConsumeCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1852,7 @@ func (x *ConsumeCommit) String() string {
 func (*ConsumeCommit) ProtoMessage() {}
 
 func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1865,7 @@ func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommit.ProtoReflect.Descriptor instead.
 func (*ConsumeCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConsumeCommit) GetRequestId() uint64 {
@@ -1746,7 +1893,7 @@ type ConsumePause struct {
 
 func (x *ConsumePause) Reset() {
 	*x = ConsumePause{}
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1905,7 @@ func (x *ConsumePause) String() string {
 func (*ConsumePause) ProtoMessage() {}
 
 func (x *ConsumePause) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1918,7 @@ func (x *ConsumePause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumePause.ProtoReflect.Descriptor instead.
 func (*ConsumePause) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ConsumePause) GetAssignmentIds() []uint64 {
@@ -1792,7 +1939,7 @@ type ConsumeResume struct {
 
 func (x *ConsumeResume) Reset() {
 	*x = ConsumeResume{}
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1804,7 +1951,7 @@ func (x *ConsumeResume) String() string {
 func (*ConsumeResume) ProtoMessage() {}
 
 func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1817,7 +1964,7 @@ func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResume.ProtoReflect.Descriptor instead.
 func (*ConsumeResume) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ConsumeResume) GetAssignmentIds() []uint64 {
@@ -1838,7 +1985,7 @@ type ConsumeRevokeAck struct {
 
 func (x *ConsumeRevokeAck) Reset() {
 	*x = ConsumeRevokeAck{}
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +1997,7 @@ func (x *ConsumeRevokeAck) String() string {
 func (*ConsumeRevokeAck) ProtoMessage() {}
 
 func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +2010,7 @@ func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevokeAck.ProtoReflect.Descriptor instead.
 func (*ConsumeRevokeAck) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ConsumeRevokeAck) GetAssignmentIds() []uint64 {
@@ -1882,7 +2029,7 @@ type ConsumeLeave struct {
 
 func (x *ConsumeLeave) Reset() {
 	*x = ConsumeLeave{}
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +2041,7 @@ func (x *ConsumeLeave) String() string {
 func (*ConsumeLeave) ProtoMessage() {}
 
 func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +2054,7 @@ func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLeave.ProtoReflect.Descriptor instead.
 func (*ConsumeLeave) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
 }
 
 // The next offsets of all assignments. The server sends this message if it has sent nothing else
@@ -1922,7 +2069,7 @@ type ConsumeHeartbeat struct {
 
 func (x *ConsumeHeartbeat) Reset() {
 	*x = ConsumeHeartbeat{}
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1934,7 +2081,7 @@ func (x *ConsumeHeartbeat) String() string {
 func (*ConsumeHeartbeat) ProtoMessage() {}
 
 func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1947,7 +2094,7 @@ func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeHeartbeat.ProtoReflect.Descriptor instead.
 func (*ConsumeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ConsumeHeartbeat) GetPositions() []*AssignmentPosition {
@@ -1980,7 +2127,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2139,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2152,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ConsumeRequest) GetMessage() isConsumeRequest_Message {
@@ -2183,7 +2330,7 @@ type ConsumeJoined struct {
 
 func (x *ConsumeJoined) Reset() {
 	*x = ConsumeJoined{}
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2342,7 @@ func (x *ConsumeJoined) String() string {
 func (*ConsumeJoined) ProtoMessage() {}
 
 func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2355,7 @@ func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeJoined.ProtoReflect.Descriptor instead.
 func (*ConsumeJoined) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ConsumeJoined) GetGroupId() string {
@@ -2278,7 +2425,7 @@ type Assignment struct {
 
 func (x *Assignment) Reset() {
 	*x = Assignment{}
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2290,7 +2437,7 @@ func (x *Assignment) String() string {
 func (*Assignment) ProtoMessage() {}
 
 func (x *Assignment) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2303,7 +2450,7 @@ func (x *Assignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assignment.ProtoReflect.Descriptor instead.
 func (*Assignment) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Assignment) GetAssignmentId() uint64 {
@@ -2394,7 +2541,7 @@ type ConsumeAssigned struct {
 
 func (x *ConsumeAssigned) Reset() {
 	*x = ConsumeAssigned{}
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2406,7 +2553,7 @@ func (x *ConsumeAssigned) String() string {
 func (*ConsumeAssigned) ProtoMessage() {}
 
 func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2419,7 +2566,7 @@ func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeAssigned.ProtoReflect.Descriptor instead.
 func (*ConsumeAssigned) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConsumeAssigned) GetAssignments() []*Assignment {
@@ -2443,7 +2590,7 @@ type ConsumeRevoke struct {
 
 func (x *ConsumeRevoke) Reset() {
 	*x = ConsumeRevoke{}
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2602,7 @@ func (x *ConsumeRevoke) String() string {
 func (*ConsumeRevoke) ProtoMessage() {}
 
 func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2615,7 @@ func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevoke.ProtoReflect.Descriptor instead.
 func (*ConsumeRevoke) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConsumeRevoke) GetAssignmentIds() []uint64 {
@@ -2498,7 +2645,7 @@ type ConsumeLost struct {
 
 func (x *ConsumeLost) Reset() {
 	*x = ConsumeLost{}
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +2657,7 @@ func (x *ConsumeLost) String() string {
 func (*ConsumeLost) ProtoMessage() {}
 
 func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +2670,7 @@ func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLost.ProtoReflect.Descriptor instead.
 func (*ConsumeLost) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConsumeLost) GetAssignmentIds() []uint64 {
@@ -2566,7 +2713,7 @@ type ConsumeData struct {
 
 func (x *ConsumeData) Reset() {
 	*x = ConsumeData{}
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2725,7 @@ func (x *ConsumeData) String() string {
 func (*ConsumeData) ProtoMessage() {}
 
 func (x *ConsumeData) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2738,7 @@ func (x *ConsumeData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeData.ProtoReflect.Descriptor instead.
 func (*ConsumeData) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConsumeData) GetAssignmentId() uint64 {
@@ -2669,7 +2816,7 @@ type ConsumeGap struct {
 
 func (x *ConsumeGap) Reset() {
 	*x = ConsumeGap{}
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2681,7 +2828,7 @@ func (x *ConsumeGap) String() string {
 func (*ConsumeGap) ProtoMessage() {}
 
 func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2694,7 +2841,7 @@ func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeGap.ProtoReflect.Descriptor instead.
 func (*ConsumeGap) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConsumeGap) GetAssignmentId() uint64 {
@@ -2743,7 +2890,7 @@ type AssignmentCommitOutcome struct {
 
 func (x *AssignmentCommitOutcome) Reset() {
 	*x = AssignmentCommitOutcome{}
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2902,7 @@ func (x *AssignmentCommitOutcome) String() string {
 func (*AssignmentCommitOutcome) ProtoMessage() {}
 
 func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2915,7 @@ func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommitOutcome.ProtoReflect.Descriptor instead.
 func (*AssignmentCommitOutcome) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AssignmentCommitOutcome) GetAssignmentId() uint64 {
@@ -2834,7 +2981,7 @@ type ConsumeCommitted struct {
 
 func (x *ConsumeCommitted) Reset() {
 	*x = ConsumeCommitted{}
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2846,7 +2993,7 @@ func (x *ConsumeCommitted) String() string {
 func (*ConsumeCommitted) ProtoMessage() {}
 
 func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2859,7 +3006,7 @@ func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommitted.ProtoReflect.Descriptor instead.
 func (*ConsumeCommitted) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConsumeCommitted) GetRequestId() uint64 {
@@ -2893,7 +3040,7 @@ type AssignmentPosition struct {
 
 func (x *AssignmentPosition) Reset() {
 	*x = AssignmentPosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3052,7 @@ func (x *AssignmentPosition) String() string {
 func (*AssignmentPosition) ProtoMessage() {}
 
 func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3065,7 @@ func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentPosition.ProtoReflect.Descriptor instead.
 func (*AssignmentPosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AssignmentPosition) GetAssignmentId() uint64 {
@@ -2971,7 +3118,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2983,7 +3130,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2996,7 +3143,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ConsumeResponse) GetMessage() isConsumeResponse_Message {
@@ -3155,7 +3302,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3167,7 +3314,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3180,7 +3327,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -3236,7 +3383,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3248,7 +3395,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3408,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -3326,7 +3473,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3338,7 +3485,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3351,7 +3498,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListOffsetsResponse) GetTopicId() string {
@@ -3386,7 +3533,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3398,7 +3545,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3411,7 +3558,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *InitProducerRequest) GetTopic() string {
@@ -3463,7 +3610,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3475,7 +3622,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3488,7 +3635,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *InitProducerResponse) GetTopicId() string {
@@ -3535,7 +3682,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\vproducer_id\x18\x01 \x01(\x04R\n" +
 	"producerId\x12%\n" +
 	"\x0eproducer_epoch\x18\x02 \x01(\rR\rproducerEpoch\x12#\n" +
-	"\rbase_sequence\x18\x03 \x01(\rR\fbaseSequence\"\x87\x03\n" +
+	"\rbase_sequence\x18\x03 \x01(\rR\fbaseSequence\"\xe5\x03\n" +
 	"\x0eProduceRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12!\n" +
@@ -3548,10 +3695,20 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"message_id\x18\b \x01(\tR\tmessageId\x12*\n" +
 	"\x05kafka\x18\t \x01(\x0e2\x14.quipu.v1.KafkaBatchR\x05kafka\x12 \n" +
 	"\vtransaction\x18\n" +
-	" \x01(\fR\vtransactionB\f\n" +
+	" \x01(\fR\vtransaction\x12?\n" +
+	"\x0funchanged_since\x18\v \x01(\v2\x16.quipu.v1.ReadPositionR\x0eunchangedSince\x12\x1b\n" +
+	"\tis_lookup\x18\f \x01(\bR\bisLookupB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
-	"\x04_crc\"\x81\x02\n" +
+	"\x04_crc\"\xc3\x01\n" +
+	"\fReadPosition\x12=\n" +
+	"\aoffsets\x18\x01 \x03(\v2#.quipu.v1.ReadPosition.OffsetsEntryR\aoffsets\x12\x19\n" +
+	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x15\n" +
+	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x88\x01\x01\x1a:\n" +
+	"\fOffsetsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x06\n" +
+	"\x04_key\"\xa6\x02\n" +
 	"\x0fProduceResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +
@@ -3561,7 +3718,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"durability\x18\x04 \x01(\x0e2\x14.quipu.v1.DurabilityR\n" +
 	"durability\x126\n" +
 	"\tpositions\x18\x05 \x03(\v2\x18.quipu.v1.RecordPositionR\tpositions\x12!\n" +
-	"\fis_duplicate\x18\x06 \x01(\bR\visDuplicate\"V\n" +
+	"\fis_duplicate\x18\x06 \x01(\bR\visDuplicate\x12#\n" +
+	"\rscanned_bytes\x18\a \x01(\x04R\fscannedBytes\"V\n" +
 	"\x0eRecordPosition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\x06offset\x18\x02 \x01(\x04H\x00R\x06offset\x88\x01\x01B\t\n" +
@@ -3610,7 +3768,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
-	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xe3\x02\n" +
+	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xc7\x03\n" +
 	"\vConsumeJoin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x1f\n" +
@@ -3623,7 +3781,12 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\fcredit_bytes\x18\b \x01(\rR\vcreditBytes\x12%\n" +
 	"\x0estored_batches\x18\v \x01(\bR\rstoredBatches\x12\x19\n" +
 	"\bgroup_id\x18\n" +
-	" \x01(\tR\agroupId\"\x8a\x01\n" +
+	" \x01(\tR\agroupId\x12\x16\n" +
+	"\x06topics\x18\f \x03(\tR\x06topics\x12*\n" +
+	"\x05start\x18\r \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12\x1e\n" +
+	"\n" +
+	"decompress\x18\x0e \x01(\bR\n" +
+	"decompress\"\x8a\x01\n" +
 	"\x0eResumePosition\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -3631,7 +3794,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\xc6\x02\n" +
+	"nextOffset\"\x85\x03\n" +
 	"\rConsumeAssign\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x128\n" +
@@ -3642,7 +3805,13 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\fcredit_bytes\x18\x05 \x01(\rR\vcreditBytes\x12&\n" +
 	"\x03end\x18\a \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\x12%\n" +
 	"\x0estored_batches\x18\b \x01(\bR\rstoredBatches\x12,\n" +
-	"\x12add_new_partitions\x18\t \x01(\bR\x10addNewPartitions\"%\n" +
+	"\x12add_new_partitions\x18\t \x01(\bR\x10addNewPartitions\x12\x1e\n" +
+	"\n" +
+	"decompress\x18\n" +
+	" \x01(\bR\n" +
+	"decompress\x12\x15\n" +
+	"\x03key\x18\v \x01(\fH\x00R\x03key\x88\x01\x01B\x06\n" +
+	"\x04_key\"%\n" +
 	"\rConsumeCredit\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\rR\x05bytes\"\x97\x01\n" +
 	"\x10AssignmentCommit\x12#\n" +
@@ -3810,15 +3979,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x11LOST_REASON_RESET\x10\x01\x12\x17\n" +
 	"\x13LOST_REASON_TIMEOUT\x10\x02\x12\x1d\n" +
 	"\x19LOST_REASON_TOPIC_DELETED\x10\x03\x12\x1a\n" +
-	"\x16LOST_REASON_REASSIGNED\x10\x042\x85\x05\n" +
+	"\x16LOST_REASON_REASSIGNED\x10\x042\x99\x05\n" +
 	"\n" +
 	"LogService\x12^\n" +
 	"\aProduce\x12\x18.quipu.v1.ProduceRequest\x1a\x19.quipu.v1.ProduceResponse\"\x1e\x9a\xb7\x18\x1a\x12\x05topic:\x11kafka transaction\x12\x8c\x01\n" +
 	"\rProduceStream\x12\x1e.quipu.v1.ProduceStreamRequest\x1a\x1f.quipu.v1.ProduceStreamResponse\"6\x9a\xb7\x182\x12\rproduce.topic:!produce.kafka produce.transaction(\x010\x01\x12H\n" +
 	"\x05Fetch\x12\x16.quipu.v1.FetchRequest\x1a\x17.quipu.v1.FetchResponse\"\x0e\x9a\xb7\x18\a\n" +
-	"\x05topic\x90\x02\x01\x12x\n" +
-	"\aConsume\x12\x18.quipu.v1.ConsumeRequest\x1a\x19.quipu.v1.ConsumeResponse\"4\x9a\xb7\x180\n" +
-	"\"assign.topic topics_of(join.group)\"\n" +
+	"\x05topic\x90\x02\x01\x12\x8b\x01\n" +
+	"\aConsume\x12\x18.quipu.v1.ConsumeRequest\x1a\x19.quipu.v1.ConsumeResponse\"G\x9a\xb7\x18C\n" +
+	"5assign.topic names(join.topics) topics_of(join.group)\"\n" +
 	"join.group(\x010\x01\x12e\n" +
 	"\vListOffsets\x12\x1c.quipu.v1.ListOffsetsRequest\x1a\x1d.quipu.v1.ListOffsetsResponse\"\x19\x9a\xb7\x18\x12\n" +
 	"\x10described(topic)\x90\x02\x01\x12]\n" +
@@ -3838,7 +4007,7 @@ func file_quipu_v1_log_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_log_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_quipu_v1_log_proto_goTypes = []any{
 	(Acks)(0),                       // 0: quipu.v1.Acks
 	(Durability)(0),                 // 1: quipu.v1.Durability
@@ -3847,112 +4016,117 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	(LostReason)(0),                 // 4: quipu.v1.LostReason
 	(*ProducerSequence)(nil),        // 5: quipu.v1.ProducerSequence
 	(*ProduceRequest)(nil),          // 6: quipu.v1.ProduceRequest
-	(*ProduceResponse)(nil),         // 7: quipu.v1.ProduceResponse
-	(*RecordPosition)(nil),          // 8: quipu.v1.RecordPosition
-	(*ProduceStreamRequest)(nil),    // 9: quipu.v1.ProduceStreamRequest
-	(*ProduceStreamResponse)(nil),   // 10: quipu.v1.ProduceStreamResponse
-	(*OffsetSpec)(nil),              // 11: quipu.v1.OffsetSpec
-	(*FetchRequest)(nil),            // 12: quipu.v1.FetchRequest
-	(*FetchResponse)(nil),           // 13: quipu.v1.FetchResponse
-	(*PartitionStart)(nil),          // 14: quipu.v1.PartitionStart
-	(*ConsumeJoin)(nil),             // 15: quipu.v1.ConsumeJoin
-	(*ResumePosition)(nil),          // 16: quipu.v1.ResumePosition
-	(*ConsumeAssign)(nil),           // 17: quipu.v1.ConsumeAssign
-	(*ConsumeCredit)(nil),           // 18: quipu.v1.ConsumeCredit
-	(*AssignmentCommit)(nil),        // 19: quipu.v1.AssignmentCommit
-	(*ConsumeCommit)(nil),           // 20: quipu.v1.ConsumeCommit
-	(*ConsumePause)(nil),            // 21: quipu.v1.ConsumePause
-	(*ConsumeResume)(nil),           // 22: quipu.v1.ConsumeResume
-	(*ConsumeRevokeAck)(nil),        // 23: quipu.v1.ConsumeRevokeAck
-	(*ConsumeLeave)(nil),            // 24: quipu.v1.ConsumeLeave
-	(*ConsumeHeartbeat)(nil),        // 25: quipu.v1.ConsumeHeartbeat
-	(*ConsumeRequest)(nil),          // 26: quipu.v1.ConsumeRequest
-	(*ConsumeJoined)(nil),           // 27: quipu.v1.ConsumeJoined
-	(*Assignment)(nil),              // 28: quipu.v1.Assignment
-	(*ConsumeAssigned)(nil),         // 29: quipu.v1.ConsumeAssigned
-	(*ConsumeRevoke)(nil),           // 30: quipu.v1.ConsumeRevoke
-	(*ConsumeLost)(nil),             // 31: quipu.v1.ConsumeLost
-	(*ConsumeData)(nil),             // 32: quipu.v1.ConsumeData
-	(*ConsumeGap)(nil),              // 33: quipu.v1.ConsumeGap
-	(*AssignmentCommitOutcome)(nil), // 34: quipu.v1.AssignmentCommitOutcome
-	(*ConsumeCommitted)(nil),        // 35: quipu.v1.ConsumeCommitted
-	(*AssignmentPosition)(nil),      // 36: quipu.v1.AssignmentPosition
-	(*ConsumeResponse)(nil),         // 37: quipu.v1.ConsumeResponse
-	(*ListOffsetsRequest)(nil),      // 38: quipu.v1.ListOffsetsRequest
-	(*PartitionOffset)(nil),         // 39: quipu.v1.PartitionOffset
-	(*ListOffsetsResponse)(nil),     // 40: quipu.v1.ListOffsetsResponse
-	(*InitProducerRequest)(nil),     // 41: quipu.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),    // 42: quipu.v1.InitProducerResponse
-	(*RecordBatch)(nil),             // 43: quipu.v1.RecordBatch
-	(*ErrorDetail)(nil),             // 44: quipu.v1.ErrorDetail
-	(*StoredRecord)(nil),            // 45: quipu.v1.StoredRecord
-	(*StoredBatch)(nil),             // 46: quipu.v1.StoredBatch
-	(*OffsetRange)(nil),             // 47: quipu.v1.OffsetRange
+	(*ReadPosition)(nil),            // 7: quipu.v1.ReadPosition
+	(*ProduceResponse)(nil),         // 8: quipu.v1.ProduceResponse
+	(*RecordPosition)(nil),          // 9: quipu.v1.RecordPosition
+	(*ProduceStreamRequest)(nil),    // 10: quipu.v1.ProduceStreamRequest
+	(*ProduceStreamResponse)(nil),   // 11: quipu.v1.ProduceStreamResponse
+	(*OffsetSpec)(nil),              // 12: quipu.v1.OffsetSpec
+	(*FetchRequest)(nil),            // 13: quipu.v1.FetchRequest
+	(*FetchResponse)(nil),           // 14: quipu.v1.FetchResponse
+	(*PartitionStart)(nil),          // 15: quipu.v1.PartitionStart
+	(*ConsumeJoin)(nil),             // 16: quipu.v1.ConsumeJoin
+	(*ResumePosition)(nil),          // 17: quipu.v1.ResumePosition
+	(*ConsumeAssign)(nil),           // 18: quipu.v1.ConsumeAssign
+	(*ConsumeCredit)(nil),           // 19: quipu.v1.ConsumeCredit
+	(*AssignmentCommit)(nil),        // 20: quipu.v1.AssignmentCommit
+	(*ConsumeCommit)(nil),           // 21: quipu.v1.ConsumeCommit
+	(*ConsumePause)(nil),            // 22: quipu.v1.ConsumePause
+	(*ConsumeResume)(nil),           // 23: quipu.v1.ConsumeResume
+	(*ConsumeRevokeAck)(nil),        // 24: quipu.v1.ConsumeRevokeAck
+	(*ConsumeLeave)(nil),            // 25: quipu.v1.ConsumeLeave
+	(*ConsumeHeartbeat)(nil),        // 26: quipu.v1.ConsumeHeartbeat
+	(*ConsumeRequest)(nil),          // 27: quipu.v1.ConsumeRequest
+	(*ConsumeJoined)(nil),           // 28: quipu.v1.ConsumeJoined
+	(*Assignment)(nil),              // 29: quipu.v1.Assignment
+	(*ConsumeAssigned)(nil),         // 30: quipu.v1.ConsumeAssigned
+	(*ConsumeRevoke)(nil),           // 31: quipu.v1.ConsumeRevoke
+	(*ConsumeLost)(nil),             // 32: quipu.v1.ConsumeLost
+	(*ConsumeData)(nil),             // 33: quipu.v1.ConsumeData
+	(*ConsumeGap)(nil),              // 34: quipu.v1.ConsumeGap
+	(*AssignmentCommitOutcome)(nil), // 35: quipu.v1.AssignmentCommitOutcome
+	(*ConsumeCommitted)(nil),        // 36: quipu.v1.ConsumeCommitted
+	(*AssignmentPosition)(nil),      // 37: quipu.v1.AssignmentPosition
+	(*ConsumeResponse)(nil),         // 38: quipu.v1.ConsumeResponse
+	(*ListOffsetsRequest)(nil),      // 39: quipu.v1.ListOffsetsRequest
+	(*PartitionOffset)(nil),         // 40: quipu.v1.PartitionOffset
+	(*ListOffsetsResponse)(nil),     // 41: quipu.v1.ListOffsetsResponse
+	(*InitProducerRequest)(nil),     // 42: quipu.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),    // 43: quipu.v1.InitProducerResponse
+	nil,                             // 44: quipu.v1.ReadPosition.OffsetsEntry
+	(*RecordBatch)(nil),             // 45: quipu.v1.RecordBatch
+	(*ErrorDetail)(nil),             // 46: quipu.v1.ErrorDetail
+	(*StoredRecord)(nil),            // 47: quipu.v1.StoredRecord
+	(*StoredBatch)(nil),             // 48: quipu.v1.StoredBatch
+	(*OffsetRange)(nil),             // 49: quipu.v1.OffsetRange
 }
 var file_quipu_v1_log_proto_depIdxs = []int32{
-	43, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
+	45, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
 	0,  // 1: quipu.v1.ProduceRequest.acks:type_name -> quipu.v1.Acks
 	5,  // 2: quipu.v1.ProduceRequest.producer:type_name -> quipu.v1.ProducerSequence
 	2,  // 3: quipu.v1.ProduceRequest.kafka:type_name -> quipu.v1.KafkaBatch
-	1,  // 4: quipu.v1.ProduceResponse.durability:type_name -> quipu.v1.Durability
-	8,  // 5: quipu.v1.ProduceResponse.positions:type_name -> quipu.v1.RecordPosition
-	6,  // 6: quipu.v1.ProduceStreamRequest.produce:type_name -> quipu.v1.ProduceRequest
-	7,  // 7: quipu.v1.ProduceStreamResponse.produced:type_name -> quipu.v1.ProduceResponse
-	44, // 8: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
-	3,  // 9: quipu.v1.OffsetSpec.boundary:type_name -> quipu.v1.LogBoundary
-	45, // 10: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
-	46, // 11: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
-	11, // 12: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
-	11, // 13: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
-	16, // 14: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
-	14, // 15: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
-	11, // 16: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
-	11, // 17: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
-	19, // 18: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
-	36, // 19: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
-	15, // 20: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
-	17, // 21: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
-	18, // 22: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
-	20, // 23: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
-	21, // 24: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
-	22, // 25: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
-	23, // 26: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
-	25, // 27: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	24, // 28: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
-	28, // 29: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
-	4,  // 30: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
-	45, // 31: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
-	46, // 32: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
-	44, // 33: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	34, // 34: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
-	27, // 35: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
-	29, // 36: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
-	30, // 37: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
-	31, // 38: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
-	32, // 39: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
-	33, // 40: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
-	35, // 41: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
-	25, // 42: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	11, // 43: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
-	47, // 44: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
-	39, // 45: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
-	6,  // 46: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
-	9,  // 47: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
-	12, // 48: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
-	26, // 49: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
-	38, // 50: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
-	41, // 51: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
-	7,  // 52: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
-	10, // 53: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
-	13, // 54: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
-	37, // 55: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
-	40, // 56: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
-	42, // 57: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
-	52, // [52:58] is the sub-list for method output_type
-	46, // [46:52] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	7,  // 4: quipu.v1.ProduceRequest.unchanged_since:type_name -> quipu.v1.ReadPosition
+	44, // 5: quipu.v1.ReadPosition.offsets:type_name -> quipu.v1.ReadPosition.OffsetsEntry
+	1,  // 6: quipu.v1.ProduceResponse.durability:type_name -> quipu.v1.Durability
+	9,  // 7: quipu.v1.ProduceResponse.positions:type_name -> quipu.v1.RecordPosition
+	6,  // 8: quipu.v1.ProduceStreamRequest.produce:type_name -> quipu.v1.ProduceRequest
+	8,  // 9: quipu.v1.ProduceStreamResponse.produced:type_name -> quipu.v1.ProduceResponse
+	46, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
+	3,  // 11: quipu.v1.OffsetSpec.boundary:type_name -> quipu.v1.LogBoundary
+	47, // 12: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
+	48, // 13: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
+	12, // 14: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
+	12, // 15: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
+	17, // 16: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
+	12, // 17: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
+	15, // 18: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
+	12, // 19: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
+	12, // 20: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
+	20, // 21: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
+	37, // 22: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
+	16, // 23: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
+	18, // 24: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
+	19, // 25: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
+	21, // 26: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
+	22, // 27: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
+	23, // 28: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
+	24, // 29: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
+	26, // 30: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	25, // 31: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
+	29, // 32: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
+	4,  // 33: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
+	47, // 34: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
+	48, // 35: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
+	46, // 36: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	35, // 37: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
+	28, // 38: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
+	30, // 39: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
+	31, // 40: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
+	32, // 41: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
+	33, // 42: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
+	34, // 43: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
+	36, // 44: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
+	26, // 45: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	12, // 46: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
+	49, // 47: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
+	40, // 48: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
+	6,  // 49: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
+	10, // 50: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
+	13, // 51: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
+	27, // 52: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
+	39, // 53: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
+	42, // 54: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
+	8,  // 55: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
+	11, // 56: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
+	14, // 57: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
+	38, // 58: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
+	41, // 59: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
+	43, // 60: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
+	55, // [55:61] is the sub-list for method output_type
+	49, // [49:55] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_log_proto_init() }
@@ -3964,19 +4138,21 @@ func file_quipu_v1_log_proto_init() {
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_record_proto_init()
 	file_quipu_v1_log_proto_msgTypes[1].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[3].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[5].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[6].OneofWrappers = []any{
 		(*ProduceStreamResponse_Produced)(nil),
 		(*ProduceStreamResponse_Error)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[6].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[7].OneofWrappers = []any{
 		(*OffsetSpec_Boundary)(nil),
 		(*OffsetSpec_Offset)(nil),
 		(*OffsetSpec_TimeMs)(nil),
 		(*OffsetSpec_Group)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[7].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[21].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[8].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[13].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[22].OneofWrappers = []any{
 		(*ConsumeRequest_Join)(nil),
 		(*ConsumeRequest_Assign)(nil),
 		(*ConsumeRequest_Credit)(nil),
@@ -3987,12 +4163,12 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeRequest_Heartbeat)(nil),
 		(*ConsumeRequest_Leave)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[23].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[29].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[24].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[30].OneofWrappers = []any{
 		(*AssignmentCommitOutcome_NextOffset)(nil),
 		(*AssignmentCommitOutcome_Error)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[32].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[33].OneofWrappers = []any{
 		(*ConsumeResponse_Joined)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoke)(nil),
@@ -4002,14 +4178,14 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeResponse_Committed)(nil),
 		(*ConsumeResponse_Heartbeat)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[37].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[38].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_log_proto_rawDesc), len(file_quipu_v1_log_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

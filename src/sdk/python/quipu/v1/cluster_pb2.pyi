@@ -374,16 +374,18 @@ class TopicTopology(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionLeader, _Mapping]]] = ..., root_id: _Optional[str] = ...) -> None: ...
 
 class GetTopologyResponse(_message.Message):
-    __slots__ = ("nodes", "topics", "next_page_token", "partners")
+    __slots__ = ("nodes", "topics", "next_page_token", "partners", "cluster_id")
     NODES_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[Node]
     topics: _containers.RepeatedCompositeFieldContainer[TopicTopology]
     next_page_token: str
     partners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[TopicTopology, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., partners: _Optional[_Iterable[str]] = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[TopicTopology, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., partners: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class DrainNodeRequest(_message.Message):
     __slots__ = ("node_id",)

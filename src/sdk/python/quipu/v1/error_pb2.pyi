@@ -75,6 +75,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_BUCKET_UNAVAILABLE: _ClassVar[ErrorReason]
     ERROR_REASON_SESSION_EXPIRED: _ClassVar[ErrorReason]
     ERROR_REASON_UNKNOWN_EXCHANGE: _ClassVar[ErrorReason]
+    ERROR_REASON_CONDITION_FAILED: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_INVALID_FIELD: ErrorReason
 ERROR_REASON_INVALID_NAME: ErrorReason
@@ -141,6 +142,7 @@ ERROR_REASON_MESSAGE_TOO_LARGE: ErrorReason
 ERROR_REASON_BUCKET_UNAVAILABLE: ErrorReason
 ERROR_REASON_SESSION_EXPIRED: ErrorReason
 ERROR_REASON_UNKNOWN_EXCHANGE: ErrorReason
+ERROR_REASON_CONDITION_FAILED: ErrorReason
 HANDLING_FIELD_NUMBER: _ClassVar[int]
 handling: _descriptor.FieldDescriptor
 
@@ -157,7 +159,7 @@ class ErrorHandling(_message.Message):
     def __init__(self, code: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., remedy: _Optional[str] = ..., metadata: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ErrorDetail(_message.Message):
-    __slots__ = ("code", "reason", "message", "metadata", "retry_after_ms")
+    __slots__ = ("code", "reason", "message", "metadata", "retry_after_ms", "is_not_stored")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -170,9 +172,11 @@ class ErrorDetail(_message.Message):
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_NOT_STORED_FIELD_NUMBER: _ClassVar[int]
     code: int
     reason: ErrorReason
     message: str
     metadata: _containers.ScalarMap[str, str]
     retry_after_ms: int
-    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., retry_after_ms: _Optional[int] = ...) -> None: ...
+    is_not_stored: bool
+    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., retry_after_ms: _Optional[int] = ..., is_not_stored: bool = ...) -> None: ...

@@ -135,7 +135,7 @@ class GroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Replaces the filter for a topic of a group, or adds a topic to a queue. The new filter applies
+        """Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
         to all records that are stored after the call, and to earlier records that the group has not
         reached. Only an administrator may add a topic to a queue that has a webhook.
         """
@@ -145,7 +145,8 @@ class GroupServiceServicer(object):
 
     def Unsubscribe(self, request, context):
         """Removes a topic from a queue. The queue still delivers the records that were stored before the
-        call, and forgets the topic when they are finished.
+        call, and forgets the topic when they are finished. A consumer group loses the topic at once,
+        but not while a member names the topic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -69,7 +69,7 @@ class ProducerSequence(_message.Message):
     def __init__(self, producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., base_sequence: _Optional[int] = ...) -> None: ...
 
 class ProduceRequest(_message.Message):
-    __slots__ = ("topic", "topic_id", "partition", "batch", "crc", "acks", "producer", "message_id", "kafka", "transaction")
+    __slots__ = ("topic", "topic_id", "partition", "batch", "crc", "acks", "producer", "message_id", "kafka", "transaction", "unchanged_since", "is_lookup")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -80,6 +80,8 @@ class ProduceRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KAFKA_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+    UNCHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
+    IS_LOOKUP_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partition: int
@@ -90,23 +92,44 @@ class ProduceRequest(_message.Message):
     message_id: str
     kafka: KafkaBatch
     transaction: bytes
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ...) -> None: ...
+    unchanged_since: ReadPosition
+    is_lookup: bool
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[ReadPosition, _Mapping]] = ..., is_lookup: bool = ...) -> None: ...
+
+class ReadPosition(_message.Message):
+    __slots__ = ("offsets", "topic_id", "key")
+    class OffsetsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    offsets: _containers.ScalarMap[int, int]
+    topic_id: str
+    key: bytes
+    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
-    __slots__ = ("topic_id", "base_offset", "record_count", "durability", "positions", "is_duplicate")
+    __slots__ = ("topic_id", "base_offset", "record_count", "durability", "positions", "is_duplicate", "scanned_bytes")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     BASE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     RECORD_COUNT_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     IS_DUPLICATE_FIELD_NUMBER: _ClassVar[int]
+    SCANNED_BYTES_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     base_offset: int
     record_count: int
     durability: Durability
     positions: _containers.RepeatedCompositeFieldContainer[RecordPosition]
     is_duplicate: bool
-    def __init__(self, topic_id: _Optional[str] = ..., base_offset: _Optional[int] = ..., record_count: _Optional[int] = ..., durability: _Optional[_Union[Durability, str]] = ..., positions: _Optional[_Iterable[_Union[RecordPosition, _Mapping]]] = ..., is_duplicate: bool = ...) -> None: ...
+    scanned_bytes: int
+    def __init__(self, topic_id: _Optional[str] = ..., base_offset: _Optional[int] = ..., record_count: _Optional[int] = ..., durability: _Optional[_Union[Durability, str]] = ..., positions: _Optional[_Iterable[_Union[RecordPosition, _Mapping]]] = ..., is_duplicate: bool = ..., scanned_bytes: _Optional[int] = ...) -> None: ...
 
 class RecordPosition(_message.Message):
     __slots__ = ("partition", "offset")
@@ -201,7 +224,7 @@ class PartitionStart(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class ConsumeJoin(_message.Message):
-    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "group_id")
+    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "group_id", "topics", "start", "decompress")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -212,6 +235,9 @@ class ConsumeJoin(_message.Message):
     CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
     group: str
     member_id: str
     instance_id: str
@@ -222,7 +248,10 @@ class ConsumeJoin(_message.Message):
     credit_bytes: int
     stored_batches: bool
     group_id: str
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., group_id: _Optional[str] = ...) -> None: ...
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    start: OffsetSpec
+    decompress: bool
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., group_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ...) -> None: ...
 
 class ResumePosition(_message.Message):
     __slots__ = ("topic_id", "partition", "generation", "next_offset")
@@ -237,7 +266,7 @@ class ResumePosition(_message.Message):
     def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssign(_message.Message):
-    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "add_new_partitions")
+    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "add_new_partitions", "decompress", "key")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -246,6 +275,8 @@ class ConsumeAssign(_message.Message):
     END_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
     ADD_NEW_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionStart]
@@ -254,7 +285,9 @@ class ConsumeAssign(_message.Message):
     end: OffsetSpec
     stored_batches: bool
     add_new_partitions: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., add_new_partitions: bool = ...) -> None: ...
+    decompress: bool
+    key: bytes
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., add_new_partitions: bool = ..., decompress: bool = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class ConsumeCredit(_message.Message):
     __slots__ = ("bytes",)

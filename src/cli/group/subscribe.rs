@@ -1,22 +1,21 @@
-//! `quipu queue subscribe` and `quipu queue unsubscribe`.
+//! `subscribe` and `unsubscribe`, for groups and queues.
 
 use quipu_client::{Client, GroupStart};
 use quipu_protocol::proto::v1::{SubscribeRequest, UnsubscribeRequest};
 
-use super::find;
 use crate::completions;
 use crate::confirmation::Confirmation;
-use crate::connection::{usage_error, with_topic_hint};
+use crate::connection::{usage_error, with_group_hint, with_topic_hint};
 use crate::group::print;
 use crate::offset_spec::{Consent, parse_group_start};
 use crate::output::Output;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Subscribe {
-    /// The queue
+pub(crate) struct Subscribe {
+    /// The group or queue
     #[arg(add = completions::groups())]
-    queue: String,
-    /// A further topic, or a topic of the queue whose filter you change
+    name: String,
+    /// A further topic, or a topic whose filter you change
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
     /// Deliver only the records that meet this condition; '' removes the filter
@@ -36,10 +35,10 @@ pub(super) struct Subscribe {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Unsubscribe {
-    /// The queue
+pub(crate) struct Unsubscribe {
+    /// The group or queue
     #[arg(add = completions::groups())]
-    queue: String,
+    name: String,
     /// The topic
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
@@ -51,9 +50,9 @@ pub(super) struct Unsubscribe {
 }
 
 impl Subscribe {
-    pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { queue: name, topic, .. } = self;
-        let known = find(client, name).await?;
+    pub(crate) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let Self { name, topic, .. } = self;
+        let known = with_group_hint(client, name, client.describe_group(name)).await?;
         let present =
             known.subscriptions.into_iter().find(|subscription| subscription.topic == *topic);
         let present = present.unwrap_or_default();
@@ -63,8 +62,7 @@ impl Subscribe {
                  latest`"
             )),
             (true, Some(_)) if !present.ending => eprintln!(
-                "{name} reads {topic} already, and keeps its offsets; `quipu queue reset` changes \
-                 them"
+                "{name} reads {topic} already, and keeps its offsets; `reset` changes them"
             ),
             _ => {}
         }
@@ -83,9 +81,9 @@ impl Subscribe {
 }
 
 impl Unsubscribe {
-    pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { queue: name, topic, force, .. } = self;
-        let topics = find(client, name).await?.topics;
+    pub(crate) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let Self { name, topic, force, .. } = self;
+        let topics = with_group_hint(client, name, client.describe_group(name)).await?.topics;
         anyhow::ensure!(
             topics.contains(topic),
             "{topic} is not a topic of {name}, which reads {}",
