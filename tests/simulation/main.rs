@@ -24,6 +24,7 @@ mod seeds;
 mod amqp;
 mod bucket;
 mod cluster;
+mod conditional;
 mod disk;
 mod groups;
 mod kafka;

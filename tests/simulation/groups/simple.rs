@@ -360,3 +360,28 @@ async fn doctor_reports_records_that_were_deleted_before_a_group_read_them() {
         found.findings.iter().any(|finding| finding.what.starts_with("has missed 7 records"));
     assert!(is_reported && !found.ok, "{found:?}");
 }
+
+#[apply(simulated)]
+async fn a_member_that_slows_down_keeps_its_partitions_while_it_commits() {
+    let cluster = with_backlog(2, 10_000).await;
+    let node = cluster.nodes[0].address();
+    let mut first =
+        Stream::open(node, ConsumeJoin { processing_timeout_ms: 5_000, ..join() }).await;
+    let mut positions = [0; 2];
+    let mut work = async |time| {
+        let data = first.next_data().await.unwrap();
+        sleep(time).await;
+        positions[data.partition as usize] = data.next_offset;
+        first.commit(data.assignment_id, data.next_offset).await;
+        positions
+    };
+    while work(Duration::ZERO).await.iter().sum::<u64>() < 8_000 {}
+    sleep(Duration::from_millis(100)).await;
+    let mut second =
+        Stream::open(node, ConsumeJoin { processing_timeout_ms: 300_000, ..join() }).await;
+    for _ in 0..10 {
+        work(Duration::from_secs(3)).await;
+    }
+    let data = second.next_data().await.unwrap();
+    assert_eq!(data.records[0].offset, positions[data.partition as usize]);
+}

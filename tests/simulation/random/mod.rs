@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `faults` | the faults and their schedule |
+//! | `accounts` | withdrawals from shared accounts with conditional appends |
 //! | `amqp` | publishers, consumers, bindings and temporary queues of AMQP clients |
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
@@ -12,6 +13,7 @@
 //! | `shares` | share consumers of Kafka |
 //! | `webhooks` | a queue whose endpoint refuses some keys, and is down at times |
 
+mod accounts;
 mod amqp;
 mod bucket;
 mod clients;
@@ -140,6 +142,18 @@ fn followers_give_kafka_clients_only_committed_records() {
                 run.end,
             ));
         }
+        run.inject_faults().await.unwrap();
+    });
+}
+
+#[test]
+fn conditional_appends_overdraw_no_account() {
+    SEEDS.run(async || {
+        // A clock that jumps lets partitions forget their producers.
+        let faults =
+            Vec::from_iter(COMMON.iter().copied().filter(|fault| *fault != Fault::ClockJump));
+        let mut run = Run::start(&[&faults, WITH_THREE_REPLICAS]).await;
+        run.add(accounts::run(run.shared.clone(), run.end));
         run.inject_faults().await.unwrap();
     });
 }

@@ -1,0 +1,136 @@
+//! Conditional appends, and retries of requests that a node refuses by now.
+
+use quipu::client::{
+    Client, ConsumerConfig, Error, ErrorReason, OffsetSpec, ProducerRecord, ReadPosition,
+};
+use quipu::proto::error::detail_of;
+use quipu::proto::v1::{AddPartitionsRequest, AlterTopicRequest, ProduceRequest, WriteRequest};
+use quipu_testing::http1::post;
+use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
+use quipu_testing::tls::channel;
+use quipu_testing::transactions::{numbered_write, records};
+
+use crate::cluster::Cluster;
+
+async fn start() -> (Cluster, Client) {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic(1, 3).await;
+    let client = cluster.client();
+    (cluster, client)
+}
+
+/// Appends a record. An empty key means none. Returns its offset, or why the condition has failed.
+async fn append(client: &Client, key: &str, since: u64) -> Result<u64, String> {
+    let record =
+        ProducerRecord { key: (!key.is_empty()).then_some(key.as_bytes()), ..Default::default() };
+    let since = format!("0:{since}").parse().unwrap();
+    match client.send_if_unchanged(TOPIC, &[record], &since).await {
+        Err(Error::ConditionFailed(failure)) => Err(failure.message.clone()),
+        stored => Ok(stored.unwrap().base_offset),
+    }
+}
+
+#[track_caller]
+fn assert_fails(outcome: Result<u64, String>, reason: &str) {
+    let message = outcome.unwrap_err();
+    assert!(message.contains(reason), "{message}");
+}
+
+async fn store_megabytes(client: &Client, count: usize) {
+    let request = records(TOPIC, Some(0), &vec!["x".repeat(50_000); 10]);
+    for _ in 0..count {
+        client.call(request.clone()).await.unwrap();
+    }
+}
+
+#[apply(simulated)]
+async fn only_later_records_of_the_same_key_conflict() {
+    let (_cluster, client) = start().await;
+    client.call(records(TOPIC, Some(0), &["alice".into(), "bob".into()])).await.unwrap();
+    assert_fails(append(&client, "alice", 0).await, "offset 0");
+    assert_fails(append(&client, "", 1).await, "offset 1");
+    assert_eq!(append(&client, "alice", 1).await, Ok(2));
+    assert_eq!(append(&client, "", 3).await, Ok(3));
+    let (first, second) = tokio::join!(append(&client, "bob", 2), append(&client, "bob", 2));
+    assert_ne!(first.is_ok(), second.is_ok());
+}
+
+#[apply(simulated)]
+async fn a_position_that_cannot_be_checked_is_refused() {
+    let (_cluster, client) = start().await;
+    assert_fails(append(&client, "alice", 1).await, "beyond the end");
+    store_megabytes(&client, 3).await;
+    assert_eq!(append(&client, "alice", 0).await, Ok(30));
+    store_megabytes(&client, 70).await;
+    assert_fails(append(&client, "alice", 0).await, "offset 30");
+    assert_fails(append(&client, "alice", 31).await, "too far back");
+    client.delete_records(TOPIC, 0, 731).await.unwrap();
+    assert_fails(append(&client, "alice", 730).await, "deleted");
+    assert_eq!(append(&client, "alice", 731).await, Ok(731));
+    let add = AddPartitionsRequest { name: TOPIC.into(), partition_count: 7, ..Default::default() };
+    client.call(add).await.unwrap();
+    assert_fails(append(&client, "alice", 732).await, "no offset for partition");
+}
+
+#[apply(simulated)]
+async fn a_condition_that_would_have_no_effect_is_invalid() {
+    let (cluster, client) = start().await;
+    let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
+    let mut history = client.replay(ConsumerConfig { key: Some("alice".into()), ..config });
+    assert_eq!(history.next().await.unwrap(), None);
+    let request = |keys: &[&str], since| ProduceRequest {
+        unchanged_since: Some(since),
+        ..records(TOPIC, None, &Vec::from_iter(keys.iter().map(ToString::to_string)))
+    };
+    let valid = request(&["alice"], history.position());
+    for invalid in [
+        request(&["bob"], history.position()),
+        request(&["alice", "bob"], history.position()),
+        request(&["alice"], ReadPosition::default()),
+    ] {
+        assert_eq!(client.call(invalid).await.unwrap_err().reason(), ErrorReason::InvalidField);
+    }
+    let write = WriteRequest { records: vec![valid.clone()], ..Default::default() };
+    assert_eq!(client.call(write).await.unwrap_err().reason(), ErrorReason::InvalidField);
+    client.delete_topic(TOPIC).await.unwrap();
+    cluster.create_topic(1, 3).await;
+    assert_eq!(client.call(valid).await.unwrap_err().reason(), ErrorReason::UnknownTopicId);
+}
+
+#[apply(simulated)]
+async fn a_conflict_has_the_http_status_409() {
+    let (cluster, _) = start().await;
+    let path = format!("/topics/{TOPIC}?key=alice&unchanged_since=0:0");
+    for (node, status) in cluster.nodes.iter().zip([200, 409, 409]) {
+        assert_eq!(post(node.address(), &path, "-30".to_owned()).await.status, status);
+    }
+}
+
+#[apply(simulated)]
+async fn a_retry_finds_its_first_attempt_although_a_limit_refuses_it_now() {
+    let (cluster, client) = start().await;
+    let large = "x".repeat(2_000);
+    let message = |id: &str| ProduceRequest {
+        message_id: id.to_owned(),
+        ..records(TOPIC, None, std::slice::from_ref(&large))
+    };
+    let conditional = ProduceRequest { unchanged_since: "0:0".parse().ok(), ..message("first") };
+    let write = WriteRequest { records: vec![message("")], ..numbered_write(TOPIC, "relay", 1) };
+    client.call(conditional.clone()).await.unwrap();
+    assert!(client.call(conditional.clone()).await.unwrap().is_duplicate);
+    client.call(write.clone()).await.unwrap();
+    let mut alter = AlterTopicRequest { name: TOPIC.into(), ..Default::default() };
+    alter.set.insert("max.record.bytes".into(), "1024".into());
+    client.call(alter).await.unwrap();
+    cluster.settle().await;
+    assert!(client.call(write).await.unwrap().is_repeated);
+    for node in &cluster.nodes {
+        let mut node = LogServiceClient::new(channel(node.address()));
+        for retry in [conditional.clone(), message("first")] {
+            assert!(node.produce(retry).await.unwrap().into_inner().is_duplicate);
+        }
+        let refusal = detail_of(&node.produce(message("second")).await.unwrap_err());
+        assert_eq!((refusal.reason(), refusal.is_not_stored), (ErrorReason::RecordTooLarge, true));
+    }
+}
