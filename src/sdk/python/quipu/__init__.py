@@ -21,6 +21,7 @@ from ._client import Client, Consumer, Producer, Reader, Transaction, connect
 from ._errors import (
     AlreadyExistsError,
     ClosedError,
+    ConditionFailedError,
     ConflictError,
     InvalidArgumentError,
     NoReplyError,
@@ -33,12 +34,13 @@ from ._errors import (
     UnavailableError,
 )
 from ._producer import Delivery
-from ._records import Gap, Job, Position, Record
+from ._records import Gap, Job, Position, ReadPosition, Record, TopicPartition
 
 __all__ = [
     "AlreadyExistsError",
     "Client",
     "ClosedError",
+    "ConditionFailedError",
     "ConflictError",
     "Consumer",
     "Delivery",
@@ -52,10 +54,12 @@ __all__ = [
     "Position",
     "Producer",
     "QuipuError",
+    "ReadPosition",
     "Reader",
     "Record",
     "Reject",
     "Retry",
+    "TopicPartition",
     "Transaction",
     "UnavailableError",
     "connect",

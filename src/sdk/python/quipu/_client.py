@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
@@ -11,14 +12,14 @@ from google.protobuf.message import Message
 
 from ._connection import Connection, File, Token
 from ._errors import NoReplyError
-from ._member import Member, check_max_records
+from ._member import Member, OnRevoke, Options, check_batch
 from ._pool import Pool
 from ._producer import Compression, Delivery, Sender
 from ._reader import Cursor
-from ._records import Data, Gap, Headers, Job, Position, Record, Start, new_record
+from ._records import Data, Gap, Headers, Job, Position, ReadPosition, Record, Start, new_record
 from ._requests import reply_address
 from ._session import BUFFER_BYTES, Session, Topics, group_request, queue_request, warn_of_gap
-from ._transaction import Changes
+from ._transaction import Changes, next_transform_size
 
 
 def connect(
@@ -34,7 +35,7 @@ def connect(
 
     Args:
         servers: The addresses of some nodes, as a list or separated by commas. By default
-            QUIPU_SERVER, or "127.0.0.1:7401". The client uses only these addresses.
+            QUIPU_SERVER, or "127.0.0.1:7401". The client discovers the other nodes.
         ca: The file `ca.crt` of the cluster, or "system" for public authorities. By default
             QUIPU_CA. The client uses TLS if it has this, a token or a certificate.
         token: A token, a file with a token, or a function that returns a token. The file and the
@@ -69,9 +70,10 @@ class Client:
         self.close()
 
     def stop(self) -> None:
-        """Ends `work`, `transform` and the loops of consumers after their present records.
+        """Ends `consume`, `follow`, `work` and `transform` after their present records.
 
-        The method does not wait, so a handler or a signal handler can call it. Producers continue.
+        The method does not wait, so a handler or a signal handler can call it. Producers and
+        replays continue, because a handler may need them to finish its record.
         """
         self._session.stop()
 
@@ -126,11 +128,11 @@ class Client:
             start: The first record: "earliest", "latest", an offset, a time, or an age.
             filter: A condition for the records of the group, for example "region = 'eu'".
             session_timeout: The seconds after which a frozen member loses its partitions.
-            exist_ok: Accept an existing group with the same topics. It keeps its settings.
+            exist_ok: Accept an existing group. It keeps its topics and settings.
 
         Raises:
             AlreadyExistsError: The group exists.
-            ConflictError: The existing group is a queue, or reads other topics.
+            ConflictError: The existing group is a queue.
             NotFoundError: A topic does not exist.
         """
         request = group_request(name, topics, start)
@@ -178,14 +180,22 @@ class Client:
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
+        unchanged_since: Mapping[int, int] | None = None,
     ) -> Position:
         """Stores one record exactly once, waits for that, and returns the record's position.
 
         `Producer.send` describes the arguments. For many records, a `producer` is much faster.
 
+        With `unchanged_since`, the `position` of a reader, the record is stored only if no record
+        with its key follows that position. Without a key, no record at all may follow it.
+
         Raises:
+            ConditionFailedError: Such a record exists, or the node cannot rule that out.
             NotFoundError: The topic or the partition does not exist.
         """
+        if unchanged_since is not None:
+            record = new_record(value, key, headers, delay, event_time)
+            return self._session.conditional.send(topic, record, partition, unchanged_since)
         producer = Producer(self._session, self._session.shared_sender(topic))
         delivery = producer.send(
             value, key=key, headers=headers, partition=partition, delay=delay, event_time=event_time
@@ -220,26 +230,33 @@ class Client:
         *,
         group: str,
         start: Start = "earliest",
+        auto_commit: bool = True,
+        on_revoke: OnRevoke | None = None,
         processing_timeout: float = 300,
         on_gap: Callable[[Gap], object] = warn_of_gap,
     ) -> Consumer:
         """Joins a consumer group, whose members share the partitions. Iterate over the result.
 
         Args:
-            topics: The topic or topics that the group reads.
+            topics: The topic or topics that this member reads. New ones are added to the group.
             group: The name of the group. It is created if it does not exist.
-            start: The first record of a new group. An existing group continues where it was.
-            processing_timeout: The seconds that one record may take. After them, other members
-                get the partitions, and process the record again.
+            start: The first record of each topic that is new to the group.
+            auto_commit: If False, only `Consumer.commit` commits records.
+            on_revoke: Called with partitions before they move to another member, and after `stop`.
+                It runs in the thread of the loop, and should finish and commit pending records.
+            processing_timeout: The seconds that one record or batch may take. After them, other
+                members take over the partitions, and process the records again.
             on_gap: Called if records were deleted before the group read them. By default, the
                 consumer logs a warning.
 
         Raises:
-            ConflictError: The group is a queue, or reads other topics.
+            ConflictError: The group is a queue.
             NotFoundError: A topic does not exist.
         """
-        member = self._session.member(topics, group, start, processing_timeout, resumes=True)
-        return Consumer(member, on_gap)
+        options = Options(
+            "auto" if auto_commit else "manual", on_gap, on_revoke, processing_timeout
+        )
+        return Consumer(self._session.member(topics, group, start, options))
 
     def replay(
         self,
@@ -248,6 +265,7 @@ class Client:
         start: Start | Mapping[int, int] = "earliest",
         end: Start = "latest",
         partitions: Iterable[int] | None = None,
+        key: Data | None = None,
     ) -> Reader:
         """Reads stored records without a group. Iterate over the result.
 
@@ -257,11 +275,12 @@ class Client:
                 for each partition, and partitions that it lacks begin at "earliest".
             end: The end, exclusive. "latest" includes all records that were stored before the call.
             partitions: The partitions to read. By default all.
+            key: Read only the records with this key. The node still scans all records.
 
         Raises:
             NotFoundError: The topic, a partition or the start offset does not exist.
         """
-        return Reader(Cursor(self._session.connection, topic, start, end, partitions))
+        return Reader(Cursor(self._session.connection, topic, start, end, partitions, key))
 
     def follow(
         self,
@@ -269,9 +288,14 @@ class Client:
         *,
         start: Start | Mapping[int, int] = "latest",
         partitions: Iterable[int] | None = None,
+        key: Data | None = None,
     ) -> Reader:
         """Like `replay`, but without an end. By default, it returns the records after this call."""
-        return Reader(Cursor(self._session.connection, topic, start, None, partitions))
+        return Reader(
+            self._session.until_stop(
+                Cursor(self._session.connection, topic, start, None, partitions, key)
+            )
+        )
 
     def work(
         self,
@@ -344,13 +368,16 @@ class Client:
         unavailable. `consume` describes the other arguments.
         """
         _check_blocking(handler)
-        member = self._session.member(topics, group, start, 300, resumes=False)
-        with self._session.handling(), Consumer(member, on_gap) as consumer:
-            for records in consumer.batches():
+        member = self._session.member(topics, group, start, Options("transactional", on_gap))
+        with self._session.handling(), Consumer(member) as consumer:
+            size = 1
+            while records := consumer._take(size, None):
                 transaction = self.transaction()
-                for record in records:
+                began = time.monotonic()
+                for count, record in enumerate(records, 1):
                     _call_blocking(handler, record, transaction)
                     if record is records[-1] or transaction._is_full():
+                        size = next_transform_size(count, time.monotonic() - began)
                         if not self._session.commit_with_offsets(transaction, member, record):
                             break
                         transaction = self.transaction()
@@ -502,16 +529,15 @@ class Producer:
 
 
 class Consumer:
-    """A member of a consumer group. Only `stop` may be called from other threads.
+    """A member of a consumer group. Other threads may call `stop` and `commit`.
 
-    Asking for the next record commits the previous one, so each record is processed at least once.
-    If the loop ends with `break` or an exception, its last record is not committed, and the
-    consumer closes. The consumer waits while the cluster is unavailable.
+    By default, asking for the next record commits the previous one, so each record is processed at
+    least once. If the loop ends with `break` or an exception, its last record is not committed, and
+    the consumer closes. The consumer waits while the cluster is unavailable.
     """
 
-    def __init__(self, member: Member, on_gap: Callable[[Gap], object]) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
-        self._on_gap = on_gap
 
     def __enter__(self) -> Consumer:
         return self
@@ -527,21 +553,46 @@ class Consumer:
         finally:
             self.close()
 
-    def batches(self, max_records: int = 500) -> Iterator[list[Record]]:
-        """Iterates over lists of records from one partition, and commits each list as a whole."""
-        check_max_records(max_records)
+    def batches(self, max_records: int = 500, max_wait: float = 0) -> Iterator[list[Record]]:
+        """Iterates over lists of records. Asking for the next list commits the previous one.
+
+        A list is never empty, and can mix partitions. The records of each partition are in order.
+
+        Args:
+            max_records: The maximum length of a list. A list is also complete at about 32 MiB.
+            max_wait: The seconds for which an incomplete list waits for further records.
+        """
+        check_batch(max_records, max_wait)
         self._member.check_open()
         try:
-            while records := self._take(max_records, None):
+            while records := self._take(max_records, None, max_wait):
                 yield records
         finally:
             self.close()
 
     def poll(self, timeout: float) -> Record | None:
-        """Commits the last record, and returns the next one, or None after `timeout` seconds."""
+        """Like one step of the loop, but returns None after `timeout` seconds or `stop`."""
         self._member.check_open()
         records = self._take(1, timeout)
         return records[0] if records else None
+
+    def commit(self, record: Record | None = None) -> bool:
+        """Commits records, and waits for the confirmation. Requires `auto_commit=False`.
+
+        Args:
+            record: Commit this record and *all earlier records of its partition*. By default, all
+                records that the consumer has returned, including the present one.
+
+        Returns:
+            False if records may be delivered again, because their partition has moved or the
+            cluster has not responded. The consumer logs a warning, and can continue.
+        """
+        return self._member.begin_commit(record)()
+
+    @property
+    def is_running(self) -> bool:
+        """False after `stop` or `close`. A loop with `poll` ends on this condition."""
+        return self._member.is_running()
 
     def stop(self) -> None:
         """Ends the loop after the present record, which is committed. Safe in a signal handler."""
@@ -551,18 +602,20 @@ class Consumer:
         """Waits for the last commits, and leaves the group. Other members take over at once."""
         self._member.close()
 
-    def _take(self, count: int, timeout: float | None) -> list[Record]:
+    def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
         member = self._member
         while True:
             with member.monitor.lock:
-                taken = member.take(count) or member.monitor.wait(
-                    lambda: member.take(count), timeout
+                taken = member.take(count, max_wait) or member.monitor.wait(
+                    lambda: member.take(count, max_wait),
+                    timeout,
+                    lambda: member.next_poll(max_wait),
                 )
             if isinstance(taken, list):
                 return taken
-            if not isinstance(taken, Gap):
+            if not callable(taken):
                 return []
-            self._on_gap(taken)
+            _call_blocking(taken)
 
 
 class Reader:
@@ -575,7 +628,6 @@ class Reader:
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
-        self._records: Iterator[Record] = iter(())
 
     def __enter__(self) -> Reader:
         return self
@@ -583,14 +635,21 @@ class Reader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def position(self) -> ReadPosition:
+        """A snapshot of the offsets after the finished records, for `start` or `unchanged_since`.
+
+        A record is finished when the loop asks for the next one. Other threads may read this.
+        """
+        return self._cursor.position()
+
     def __iter__(self) -> Reader:
         return self
 
     def __next__(self) -> Record:
-        record = next(self._records, None)
-        if record is None or self._cursor.is_closed:
-            self._records = iter(self._cursor.read())
-            return next(self._records)
+        record = self._cursor.take() or self._cursor.read()
+        if record is None:
+            raise StopIteration
         return record
 
     def close(self) -> None:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import importlib
 import logging
 import math
 import os
 import queue
 import random
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -22,9 +26,7 @@ from google.protobuf.message_factory import GetMessageClass
 from ._errors import (
     ClosedError,
     InvalidArgumentError,
-    NotFoundError,
     OutcomeUnknownError,
-    PermissionDeniedError,
     QuipuError,
     UnavailableError,
     from_status,
@@ -55,6 +57,7 @@ _ACCEPTED_BYTES = 64 << 20
 _ATTEMPT_TIMEOUT = 15.0
 # The time for which other nodes are preferred to a node that did not answer.
 _AVOID_FOR = 15.0
+_DISCOVERY_TIMEOUT = 3.0
 _ADDRESS = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\])(?::(\d{1,5}))?")
 _OPTIONS = [
     ("grpc.max_receive_message_length", _ACCEPTED_BYTES),
@@ -69,6 +72,8 @@ _OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
+    # Like the other clients, the library ignores http_proxy, which is meant for the web.
+    ("grpc.enable_http_proxy", 0),
 ]
 _FILES = (
     *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
@@ -114,10 +119,34 @@ class Connection:
         if self._token:
             _read_token(self._token)
         credentials = _credentials(ca, client_cert, client_key, has_token=bool(self._token))
+        self._credentials = credentials
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey and monkey.is_module_patched("threading"):
+            _adapt_to_gevent()
         self._nodes = [_Node(address, credentials) for address in _addresses(servers)]
         # Otherwise, all clients would use the first node.
         random.SystemRandom().shuffle(self._nodes)
         self._current = self._nodes[0]
+        self.configured_count = len(self._nodes)
+
+    def discover_nodes(self) -> None:
+        """Adds the other nodes of the cluster, for the time when the present node fails."""
+        request = cluster_pb2.GetTopologyRequest()
+        with contextlib.suppress(QuipuError):  # The next search tries again.
+            topology = self._send(self._current, request, _DISCOVERY_TIMEOUT)
+            known = {node.address for node in self._nodes}
+            for address in {node.address for node in topology.nodes} - known:
+                self._add_node(_Node(address, self._credentials), topology.cluster_id)
+
+    def _add_node(self, node: _Node, cluster_id: str) -> None:
+        # Behind NAT, an advertised address can be unreachable, or belong to another cluster.
+        with contextlib.suppress(QuipuError):
+            found = self._send(node, cluster_pb2.GetTopologyRequest(), _DISCOVERY_TIMEOUT)
+            if found.cluster_id == cluster_id:
+                self._nodes.append(node)
+                if not self.closed.is_set():
+                    return
+        node.channel.close()
 
     def close(self) -> None:
         """Ends all calls."""
@@ -149,11 +178,13 @@ class Connection:
         is_repeatable: bool = False,
         before_retry: Callable[[QuipuError], None] | None = None,
         what: str | None = None,
+        may_be_done: bool = False,
     ) -> Any:
         """Makes the call of a request, and repeats it after temporary errors.
 
         After an unknown outcome, the call is repeated only if the API or `is_repeatable` says that
         this is safe. `what` names the operation in messages, and the timeout counts from `began`.
+        `may_be_done` means that the outcome of an earlier call with this request is unknown.
         """
         method = _method_of(request)
         what = what or method.name
@@ -161,7 +192,6 @@ class Connection:
         is_repeatable = is_repeatable or level != MethodOptions.IDEMPOTENCY_UNKNOWN
         retries = Retries(self, what, self.timeout if timeout is None else timeout)
         retries.began = began or retries.began
-        may_be_done = False
         while True:
             try:
                 return self.attempt(request, max(retries.time_left(), 0.1))
@@ -174,13 +204,18 @@ class Connection:
                 if is_final or not retries.wait(error):
                     if may_be_done:
                         text = f"{what} may have succeeded or not: {error}"
-                        raise OutcomeUnknownError(text, error.reason) from None
+                        unknown = OutcomeUnknownError(text, error.reason)
+                        unknown._is_final = is_final
+                        raise unknown from None
                     raise retries.give_up(error) from None
                 if before_retry:
                     before_retry(error)
 
     def attempt(self, request: Message, timeout: float = math.inf) -> Any:
         """Makes the call of a request once."""
+        return self._send(self._current, request, timeout)
+
+    def _send(self, node: _Node, request: Message, timeout: float) -> Any:
         self.check_open()
         method = _method_of(request)
         path = f"/{method.containing_service.full_name}/{method.name}"
@@ -188,7 +223,6 @@ class Connection:
         # The wait of a Receive or Fetch call does not count.
         wait_ms = getattr(request, "wait_ms", 0) or getattr(request, "max_wait_ms", 0)
         timeout = min(timeout, _ATTEMPT_TIMEOUT + wait_ms / 1000)
-        node = self._current
         try:
             send = node.channel.unary_unary(path, type(request).SerializeToString, parse)
             return send(request, timeout=timeout, metadata=self._metadata())
@@ -244,7 +278,7 @@ class Stream:
     ) -> None:
         self._connection = connection
         self._node = node
-        # Each request answers records or a revocation, so the node's pacing limits this queue.
+        # Each request answers records or a revocation, so the credit limits this queue.
         self._requests: queue.SimpleQueue[ConsumeRequest | None] = queue.SimpleQueue()
         self._requests.put(first)
         consume = node.channel.stream_stream(
@@ -254,10 +288,12 @@ class Stream:
         )
         self._call = consume(iter(self._requests.get, None), metadata=metadata)
         self._is_cancelled = False
+        self.sent_at = 0.0
 
     def send(self, request: ConsumeRequest) -> None:
         """Sends a request without waiting."""
         self._requests.put(request)
+        self.sent_at = time.monotonic()
 
     def cancel(self) -> None:
         """Ends the call, and the iteration in the reading thread."""
@@ -320,15 +356,15 @@ class Retries:
 
 
 def _hides_outcome(request: Message, error: QuipuError) -> bool:
-    """Returns True if a node has refused records without checking whether it has them already."""
-    if not isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest):
-        return False
-    if isinstance(error, InvalidArgumentError):
-        return True  # The settings of a topic may have changed since the earlier attempt.
-    if isinstance(error, NotFoundError) and isinstance(request, transaction_pb2.WriteRequest):
-        return True  # A topic or a group may have changed since the earlier attempt.
-    has_moved = error.reason in ("READ_ONLY_MIRROR", "TOPIC_MOVED")
-    return has_moved or isinstance(error, PermissionDeniedError)
+    """Returns True if an earlier attempt may have stored the records despite this refusal."""
+    has_records = isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest)
+    return has_records and not error._is_not_stored
+
+
+@functools.cache
+def _adapt_to_gevent() -> None:
+    """Lets gRPC yield to other greenlets. Otherwise, a waiting stream would block all of them."""
+    importlib.import_module("grpc.experimental.gevent").init_gevent()
 
 
 def _method_of(request: Message) -> Any:

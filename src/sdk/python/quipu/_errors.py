@@ -14,6 +14,11 @@ class QuipuError(Exception):
             all reasons. Empty if the error does not come from a node.
     """
 
+    # True if the node has verified that no earlier attempt of the call has stored its records.
+    _is_not_stored = False
+    # True if the outcome is unknown, and no further attempt can clarify it.
+    _is_final = False
+
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)
         self.reason = reason
@@ -37,6 +42,10 @@ class PermissionDeniedError(QuipuError):
 
 class ConflictError(QuipuError):
     """The state of the cluster does not allow the call. The call has changed nothing."""
+
+
+class ConditionFailedError(ConflictError):
+    """The key has changed since `unchanged_since`, or may have. Read again, and decide again."""
 
 
 class UnavailableError(QuipuError):
@@ -69,8 +78,11 @@ class Retry(Exception):
     def __init__(self, after: float) -> None:
         if not 0 <= after <= 12 * 3600:
             raise InvalidArgumentError(f"after must be 0 to 43200 seconds, not {after}")
-        super().__init__(f"the handler asks for a retry in {after} s")
+        super().__init__(after)  # Pickling passes these arguments to the constructor.
         self.after = after
+
+    def __str__(self) -> str:
+        return f"the handler asks for a retry in {self.after} s"
 
 
 _CLASSES: dict[StatusCode, type[QuipuError]] = {
@@ -84,6 +96,10 @@ _CLASSES: dict[StatusCode, type[QuipuError]] = {
     StatusCode.ABORTED: ConflictError,
     StatusCode.UNAVAILABLE: UnavailableError,
     StatusCode.RESOURCE_EXHAUSTED: UnavailableError,
+}
+_CLASSES_BY_REASON: dict[str, type[QuipuError]] = {
+    "CONDITION_FAILED": ConditionFailedError,
+    "OUTCOME_UNKNOWN": OutcomeUnknownError,
 }
 # The gRPC library reports a broken connection with any of these codes.
 _BROKEN = {
@@ -104,9 +120,12 @@ def from_status(status: grpc.RpcError, address: str) -> QuipuError:
     match = _REASON.fullmatch(text)
     # The gRPC library can begin its own messages with the name of a code.
     if match and not (code in _BROKEN and match[1] in StatusCode.__members__):
-        if match[1] == "OUTCOME_UNKNOWN":
-            return OutcomeUnknownError(match[2], match[1])
-        return _CLASSES.get(code, QuipuError)(match[2], match[1])
+        kind = _CLASSES_BY_REASON.get(match[1]) or _CLASSES.get(code, QuipuError)
+        error = kind(match[2], match[1])
+        error._is_not_stored = any(
+            it.key == "quipu-not-stored" for it in status.trailing_metadata() or ()
+        )
+        return error
     message = f"{address}: {text or code.name}"
     if code not in _BROKEN:
         return _CLASSES.get(code, QuipuError)(message)

@@ -35,19 +35,30 @@ class Monitor:
             with contextlib.suppress(RuntimeError):  # The event loop of the waiter has ended.
                 waiter.get_loop().call_soon_threadsafe(_wake, waiter)
 
-    def wait(self, poll: Callable[[], T | None], timeout: float | None = None) -> T | None:
-        """Calls `poll` under the lock until it returns a true value. Returns None on timeout."""
+    def wait(
+        self,
+        poll: Callable[[], T | None],
+        timeout: float | None = None,
+        next_poll: Callable[[], float] = lambda: math.inf,
+    ) -> T | None:
+        """Calls `poll` under the lock until it returns a true value. Returns None on timeout.
+
+        `next_poll` returns the seconds after which `poll` is due even without a notification.
+        """
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         with self.lock:
             while not (result := poll()):
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return None
-                self._condition.wait(min(left, _WAIT_MAX))
+                self._condition.wait(min(left, next_poll(), _WAIT_MAX))
             return result
 
     async def wait_async(
-        self, poll: Callable[[], T | None], timeout: float | None = None
+        self,
+        poll: Callable[[], T | None],
+        timeout: float | None = None,
+        next_poll: Callable[[], float] = lambda: math.inf,
     ) -> T | None:
         """Like `wait`, for a coroutine."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
@@ -58,10 +69,11 @@ class Monitor:
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return None
+                left = min(left, next_poll())
                 waiter = asyncio.get_running_loop().create_future()
                 self._waiters.add(waiter)
             try:
-                await asyncio.wait([waiter], timeout=None if timeout is None else left)
+                await asyncio.wait([waiter], timeout=None if left == math.inf else left)
             finally:
                 with self.lock:
                     self._waiters.discard(waiter)

@@ -7,7 +7,6 @@ number, by which the partition recognizes a repetition.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import random
 import time
@@ -43,7 +42,7 @@ _BATCH_OPEN_FOR = 1.0
 # The time after which the producer asks whether the topic has more partitions.
 _REFRESH_AFTER = 10.0
 # A partition recognizes a repeated batch for five minutes.
-_DELIVERY_TIMEOUT_MAX = 240.0
+DELIVERY_TIMEOUT_MAX = 240.0
 _REASONS_TO_SPLIT = {"BATCH_TOO_LARGE", "KEY_REQUIRED", "RECORD_TOO_LARGE"}
 
 _hash_short_key = functools.lru_cache(maxsize=16_384)(hash_key)
@@ -145,7 +144,7 @@ class Sender:
         buffer_bytes: int,
         delivery_timeout: float,
     ) -> None:
-        if not 0 < delivery_timeout <= _DELIVERY_TIMEOUT_MAX:
+        if not 0 < delivery_timeout <= DELIVERY_TIMEOUT_MAX:
             text = f"delivery_timeout must be above 0 and at most 240 s, not {delivery_timeout}"
             raise InvalidArgumentError(text)
         if buffer_bytes <= 0:
@@ -327,13 +326,6 @@ class Sender:
                 if error.reason == "UNKNOWN_TOPIC_ID":
                     self._move_to_new_topic(batch)
                     continue
-                if isinstance(error, OutcomeUnknownError) and error.reason in _REASONS_TO_SPLIT:
-                    # An earlier attempt may have stored the records under a higher limit. If not,
-                    # the next refusal is certain, and the caller can split them. If the fence
-                    # fails, the outcome stays unknown.
-                    with contextlib.suppress(QuipuError):
-                        if self._fence(state, batch):
-                            continue
                 if error.reason != "UNKNOWN_PRODUCER_ID":
                     raise
                 # The partition has forgotten an idle producer. It would know the producer if an
@@ -343,11 +335,8 @@ class Sender:
             state.sequence.base_sequence = (state.sequence.base_sequence + len(records)) % 2**31
             return int(stored.base_offset)
 
-    def _fence(self, state: _Partition, batch: _Batch) -> bool:
-        """Begins a new epoch, so that a batch that was given up cannot arrive after later ones.
-
-        Returns True if the partition certainly has no batch with the present sequence number.
-        """
+    def _fence(self, state: _Partition, batch: _Batch) -> None:
+        """Begins a new epoch, so that a batch that was given up cannot arrive after later ones."""
         request = InitProducerRequest(
             topic=self._topic, partition=batch.partition, producer_id=state.sequence.producer_id
         )
@@ -356,18 +345,12 @@ class Sender:
         except OutcomeUnknownError as error:
             # Only the outcome of the fence is unknown. The records were not sent.
             raise UnavailableError(str(error), error.reason) from None
-        # If the fence was repeated, its response may describe an empty epoch in between.
-        is_absent: bool = (
-            begun.producer_epoch == state.sequence.producer_epoch + 1
-            and begun.fenced_end_sequence == state.sequence.base_sequence
-        )
         state.sequence = ProducerSequence(
             producer_id=begun.producer_id,
             producer_epoch=begun.producer_epoch,
             base_sequence=begun.next_sequence,
         )
         state.needs_fence = False
-        return is_absent
 
     def _call(self, request: ProduceRequest | InitProducerRequest, batch: _Batch) -> Any:
         timeout, began = self._delivery_timeout, batch.last_added_at

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from ._connection import Connection, Retries, Stream, log
 from ._errors import InvalidArgumentError, NotFoundError, QuipuError, is_temporary
 from ._producer import partition_count
-from ._records import Gap, Record, Start, offset_spec, records_of
+from ._records import Data, Gap, ReadPosition, Record, Start, encode, offset_spec, records_of
 from .v1.log_pb2 import (
     Assignment,
     ConsumeAssign,
@@ -29,10 +29,18 @@ class Cursor:
         start: Start | Mapping[int, int],
         end: Start | None,
         partitions: Iterable[int] | None,
+        key: Data | None = None,
     ) -> None:
         """Opens the stream, so that "latest" means the time of this call."""
         self._connection = connection
-        self._assign = ConsumeAssign(topic=topic)
+        self._key = None if key is None else encode("key", key)
+        self._assign = ConsumeAssign(
+            topic=topic, key=self._key, stored_batches=True, decompress=True
+        )
+        if isinstance(start, ReadPosition):
+            if start.key not in (None, self._key):
+                raise InvalidArgumentError(f"start is the position of the key {start.key!r} only")
+            self._assign.topic_id = start.topic_id
         if end is not None:
             self._assign.end.CopyFrom(offset_spec("end", end))
         self._assign.add_new_partitions = end is None and partitions is None
@@ -41,6 +49,10 @@ class Cursor:
         else:
             self._name_partitions(start, partitions)
         self._positions: dict[int, PartitionStart] = {}
+        # The offsets after the records that the application has finished, and its present record.
+        self._finished: dict[int, int] = {}
+        self._in_hand: Record | None = None
+        self._records: Iterator[Record] = iter(())
         self._stream: Stream | None = None
         self._responses: Iterator[ConsumeResponse] | None = None
         self.is_closed = False
@@ -69,13 +81,27 @@ class Cursor:
         if not self._assign.partitions:
             raise InvalidArgumentError("partitions is empty: leave it out to read all partitions")
 
-    def read(self) -> list[Record]:
-        """Waits for the next records. Returns none at the end, and after `close`."""
+    def position(self) -> ReadPosition:
+        """Returns the offsets after the records that the application has finished."""
+        position = ReadPosition(self._finished)
+        position.topic_id, position.key = self._assign.topic_id, self._key
+        return position
+
+    def take(self) -> Record | None:
+        """Finishes the last record, and returns the next one if it has arrived."""
+        if last := self._in_hand:
+            self._finished[last.partition] = last.offset + 1
+        self._in_hand = None if self.is_closed else next(self._records, None)
+        if last and not self._in_hand and not self.is_closed:
+            self._finished[last.partition] = self._positions[last.partition].start.offset
+        return self._in_hand
+
+    def read(self) -> Record | None:
+        """Like `take`, but waits for a record. Returns None at the end, and after `close`."""
         self._retries.reset()
-        while not self.is_closed:
-            if records := self._receive():
-                return records
-        return []
+        while not (record := self.take()) and not self.is_closed:
+            self._receive()
+        return record
 
     def close(self) -> None:
         """Ends the stream."""
@@ -83,27 +109,26 @@ class Cursor:
         if self._stream:
             self._stream.cancel()
 
-    def _receive(self) -> list[Record]:
+    def _receive(self) -> None:
         """Processes one message or one failure."""
         try:
             if self._responses is None:
                 self._open()
-                return []
+                return
             response = next(self._responses, None)
             if response is None:
                 self.close()
-                return []
+                return
             self._retries.reset()
-            return self._handle(response)
+            self._handle(response)
         except QuipuError as error:
             self._responses = None
             if self.is_closed:
-                return []
+                return
             if not is_temporary(error):
                 raise
             if not self._retries.wait(error):
                 raise self._retries.give_up(error) from None
-            return []
 
     def _open(self) -> None:
         if self._positions:
@@ -125,8 +150,9 @@ class Cursor:
         if assignment.HasField("end_offset"):
             position.end.offset = assignment.end_offset
         self._positions[assignment.partition] = position
+        self._finished[assignment.partition] = assignment.next_offset
 
-    def _handle(self, response: ConsumeResponse) -> list[Record]:
+    def _handle(self, response: ConsumeResponse) -> None:
         if response.HasField("gap"):
             gap = response.gap
             place = self._assign.topic, gap.assignment_id
@@ -135,8 +161,11 @@ class Cursor:
                 raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
             log.warning("%s", missed)
             self._positions[gap.assignment_id].start.offset = gap.to_offset
+            self._finished[gap.assignment_id] = gap.to_offset
         if response.HasField("data"):
             self._positions[response.data.partition].start.offset = response.data.next_offset
+            self._records = records_of(response.data)
+            if not response.data.batches:
+                self._finished[response.data.partition] = response.data.next_offset
         for assignment in response.assigned.assignments:
             self._note_assignment(assignment)
-        return records_of(response.data)

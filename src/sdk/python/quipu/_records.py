@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Literal, NamedTuple
@@ -38,6 +38,7 @@ class Record:
         headers: The headers. Of several headers with one name, this has the last one.
         time_ms: The time at which the cluster stored the record, in milliseconds since 1970.
         event_time_ms: The time that the producer has given, in milliseconds since 1970, or None.
+        generation: Identifies the assignment in which a member received the record. Otherwise 0.
     """
 
     topic: str
@@ -49,6 +50,7 @@ class Record:
     headers: dict[str, bytes]
     time_ms: int
     event_time_ms: int | None
+    generation: int = field(default=0, repr=False, compare=False)
 
     @property
     def time(self) -> datetime:
@@ -79,6 +81,25 @@ class Position(NamedTuple):
     offset: int
 
 
+class TopicPartition(NamedTuple):
+    """A partition of a topic."""
+
+    topic: str
+    partition: int
+
+
+class ReadPosition(dict[int, int]):
+    """The next offset of a reader in each partition.
+
+    Attributes:
+        topic_id: Distinguishes the topic from a later topic with the same name.
+        key: The only key that the reader has read, or None.
+    """
+
+    topic_id: str = ""
+    key: bytes | None = None
+
+
 class Gap(NamedTuple):
     """Records that were deleted before they were read. `to_offset` is exclusive.
 
@@ -104,25 +125,25 @@ class Gap(NamedTuple):
         )
 
 
-def records_of(data: ConsumeData) -> list[Record]:
-    """Returns the records of a message."""
+def records_of(data: ConsumeData, generation: int = 0) -> Iterator[Record]:
+    """Decodes the records of a message with uncompressed batches."""
     topic, partition = data.topic, data.partition
-    records = []
-    for stored in data.records:
-        key, value, headers = stored.key, stored.value, stored.headers
-        record = Record(
-            topic,
-            partition,
-            stored.offset,
-            key if key or stored.HasField("key") else None,
-            value,
-            not value and not stored.HasField("value"),
-            _dict_of(headers) if headers else {},
-            stored.append_time_ms,
-            stored.event_time_ms if stored.HasField("event_time_ms") else None,
-        )
-        records.append(record)
-    return records
+    for stored in data.batches:
+        time_ms = stored.append_time_ms
+        for offset, record in enumerate(stored.batch.records, stored.base_offset):
+            key, value, headers = record.key, record.value, record.headers
+            yield Record(
+                topic,
+                partition,
+                offset,
+                key if key or record.HasField("key") else None,
+                value,
+                not value and not record.HasField("value"),
+                _dict_of(headers) if headers else {},
+                time_ms,
+                record.event_time_ms if record.HasField("event_time_ms") else None,
+                generation,
+            )
 
 
 def job_of(delivery: Delivery) -> Job:
@@ -138,8 +159,8 @@ def job_of(delivery: Delivery) -> Job:
         _dict_of(record.headers),
         delivery.append_time_ms,
         record.event_time_ms if record.HasField("event_time_ms") else None,
-        delivery.attempt,
-        delivery.receipt,
+        attempt=delivery.attempt,
+        receipt=delivery.receipt,
     )
 
 
@@ -157,16 +178,16 @@ def new_record(
     """Returns the message for a record that an application sends."""
     record = LogRecord()
     if value is not None:
-        record.value = value if type(value) is bytes else _encode("value", value)
+        record.value = value if type(value) is bytes else encode("value", value)
     if key is not None:
-        record.key = key if type(key) is bytes else _encode("key", key)
+        record.key = key if type(key) is bytes else encode("key", key)
     if headers:
         if not isinstance(headers, Mapping):
             raise TypeError(f"headers must be a dict, not {type(headers).__name__}")
         for name, text in headers.items():
             if name == _DELIVER_AT and delay is not None:
                 continue  # Queues would obey this header of an earlier job, and not the delay.
-            record.headers.add(name=name, value=_encode(f"the header {name!r}", text))
+            record.headers.add(name=name, value=encode(f"the header {name!r}", text))
     if delay is not None:
         if not isinstance(delay, int | float) or not 0 <= delay <= _DELAY_MAX:
             raise InvalidArgumentError(f"delay must be 0 to {_DELAY_MAX} seconds, not {delay!r}")
@@ -179,7 +200,8 @@ def new_record(
     return record
 
 
-def _encode(name: str, data: object) -> bytes:
+def encode(name: str, data: object) -> bytes:
+    """Returns the bytes of the argument `name`."""
     if isinstance(data, str):
         return data.encode()
     if isinstance(data, bytes | bytearray | memoryview):

@@ -70,14 +70,13 @@ class Inbox:
     def _run(self) -> None:
         error: Exception = ClosedError("the client is closed")
         try:
-            while replies := self._cursor.read():
+            while reply := self._cursor.read():
                 with self.monitor.lock:
-                    for reply in replies:
-                        # Other clients can share the topic, and a reply can come too late.
-                        pending = self._pending.get(reply.headers.get(_CORRELATION_ID, b""))
-                        if pending and len(pending.replies) < pending.count:
-                            pending.replies.append(reply)
-                    self.monitor.notify()
+                    # Other clients can share the topic, and a reply can come too late.
+                    pending = self._pending.get(reply.headers.get(_CORRELATION_ID, b""))
+                    if pending and len(pending.replies) < pending.count:
+                        pending.replies.append(reply)
+                        self.monitor.notify()
         except Exception as cause:
             error = cause
         with self.monitor.lock:

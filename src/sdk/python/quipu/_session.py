@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 
+from ._conditional import ConditionalSender
 from ._connection import Connection, log
 from ._errors import (
     AlreadyExistsError,
@@ -18,8 +19,9 @@ from ._errors import (
     PermissionDeniedError,
     QuipuError,
 )
-from ._member import Member
+from ._member import Member, Options
 from ._producer import Compression, Sender, partition_count
+from ._reader import Cursor
 from ._records import Gap, Record, Start, offset_spec
 from ._requests import Inbox
 from ._transaction import Changes, Writers
@@ -50,26 +52,26 @@ class Session:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
+        self.conditional = ConditionalSender(connection)
         self._writers = Writers(connection)
         # The lock is reentrant, so that a signal handler can call `stop`.
         self._lock = threading.RLock()
         self._senders: set[Sender] = set()
         self._members: weakref.WeakSet[Member] = weakref.WeakSet()
         self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
+        self._followers: weakref.WeakSet[Cursor] = weakref.WeakSet()
         self._shared_senders: dict[str, Sender] = {}
         self._inboxes: dict[str, Inbox] = {}
         self._is_stopped = False
         try:
             timeout = min(connection.timeout, _CONNECT_TIMEOUT)
-            connection.call(GetTopologyRequest(), timeout=timeout, what="connecting")
+            topology = connection.call(GetTopologyRequest(), timeout=timeout, what="connecting")
         except BaseException:
             connection.close()
             raise
-        # With a weak reference, the thread also ends if the application drops an open client.
-        refresh = weakref.WeakMethod(self._refresh_counts)
-        threading.Thread(
-            target=_each_second, args=[refresh, connection.closed], name="quipu-topics", daemon=True
-        ).start()
+        _repeat(self._refresh_counts, 1, connection.closed)
+        if len(topology.nodes) > connection.configured_count:
+            _repeat(connection.discover_nodes, 60, connection.closed)
 
     def _refresh_counts(self) -> None:
         """Lets all producers learn of new partitions.
@@ -82,12 +84,25 @@ class Session:
             sender.refresh_count()
 
     def stop(self) -> None:
-        """Ends the loops of all workers and consumers after their present records."""
+        """Ends the loops of all workers, consumers and followers after their present records."""
         with self._lock:
             self._is_stopped = True
             loops: list[Worker | Member] = [*self._workers, *self._members]
+            followers = list(self._followers)
         for loop in loops:
             loop.stop()
+        for cursor in followers:
+            # A signal handler may have interrupted the reader while it holds a lock of gRPC.
+            cursor.is_closed = True
+            threading.Thread(target=cursor.close, name="quipu-stop", daemon=True).start()
+
+    def until_stop(self, cursor: Cursor) -> Cursor:
+        """Lets `stop` close a cursor."""
+        with self._lock:
+            self._followers.add(cursor)
+            if self._is_stopped:
+                cursor.close()
+        return cursor
 
     @contextlib.contextmanager
     def handling(self) -> Iterator[None]:
@@ -111,7 +126,8 @@ class Session:
             for worker in workers:
                 self.connection.wait(worker.monitor, worker.is_done)
             for member in members:
-                if not member.resumes:  # A transform closes its member after the last transaction.
+                # A transform closes its member after the last transaction.
+                if member.options.commits == "transactional":
                     self.connection.wait(member.monitor, member.is_closed)
                 steps.callback(member.close)
             with self._lock:
@@ -217,17 +233,17 @@ class Session:
                 self._inboxes[topic] = Inbox(self.connection, topic)
             return self._inboxes[topic]
 
-    def member(
-        self, topics: Topics, group: str, start: Start, processing_timeout: float, resumes: bool
-    ) -> Member:
+    def member(self, topics: Topics, group: str, start: Start, options: Options) -> Member:
         """Joins a group, and creates the group if necessary."""
         request = group_request(group, topics, start)
+        if not request.topics:
+            raise InvalidArgumentError("topics is empty: name at least one topic")
         try:
             # This needs fewer permissions than an attempt to create the group.
             _check_group(self._describe_group(group), request.topics, is_queue=False)
         except NotFoundError:
             self.create_group(request, exist_ok=True)
-        member = Member(self.connection, group, processing_timeout, resumes)
+        member = Member(self.connection, request, options)
         with self._lock:
             self._members.add(member)
             if self._is_stopped:
@@ -293,10 +309,18 @@ def warn_of_gap(gap: Gap) -> None:
     log.warning("%s", gap)
 
 
-def _each_second(method: weakref.WeakMethod[Callable[[], None]], closed: threading.Event) -> None:
-    while not closed.wait(1) and (call := method()):
-        call()
-        del call  # The variable would keep the object of the method alive.
+def _repeat(method: Callable[[], None], interval: float, closed: threading.Event) -> None:
+    """Starts a thread that calls a method now and then every `interval` seconds."""
+    # With a weak reference, the thread also ends if the application drops an open client.
+    reference = weakref.WeakMethod(method)
+
+    def run() -> None:
+        while not closed.is_set() and (call := reference()):
+            call()
+            del call  # The variable would keep the object of the method alive.
+            closed.wait(interval)
+
+    threading.Thread(target=run, name="quipu-refresh", daemon=True).start()
 
 
 def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
@@ -305,9 +329,16 @@ def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
             "a consumer group: read it with consume" if is_queue else "a queue: read it with work"
         )
         raise ConflictError(f"{group.name!r} exists and is {kind}", "WRONG_GROUP_MODE")
-    # Otherwise, the application would wait for records that never come, or commit foreign records.
-    if set(group.topics) != set(topics):
+    if is_queue and set(group.topics) != set(topics):
         raise ConflictError(
             f"{group.name!r} exists and reads {sorted(group.topics)}, not {sorted(topics)}: "
-            "name these topics, or use another group"
+            "change its topics with `quipu queue subscribe` or `quipu queue unsubscribe`"
+        )
+    for topic in set(group.topics) - set(topics):
+        command = f"quipu group unsubscribe {group.name} --topic {topic}"
+        log.warning(
+            "group %s also has topic %s: if no member needs it, run `%s`",
+            group.name,
+            topic,
+            command,
         )

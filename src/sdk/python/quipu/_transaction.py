@@ -118,12 +118,17 @@ class Writers:
         may_be_done = False
         while True:
             try:
-                response: WriteResponse = self._connection.call(request, is_repeatable=True)
+                response: WriteResponse = self._connection.call(
+                    request, is_repeatable=True, may_be_done=may_be_done
+                )
                 return response
             except (UnavailableError, OutcomeUnknownError) as error:
                 may_be_done |= isinstance(error, OutcomeUnknownError)
-                if keeps_trying():
-                    continue
-                if may_be_done:
-                    raise OutcomeUnknownError(str(error), error.reason) from None
-                raise
+                if error._is_final or not keeps_trying():
+                    raise
+
+
+def next_transform_size(count: int, seconds: float) -> int:
+    """Returns the records for the next transaction, if the handler took this long for `count`."""
+    # A second of work keeps stops and rebalances short.
+    return max(1, min(500, int(count / max(seconds, 1e-3))))

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Generic, Protocol, TypeVar
@@ -29,14 +30,14 @@ from google.protobuf.message import Message
 
 from ._client import first_reply
 from ._connection import Connection, File, Token
-from ._member import Member, check_max_records
+from ._member import Member, OnRevoke, Options, check_batch
 from ._pool import Pool
 from ._producer import Compression, Delivery, Sender
 from ._reader import Cursor
-from ._records import Data, Gap, Headers, Job, Position, Record, Start, new_record
+from ._records import Data, Gap, Headers, Job, Position, ReadPosition, Record, Start, new_record
 from ._requests import reply_address
 from ._session import BUFFER_BYTES, Session, Topics, group_request, queue_request, warn_of_gap
-from ._transaction import Changes
+from ._transaction import Changes, next_transform_size
 
 __all__ = ["Client", "Consumer", "Producer", "Reader", "Transaction", "connect"]
 
@@ -188,12 +189,18 @@ class Client:
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
+        unchanged_since: Mapping[int, int] | None = None,
     ) -> Position:
         """Stores one record, and returns its position: see `quipu.Client.send`.
 
         If the task is cancelled, the client continues to send the record.
         """
         session = self._session
+        if unchanged_since is not None:
+            record = new_record(value, key, headers, delay, event_time)
+            return await _in_thread(
+                session.conditional.send, topic, record, partition, unchanged_since
+            )
         sender = session.find_sender(topic) or await _in_thread(session.shared_sender, topic)
         delivery = await Producer(session, sender).send(
             value, key=key, headers=headers, partition=partition, delay=delay, event_time=event_time
@@ -218,13 +225,18 @@ class Client:
         *,
         group: str,
         start: Start = "earliest",
+        auto_commit: bool = True,
+        on_revoke: OnRevoke | None = None,
         processing_timeout: float = 300,
         on_gap: Callable[[Gap], object] = warn_of_gap,
     ) -> _OpeningRecords[Consumer]:
         """Joins a consumer group, for `async for`: see `quipu.Client.consume`."""
-        arguments = topics, group, start, processing_timeout
-        member = self._session.member
-        return _OpeningRecords(lambda: Consumer(member(*arguments, resumes=True), on_gap))
+        options = Options(
+            "auto" if auto_commit else "manual", on_gap, on_revoke, processing_timeout
+        )
+        return _OpeningRecords(
+            lambda: Consumer(self._session.member(topics, group, start, options))
+        )
 
     def replay(
         self,
@@ -233,10 +245,13 @@ class Client:
         start: Start | Mapping[int, int] = "earliest",
         end: Start = "latest",
         partitions: Iterable[int] | None = None,
+        key: Data | None = None,
     ) -> _OpeningRecords[Reader]:
         """Reads stored records, for `async for`: see `quipu.Client.replay`."""
         connection = self._session.connection
-        return _OpeningRecords(lambda: Reader(Cursor(connection, topic, start, end, partitions)))
+        return _OpeningRecords(
+            lambda: Reader(Cursor(connection, topic, start, end, partitions, key))
+        )
 
     def follow(
         self,
@@ -244,10 +259,15 @@ class Client:
         *,
         start: Start | Mapping[int, int] = "latest",
         partitions: Iterable[int] | None = None,
+        key: Data | None = None,
     ) -> _OpeningRecords[Reader]:
         """Like `replay`, but without an end. "latest" is the time at which the reader is opened."""
         connection = self._session.connection
-        return _OpeningRecords(lambda: Reader(Cursor(connection, topic, start, None, partitions)))
+        return _OpeningRecords(
+            lambda: Reader(
+                self._session.until_stop(Cursor(connection, topic, start, None, partitions, key))
+            )
+        )
 
     async def work(
         self,
@@ -295,15 +315,18 @@ class Client:
         session = self._session
 
         def join() -> Consumer:
-            return Consumer(session.member(topics, group, start, 300, resumes=False), on_gap)
+            return Consumer(session.member(topics, group, start, Options("transactional", on_gap)))
 
         async with _Opening(join) as consumer:
-            while records := await consumer._take(500, None):
+            size = 1
+            while records := await consumer._take(size, None):
                 transaction = self.transaction()
-                for record in records:
+                began = time.monotonic()
+                for count, record in enumerate(records, 1):
                     with session.handling():
                         await handler(record, transaction)
                     if record is records[-1] or transaction._is_full():
+                        size = next_transform_size(count, time.monotonic() - began)
                         commit = session.commit_with_offsets
                         if not await _in_thread(commit, transaction, consumer._member, record):
                             break
@@ -409,9 +432,8 @@ class Producer:
 class Consumer:
     """A member of a consumer group: see `quipu.Consumer`."""
 
-    def __init__(self, member: Member, on_gap: Callable[[Gap], object]) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
-        self._on_gap = on_gap
         self._taken = 0
         self._has_loop = False
 
@@ -424,22 +446,33 @@ class Consumer:
         finally:
             await self.close()
 
-    async def batches(self, max_records: int = 500) -> AsyncIterator[list[Record]]:
-        """Iterates over lists of records from one partition, and commits each list as a whole."""
-        check_max_records(max_records)
+    async def batches(
+        self, max_records: int = 500, max_wait: float = 0
+    ) -> AsyncIterator[list[Record]]:
+        """Iterates over lists of records: see `quipu.Consumer.batches`."""
+        check_batch(max_records, max_wait)
         await self._check_open()
         self._has_loop = True
         try:
-            while records := await self._take(max_records, None):
+            while records := await self._take(max_records, None, max_wait):
                 yield records
         finally:
             await self.close()
 
     async def poll(self, timeout: float) -> Record | None:
-        """Commits the last record, and returns the next one, or None after `timeout` seconds."""
+        """Like one step of the loop, but returns None after `timeout` seconds or `stop`."""
         await self._check_open()
         records = await self._take(1, timeout)
         return records[0] if records else None
+
+    async def commit(self, record: Record | None = None) -> bool:
+        """Commits records, and waits for the confirmation: see `quipu.Consumer.commit`."""
+        return await _in_thread(self._member.begin_commit(record))
+
+    @property
+    def is_running(self) -> bool:
+        """False after `stop` or `close`. A loop with `poll` ends on this condition."""
+        return self._member.is_running()
 
     def stop(self) -> None:
         """Ends the loop after the present record, which is committed."""
@@ -456,21 +489,24 @@ class Consumer:
             await self.close()
         self._member.check_open()
 
-    async def _take(self, count: int, timeout: float | None) -> list[Record]:
+    async def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
         member = self._member
         self._taken += count
         if self._taken >= 100:
             # During a backlog, a loop without any other `await` would starve all other tasks.
             self._taken = 0
-            member.finish()
+            with member.monitor.lock:
+                member.finish()
             await asyncio.sleep(0)
         while True:
-            taken = await member.monitor.wait_async(lambda: member.take(count), timeout)
+            taken = await member.monitor.wait_async(
+                lambda: member.take(count, max_wait), timeout, lambda: member.next_poll(max_wait)
+            )
             if isinstance(taken, list):
                 return taken
-            if not isinstance(taken, Gap):
+            if not callable(taken):
                 return []
-            if inspect.isawaitable(result := self._on_gap(taken)):
+            if inspect.isawaitable(result := taken()):
                 await result
 
 
@@ -479,21 +515,24 @@ class Reader:
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
-        self._records = iter(list[Record]())
-        self._reading: asyncio.Future[list[Record]] | None = None
+        self._reading: asyncio.Future[Record | None] | None = None
+
+    @property
+    def position(self) -> ReadPosition:
+        """The offsets after the finished records: see `quipu.Reader.position`."""
+        return self._cursor.position()
 
     def __aiter__(self) -> Reader:
         return self
 
     async def __anext__(self) -> Record:
-        record = next(self._records, None)
-        if record is None or self._cursor.is_closed:
-            # If this call is cancelled, for example by a timeout, the next call gets its records.
+        record = None if self._reading else self._cursor.take()
+        if record is None:
+            # If this call is cancelled, for example by a timeout, the next call gets its record.
             self._reading = self._reading or asyncio.ensure_future(_in_thread(self._cursor.read))
             await asyncio.wait([self._reading])
             reading, self._reading = self._reading, None
-            self._records = iter(reading.result())
-            record = next(self._records, None)
+            record = reading.result()
         if record is None:
             raise StopAsyncIteration
         return record

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import os
+import pickle
 import socket
 import subprocess
 import sys
@@ -21,7 +22,7 @@ import quipu.aio
 from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
-from quipu.v1.log_pb2 import InitProducerRequest, ProduceRequest
+from quipu.v1.log_pb2 import ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import (
     AddPartitionsRequest,
@@ -71,6 +72,50 @@ class ClusterTest(unittest.TestCase):
         thread.start()
         self.addCleanup(thread.join)
         self.addCleanup(client.close)
+
+
+class ServiceTest(ClusterTest):
+    def test_an_append_needs_the_position_after_the_last_record_of_its_key(self) -> None:
+        topic = self.new_topic(3)
+        for key in "alice", b"\xff", "alice", "bob":
+            self.client.send(topic, "1", key=key)
+        history = self.client.replay(topic, key="alice")
+        next(history)
+        with self.assertRaises(quipu.ConditionFailedError):
+            self.client.send(topic, "-1", key="alice", unchanged_since=history.position)
+        self.assertEqual(len(list(history)), 1)
+        with self.assertRaises(quipu.InvalidArgumentError):
+            self.client.send(topic, "-1", key="bob", unchanged_since=history.position)
+        stored = self.client.send(topic, "-1", key="alice", unchanged_since=history.position)
+        [new] = self.client.replay(topic, key="alice", start=history.position)
+        self.assertEqual((new.partition, new.offset), stored)
+
+    def test_only_commit_commits_in_manual_mode(self) -> None:
+        self.fill(5)
+        with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
+            records = [consumer.poll(30) for _ in range(4)]
+            self.assertTrue(consumer.commit(records[1]))
+        self.assertEqual(self.committed(), 2)
+        with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
+            consumer.poll(30)
+            with self.assertLogs("quipu", "WARNING"):
+                self.assertFalse(consumer.commit(records[3]))
+        self.assertEqual(self.committed(), 2)
+
+    def test_an_offset_that_does_not_exist_names_its_partition(self) -> None:
+        with self.assertRaisesRegex(quipu.NotFoundError, f"{self.topic}/0"):
+            self.client.replay(self.topic, start=1)
+
+    def test_retry_can_be_pickled(self) -> None:
+        self.assertEqual(pickle.loads(pickle.dumps(quipu.Retry(3))).after, 3)
+
+    def test_a_consumer_works_under_gevent_and_with_a_proxy_variable(self) -> None:
+        self.fill(1)
+        program = "import gevent.monkey; gevent.monkey.patch_all(); import quipu, sys; "
+        program += "assert quipu.connect().consume(sys.argv[1], group=sys.argv[1]).poll(30)"
+        variables = {**os.environ, "http_proxy": "http://127.0.0.1:1", "no_proxy": ""}
+        command = [sys.executable, "-c", program, self.topic]
+        subprocess.run(command, env=variables, check=True, timeout=60)
 
 
 class ConnectionTest(ClusterTest):
@@ -130,8 +175,6 @@ class ConnectionTest(ClusterTest):
     def test_an_existing_group_must_be_what_the_caller_expects(self) -> None:
         self.client.create_group(self.group, self.topic)
         self.client.create_group(self.group, [self.topic], exist_ok=True)
-        with self.assertRaisesRegex(quipu.ConflictError, "reads"):
-            self.client.consume(self.new_topic(), group=self.group)
         with self.assertRaisesRegex(quipu.ConflictError, "consumer group"):
             self.client.create_queue(self.group, self.topic, exist_ok=True)
 
@@ -210,7 +253,7 @@ class ProducerTest(ClusterTest):
             self.assertEqual(self.client.send(self.topic, "once"), (0, 0))
         self.assertEqual((len(lost), self.values(self.topic)), (1, [b"once"]))
 
-    def send_while_the_limit_falls(self, is_stored: bool, lost_fences: int = 0) -> quipu.Producer:
+    def send_while_the_limit_falls(self, is_stored: bool) -> quipu.Producer:
         """Sends a batch whose first attempt gets no response, and checks that it is stored once."""
         topic = self.new_topic()
         producer = self.client.producer(topic)
@@ -224,11 +267,7 @@ class ProducerTest(ClusterTest):
                     self.client.call(request)
                 self.client.call(AlterTopicRequest(name=topic, set={"max.message.bytes": "2000"}))
                 raise quipu.OutcomeUnknownError("the connection broke")
-            response = attempt(request, timeout)
-            if isinstance(request, InitProducerRequest) and len(lost) <= lost_fences:
-                lost.append(request)
-                raise quipu.OutcomeUnknownError("the connection broke")
-            return response
+            return attempt(request, timeout)
 
         values = [b"a" * 1500, b"b" * 1500]
         with mock.patch.object(connection, "attempt", lower_limit):
@@ -243,10 +282,7 @@ class ProducerTest(ClusterTest):
 
     def test_a_repeated_batch_is_split_only_if_it_is_not_stored(self) -> None:
         self.send_while_the_limit_falls(is_stored=False).close()
-        for lost_fences in 0, 1:
-            with self.assertLogs("quipu"):
-                producer = self.send_while_the_limit_falls(is_stored=True, lost_fences=lost_fences)
-            self.assertRaisesRegex(quipu.OutcomeUnknownError, "2 records", producer.close)
+        self.send_while_the_limit_falls(is_stored=True).close()
 
     def test_a_refused_repetition_leaves_the_outcome_unknown(self) -> None:
         errors = [quipu.OutcomeUnknownError("no response"), quipu.PermissionDeniedError("revoked")]
