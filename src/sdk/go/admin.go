@@ -62,15 +62,14 @@ type GroupConfig struct {
 	// SessionTimeout is the time after which a frozen member loses its partitions. 0 means 30
 	// seconds.
 	SessionTimeout time.Duration
-	// ExistOK accepts an existing group with the same topics. That group keeps its settings.
+	// ExistOK accepts an existing group. That group keeps its topics and settings.
 	ExistOK bool
 }
 
 // CreateGroup creates a consumer group. [Client.Consume] does that, too, with the default settings.
 //
 // CreateGroup returns [ErrAlreadyExists] if the group exists, and [ErrNotFound] if a topic does
-// not. With ExistOK, it returns [ErrConflict] if the existing group is a queue or reads other
-// topics.
+// not. With ExistOK, it returns [ErrConflict] if the existing group is a queue.
 func (c *Client) CreateGroup(ctx context.Context, config GroupConfig) error {
 	if !isUint32(config.SessionTimeout.Milliseconds()) {
 		return newError(ErrInvalidArgument, "SessionTimeout must be 2s to 1h, not %v",
@@ -155,7 +154,8 @@ func (c *Client) create(
 	return err == nil, err
 }
 
-// checkGroup returns an error unless a group exists with the kind and the topics of a request.
+// checkGroup returns an error unless a group of the requested kind exists. A queue must also have
+// the requested topics.
 func (c *Client) checkGroup(ctx context.Context, wanted *pb.CreateGroupRequest) error {
 	described, err := pb.NewGroupServiceClient(c).DescribeGroup(ctx, &pb.DescribeGroupRequest{
 		Group: wanted.Name,
@@ -168,14 +168,22 @@ func (c *Client) checkGroup(ctx context.Context, wanted *pb.CreateGroupRequest) 
 		return newError(ErrConflict, "%q exists and is a %s, not a %s",
 			group.Name, kindOf(group.Mode), kindOf(wanted.Mode))
 	}
-	// Otherwise, the application would wait for records that never come, or commit foreign records.
-	if !slices.Equal(setOf(group.Topics), setOf(wanted.Topics)) {
-		return newError(ErrConflict,
-			"%q exists and reads %q, not %q: name these topics, or use another group",
+	isQueue := kindOf(group.Mode) != consumerGroup
+	if isQueue && !slices.Equal(setOf(group.Topics), setOf(wanted.Topics)) {
+		return newError(ErrConflict, "%q exists and reads %q, not %q: "+
+			"change its topics with `quipu queue subscribe` or `quipu queue unsubscribe`",
 			group.Name, group.Topics, wanted.Topics)
+	}
+	for _, topic := range group.Topics {
+		if !slices.Contains(wanted.Topics, topic) {
+			c.log.Warn("quipu: the group has another topic; "+
+				"if no member needs it, run `quipu group unsubscribe`", "group", group.Name, "topic", topic)
+		}
 	}
 	return nil
 }
+
+const consumerGroup = "consumer group"
 
 func kindOf(mode pb.GroupMode) string {
 	switch mode {
@@ -184,7 +192,7 @@ func kindOf(mode pb.GroupMode) string {
 	case pb.GroupMode_GROUP_MODE_KEYED_QUEUE:
 		return "keyed queue"
 	}
-	return "consumer group"
+	return consumerGroup
 }
 
 func setOf(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -46,7 +47,6 @@ const (
 type Client struct {
 	config *config
 	log    *slog.Logger
-	nodes  []*node
 	// open ends when the connections are closed.
 	open       context.Context
 	disconnect context.CancelFunc
@@ -60,8 +60,11 @@ type Client struct {
 	refreshing sync.Once
 
 	hasHadToken atomic.Bool
+	// idleProducers has the producer ids for conditional appends.
+	idleProducers chan *pb.ProducerSequence
 
 	mu        sync.Mutex
+	nodes     []*node
 	current   *node
 	producers map[*Producer]struct{}
 	shared    map[string]*Producer
@@ -71,8 +74,8 @@ type Client struct {
 
 // Connect connects to a cluster.
 //
-// The servers are the addresses of some nodes, separated by commas. The client uses only these
-// addresses. If servers is empty, the client uses the variable QUIPU_SERVER, or 127.0.0.1:7401.
+// The servers are the addresses of some nodes, separated by commas. The client discovers the other
+// nodes. If servers is empty, the client uses the variable QUIPU_SERVER, or 127.0.0.1:7401.
 //
 // Connect returns [ErrUnavailable] if no node answers within 10 seconds, and [ErrPermissionDenied]
 // if the cluster does not accept the token. The context limits only the time for connecting.
@@ -86,11 +89,12 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 		return nil, err
 	}
 	c := &Client{
-		config:    config,
-		log:       config.logger,
-		producers: map[*Producer]struct{}{},
-		shared:    map[string]*Producer{},
-		inboxes:   map[string]*inbox{},
+		config:        config,
+		idleProducers: make(chan *pb.ProducerSequence, 1024),
+		log:           config.logger,
+		producers:     map[*Producer]struct{}{},
+		shared:        map[string]*Producer{},
+		inboxes:       map[string]*inbox{},
 	}
 	c.open, c.disconnect = context.WithCancel(context.Background())
 	c.running, c.stop = context.WithCancel(c.open)
@@ -104,12 +108,54 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	}
 	c.current = c.nodes[0]
 	connecting := call{what: "connecting", timeout: min(config.timeout, connectTimeout)}
+	var topology pb.GetTopologyResponse
 	err = c.invoke(ctx, connecting, pb.ClusterService_GetTopology_FullMethodName,
-		&pb.GetTopologyRequest{}, &pb.GetTopologyResponse{})
+		&pb.GetTopologyRequest{}, &topology)
 	if err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
+	if len(topology.Nodes) > len(addresses) {
+		c.tasks.Go(func() {
+			for pause := time.Duration(0); sleep(c.running, pause); pause = time.Minute {
+				c.discoverNodes()
+			}
+		})
+	}
 	return c, nil
+}
+
+// discoverNodes adds the other nodes of the cluster, for the time when the present node fails.
+func (c *Client) discoverNodes() {
+	topology := c.topologyAt(c.node())
+	for _, found := range topology.GetNodes() {
+		if slices.ContainsFunc(c.nodes, func(n *node) bool { return n.address == found.Address }) {
+			continue
+		}
+		n, err := newNode(found.Address, c.config)
+		if err != nil {
+			continue
+		}
+		// Behind NAT, an advertised address can be unreachable, or belong to another cluster.
+		if c.topologyAt(n).GetClusterId() != topology.ClusterId {
+			n.close()
+			continue
+		}
+		c.mu.Lock()
+		c.nodes = append(c.nodes, n)
+		c.mu.Unlock()
+	}
+}
+
+// topologyAt returns nil after any failure, because the next search tries again.
+func (c *Client) topologyAt(n *node) *pb.GetTopologyResponse {
+	ctx, cancel := context.WithTimeout(c.running, 3*time.Second)
+	defer cancel()
+	ctx, err := c.withMetadata(ctx)
+	if err != nil {
+		return nil
+	}
+	topology, _ := pb.NewClusterServiceClient(n.channel).GetTopology(ctx, &pb.GetTopologyRequest{})
+	return topology
 }
 
 // Close stops all consumers, readers and workers, waits for the records of all producers, and
@@ -211,22 +257,11 @@ func (c *Client) invoke(
 	return c.giveUp(ctx, call.what, last, mayBeDone)
 }
 
-// hidesOutcome reports whether a node has refused records without checking whether it has them
-// already.
+// hidesOutcome reports whether an earlier attempt may have stored the records despite a refusal.
 func hidesOutcome(request any, err error) bool {
-	_, isTransaction := request.(*pb.WriteRequest)
-	if isTransaction && errors.Is(err, ErrNotFound) {
-		// A topic or a group may have changed since the earlier attempt.
-		return true
-	}
 	switch request.(type) {
 	case *pb.ProduceRequest, *pb.WriteRequest:
-		if errors.Is(err, ErrInvalidArgument) {
-			// The settings of a topic may have changed since the earlier attempt.
-			return true
-		}
-		hasMoved := reasonOf(err) == "READ_ONLY_MIRROR" || reasonOf(err) == "TOPIC_MOVED"
-		return hasMoved || errors.Is(err, ErrPermissionDenied)
+		return err != nil && !isTemporary(err) && !isNotStored(err)
 	}
 	return false
 }
@@ -438,6 +473,7 @@ type stream struct {
 	node   *node
 	call   grpc.BidiStreamingClient[pb.ConsumeRequest, pb.ConsumeResponse]
 	cancel context.CancelFunc
+	sentAt time.Time
 }
 
 // openStream begins a Consume call. The caller has to cancel it.
@@ -448,7 +484,8 @@ func (c *Client) openStream(ctx context.Context, first *pb.ConsumeRequest) (*str
 	}
 	s := &stream{client: c, node: c.node()}
 	s.ctx, s.cancel = context.WithCancel(ctx)
-	if s.call, err = pb.NewLogServiceClient(s.node.channel).Consume(s.ctx); err != nil {
+	codec := grpc.ForceCodecV2(responseCodec{encoding.GetCodecV2("proto")})
+	if s.call, err = pb.NewLogServiceClient(s.node.channel).Consume(s.ctx, codec); err != nil {
 		defer s.cancel()
 		return nil, c.noteFailure(s.ctx, s.node, err)
 	}
@@ -460,11 +497,13 @@ func (c *Client) openStream(ctx context.Context, first *pb.ConsumeRequest) (*str
 func (s *stream) send(request *pb.ConsumeRequest) {
 	// After a failure, receive returns the error of the call.
 	_ = s.call.Send(request)
+	s.sentAt = time.Now()
 }
 
 // receive returns the next message, or nil at the regular end of the call.
-func (s *stream) receive() (*pb.ConsumeResponse, error) {
-	response, err := s.call.Recv()
+func (s *stream) receive() (*response, error) {
+	response := &response{}
+	err := s.call.RecvMsg(response)
 	if err == io.EOF {
 		return nil, nil
 	}

@@ -189,8 +189,6 @@ func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
 	)
 
 	f.must(client.CreateGroup(ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
-	other := quipu.ConsumerConfig{Group: f.topic, Topics: []string{f.newTopic(1, nil)}}
-	f.fails(errorOf(first(client.Consume(ctx, other))), quipu.ErrConflict, "reads")
 	queue := quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}, ExistOK: true}
 	f.fails(client.CreateQueue(ctx, queue), quipu.ErrConflict, "consumer group")
 
@@ -215,7 +213,7 @@ func TestARecordComesBackAsItWasSent(t *testing.T) {
 		}))
 		f.must(err)
 		record.Topic, record.Offset, record.Time = f.topic, int64(i), found.Time
-		f.equal(found, record)
+		f.equal(*found, record)
 	}
 }
 
@@ -372,7 +370,7 @@ func TestAReplayHasAStartAndAnEnd(t *testing.T) {
 	)
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: middle}), []string{"0", "1"})
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, End: middle}), []string{"0", "1", "2"})
-	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Offsets: map[int]int64{0: 4}}), []string{"1"})
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Position: quipu.PositionAt(map[int]int64{0: 4})}), []string{"1"})
 
 	ctx, cancel := context.WithCancel(f.ctx)
 	defer cancel()
@@ -508,11 +506,7 @@ func TestARepeatedBatchIsSplitOnlyIfItIsNotStored(t *testing.T) {
 			f.waitUntil(func() bool { return calls.Load() > 0 })
 		}
 		close(queued)
-		if isStored {
-			f.fails(producer.Close(), quipu.ErrOutcomeUnknown, "2 of the records")
-		} else {
-			f.must(producer.Close())
-		}
+		f.must(producer.Close())
 		f.equal(f.replay(quipu.ReaderConfig{Topic: topic}), values)
 	}
 }
@@ -534,7 +528,7 @@ func TestAMemberDoesNotContinueInAGroupThatWasCreatedAgain(t *testing.T) {
 	config.ProcessingTimeout = time.Second
 	groups := pb.NewGroupServiceClient(f.client)
 	for record, err := range f.client.Consume(f.ctx, config) {
-		if record.Topic != config.Topics[0] {
+		if record == nil || record.Topic != config.Topics[0] {
 			f.fails(err, quipu.ErrNotFound, "created again")
 			return
 		}
@@ -733,4 +727,19 @@ func TestATransformContinuesInATopicThatIsCreatedAgain(t *testing.T) {
 	}
 	f.must(f.client.Transform(ctx, f.group(), forward))
 	f.equal(f.replay(quipu.ReaderConfig{Topic: results}), []string{"0"})
+}
+
+func TestAnAppendNeedsThePositionAfterTheLastRecordOfItsKey(t *testing.T) {
+	f := setUp(t)
+	f.fill(3)
+	event := quipu.Record{Key: []byte("alice"), Value: []byte("-1")}
+	history := quipu.ReaderConfig{Topic: f.topic, Key: event.Key, Position: &quipu.ReadPosition{}}
+	for round := range 3 {
+		f.equal(len(f.replay(history)), min(round, 1))
+		stored, err := f.client.SendIfUnchanged(f.ctx, f.topic, event, history.Position)
+		f.must(err)
+		f.equal(stored.Offset, int64(3+round))
+		_, err = f.client.SendIfUnchanged(f.ctx, f.topic, event, history.Position)
+		f.fails(err, quipu.ErrConditionFailed, fmt.Sprint("offset ", stored.Offset))
+	}
 }

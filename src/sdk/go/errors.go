@@ -8,6 +8,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	pb "quipu/v1"
 )
 
 // The kinds of errors, with one for each reaction of a caller. Test for them with [errors.Is].
@@ -24,6 +26,9 @@ var (
 	// ErrConflict means that the state of the cluster does not allow the call. The call has changed
 	// nothing.
 	ErrConflict = errors.New("quipu: conflict")
+	// ErrConditionFailed means that the key of a conditional append has changed, or may have. The
+	// record is not stored: read again, and decide again.
+	ErrConditionFailed = errors.New("quipu: condition failed")
 	// ErrUnavailable means that the cluster could not serve the call in time. The call has changed
 	// nothing.
 	ErrUnavailable = errors.New("quipu: unavailable")
@@ -82,7 +87,10 @@ func fromStatus(err error, address string) *Error {
 	found := status.Convert(err)
 	if match := reasonAndMessage.FindStringSubmatch(found.Message()); match != nil {
 		kind := kinds[found.Code()]
-		if match[1] == "OUTCOME_UNKNOWN" {
+		switch match[1] {
+		case "CONDITION_FAILED":
+			kind = ErrConditionFailed
+		case "OUTCOME_UNKNOWN":
 			kind = ErrOutcomeUnknown
 		}
 		return &Error{Kind: kind, Reason: match[1], Message: match[2], cause: err}
@@ -109,6 +117,16 @@ func isNotConnected(message string) bool {
 	for _, sign := range []string{"Error while dialing", "handshake failed", "server preface"} {
 		if strings.Contains(message, sign) {
 			return true
+		}
+	}
+	return false
+}
+
+// isNotStored reports whether the node has verified that no attempt has stored the records.
+func isNotStored(err error) bool {
+	for _, detail := range status.Convert(err).Details() {
+		if detail, ok := detail.(*pb.ErrorDetail); ok {
+			return detail.IsNotStored
 		}
 	}
 	return false

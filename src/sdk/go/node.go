@@ -2,7 +2,9 @@ package quipu
 
 import (
 	"context"
+	"math/rand/v2"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -32,10 +34,14 @@ type node struct {
 	avoidUntil time.Time
 	// watchers counts the goroutines that watch connections.
 	watchers sync.WaitGroup
+	// dials counts the attempts to connect.
+	dials atomic.Uint32
 }
 
 func newNode(address string, config *config) (*node, error) {
 	n := &node{address: address}
+	// Otherwise, all clients would use the same address of a name.
+	n.dials.Store(rand.Uint32())
 	security := insecure.NewCredentials()
 	if config.tls != nil {
 		security = credentials.NewTLS(config.tls)
@@ -68,7 +74,7 @@ func (n *node) close() {
 }
 
 func (n *node) dial(ctx context.Context, address string) (net.Conn, error) {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	conn, err := n.dialNext(ctx, address, net.DefaultResolver.LookupHost)
 	if err != nil {
 		return nil, err
 	}
@@ -77,6 +83,28 @@ func (n *node) dial(ctx context.Context, address string) (net.Conn, error) {
 	watched.noteActivity()
 	n.watchers.Go(func() { n.watch(open, watched) })
 	return watched, nil
+}
+
+// dialNext connects to the IP addresses of a name in turn. The dialer of Go would always use the
+// first one that accepts connections, which the kernel also does for a frozen node.
+func (n *node) dialNext(
+	ctx context.Context, address string,
+	lookUp func(context.Context, string) ([]string, error),
+) (conn net.Conn, err error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+	ips, err := lookUp(ctx, host)
+	slices.Sort(ips)
+	for range ips {
+		ip := ips[n.dials.Add(1)%uint32(len(ips))]
+		conn, err = (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(ip, port))
+		if err == nil || ctx.Err() != nil {
+			break
+		}
+	}
+	return conn, err
 }
 
 // watch closes a connection when its node is frozen or cut off, so that calls fail and move on.

@@ -468,7 +468,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 				"the cluster accepted no records for %v", p.config.DeliveryTimeout)
 		}
 		if l.needsFence {
-			if _, err := p.fence(l, b); err != nil {
+			if err := p.fence(l, b); err != nil {
 				return 0, err
 			}
 		}
@@ -485,14 +485,6 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 			}
 			continue
 		}
-		if hasReasonToSplit(err) && errors.Is(err, ErrOutcomeUnknown) {
-			// An earlier attempt may have stored the records under a higher limit. If not, the next
-			// refusal is certain, and the caller can split them. If the fence fails, the outcome
-			// stays unknown.
-			if isAbsent, _ := p.fence(l, b); isAbsent {
-				continue
-			}
-		}
 		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
 			// The partition has forgotten an idle producer. It would know the producer if an
 			// earlier attempt had stored this batch.
@@ -508,8 +500,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 }
 
 // fence begins a new epoch, so that a batch that was given up cannot arrive after later ones.
-// It reports whether the partition certainly has no batch with the present sequence number.
-func (p *Producer) fence(l *lane, b *batch) (bool, error) {
+func (p *Producer) fence(l *lane, b *batch) error {
 	request := &pb.InitProducerRequest{
 		Topic:      p.config.Topic,
 		Partition:  uint32(b.partition),
@@ -522,21 +513,18 @@ func (p *Producer) fence(l *lane, b *batch) (bool, error) {
 	)
 	if errors.Is(err, ErrOutcomeUnknown) {
 		// Only the outcome of the fence is unknown. The records were not sent.
-		return false, newError(ErrUnavailable, "%s", describe(err))
+		return newError(ErrUnavailable, "%s", describe(err))
 	}
 	if err != nil {
-		return false, err
+		return err
 	}
-	// If the fence was repeated, its response may describe an empty epoch in between.
-	isAbsent := begun.ProducerEpoch == l.sequence.ProducerEpoch+1 &&
-		begun.GetFencedEndSequence() == l.sequence.BaseSequence
 	l.sequence = &pb.ProducerSequence{
 		ProducerId:    begun.ProducerId,
 		ProducerEpoch: begun.ProducerEpoch,
 		BaseSequence:  begun.NextSequence,
 	}
 	l.needsFence = false
-	return isAbsent, nil
+	return nil
 }
 
 func (p *Producer) finish(b *batch, outcomes []outcome) {

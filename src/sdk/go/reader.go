@@ -1,6 +1,8 @@
 package quipu
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"iter"
 	"maps"
@@ -17,9 +19,11 @@ type ReaderConfig struct {
 	// Start is the first record of each partition. The default is [Earliest] for Replay, and
 	// [Latest] for Follow.
 	Start Place
-	// Offsets replaces Start for some partitions. If it is not nil, the default of Start is
-	// [Earliest].
-	Offsets map[int]int64
+	// Position is optional. The reader continues there, and advances it after each iteration. If it
+	// has offsets, the default of Start for the other partitions is [Earliest].
+	Position *ReadPosition
+	// Key selects the records with this key. The node still scans all records. Nil means all.
+	Key []byte
 	// End is the place before which Replay ends. The default is [Latest], which includes all
 	// records that were stored before the loop began. It must be the zero value for Follow.
 	End Place
@@ -32,9 +36,9 @@ type ReaderConfig struct {
 //
 // Any error is final: [ErrNotFound] if the topic or a start offset does not exist, or if records
 // were deleted before they were read; [ErrUnavailable] after the client's timeout; or the context's
-// error.
-func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[Record, error] {
-	return func(yield func(Record, error) bool) {
+// error. The record is nil if there is an error.
+func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[*Record, error] {
+	return func(yield func(*Record, error) bool) {
 		reading, cancel := c.whileRunning(ctx)
 		defer cancel()
 		r, err := c.newCursor(reading, config, true)
@@ -44,9 +48,7 @@ func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[Reco
 		if err != nil && ctx.Err() == nil && reading.Err() != nil {
 			err = errClientClosed
 		}
-		if err != nil {
-			yield(Record{}, err)
-		}
+		yieldError(c, yield, err)
 	}
 }
 
@@ -55,18 +57,16 @@ func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[Reco
 //
 // Follow asks the cluster for the start before it returns. So by default, the loop gets all records
 // that are sent after the call.
-func (c *Client) Follow(ctx context.Context, config ReaderConfig) iter.Seq2[Record, error] {
+func (c *Client) Follow(ctx context.Context, config ReaderConfig) iter.Seq2[*Record, error] {
 	r, startErr := c.subscribe(ctx, config)
-	return func(yield func(Record, error) bool) {
+	return func(yield func(*Record, error) bool) {
 		ctx, cancel := c.whileRunning(ctx)
 		defer cancel()
 		err := startErr
 		if err == nil {
 			err = r.read(ctx, yield)
 		}
-		if err := unlessStopped(ctx, err); err != nil {
-			yield(Record{}, err)
-		}
+		yieldError(c, yield, unlessStopped(ctx, err))
 	}
 }
 
@@ -87,8 +87,10 @@ type cursor struct {
 	assign *pb.ConsumeAssign
 	// positions has the rest of each partition. It is empty before the first response.
 	positions map[uint32]*pb.PartitionStart
-	activeAt  time.Time
-	pauses    *retries
+	// finished is the position that the application sees, or nil.
+	finished *ReadPosition
+	activeAt time.Time
+	pauses   *retries
 }
 
 func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool) (*cursor, error) {
@@ -99,6 +101,7 @@ func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool
 	return &cursor{
 		client:    c,
 		assign:    assign,
+		finished:  config.Position,
 		positions: map[uint32]*pb.PartitionStart{},
 		activeAt:  time.Now(),
 		pauses:    c.newRetries("reading " + config.Topic),
@@ -107,7 +110,7 @@ func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool
 
 // read passes records to yield, until yield returns false. Without yield, it returns as soon as the
 // start offsets are fixed.
-func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error {
+func (r *cursor) read(ctx context.Context, yield func(*Record, error) bool) error {
 	c := r.client
 	for {
 		err := r.readStream(ctx, yield)
@@ -127,7 +130,15 @@ func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error
 func (c *Client) newAssign(
 	ctx context.Context, config ReaderConfig, hasEnd bool,
 ) (assign *pb.ConsumeAssign, err error) {
+	from := cmp.Or(config.Position, &ReadPosition{}).Clone()
+	if from.key != nil && (config.Key == nil || !bytes.Equal(from.key, config.Key)) {
+		return nil, newError(ErrInvalidArgument, "Position is that of the key %q only", from.key)
+	}
 	assign = &pb.ConsumeAssign{
+		TopicId:          from.topicID,
+		Key:              config.Key,
+		StoredBatches:    true,
+		Decompress:       true,
 		Topic:            config.Topic,
 		AddNewPartitions: !hasEnd && len(config.Partitions) == 0,
 	}
@@ -139,19 +150,19 @@ func (c *Client) newAssign(
 		}
 	case config.End != Place{}:
 		return nil, newError(ErrInvalidArgument, "Follow has no end: use Replay")
-	case config.Offsets == nil:
+	case from.offsets == nil:
 		start = Latest()
 	}
 	if assign.Start, err = config.Start.or(start); err != nil {
 		return nil, err
 	}
 	partitions := config.Partitions
-	if len(partitions) == 0 && len(config.Offsets) > 0 {
+	if len(partitions) == 0 && len(from.offsets) > 0 {
 		count, err := c.partitionCount(ctx, config.Topic)
 		if err != nil {
 			return nil, err
 		}
-		partitions = slices.Collect(maps.Keys(config.Offsets))
+		partitions = slices.Collect(maps.Keys(from.offsets))
 		for partition := range count {
 			partitions = append(partitions, partition)
 		}
@@ -161,7 +172,7 @@ func (c *Client) newAssign(
 			return nil, newError(ErrInvalidArgument, "a partition must be 0 or above, not %d", partition)
 		}
 		named := &pb.PartitionStart{Partition: uint32(partition), Start: assign.Start}
-		if offset, ok := config.Offsets[partition]; ok {
+		if offset, ok := from.offsets[partition]; ok {
 			if named.Start, err = AtOffset(offset).or(start); err != nil {
 				return nil, err
 			}
@@ -172,7 +183,7 @@ func (c *Client) newAssign(
 }
 
 // readStream reads one stream. It returns nil at the end of the records, or if yield returns false.
-func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool) error {
+func (r *cursor) readStream(ctx context.Context, yield func(*Record, error) bool) error {
 	if len(r.positions) > 0 {
 		r.assign.Partitions = slices.Collect(maps.Values(r.positions))
 	}
@@ -204,22 +215,30 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 				return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
 			}
 			r.client.log.Warn("quipu: " + gap.String())
-			r.positions[uint32(gap.Partition)].Start = offsetSpec(content.Gap.ToOffset)
+			r.advance(uint32(gap.Partition), content.Gap.ToOffset)
 		case *pb.ConsumeResponse_Data:
-			for _, record := range recordsOf(content.Data) {
+			for i := range response.records {
+				record := &response.records[i]
+				next := uint64(record.Offset) + 1
 				if ctx.Err() != nil {
 					return ctx.Err()
 				}
 				if !yield(record, nil) {
-					r.positions[content.Data.Partition].Start = offsetSpec(uint64(record.Offset) + 1)
+					r.positions[content.Data.Partition].Start = offsetSpec(next)
 					return nil
 				}
+				r.finished.advance(r.assign, content.Data.Partition, next)
 			}
-			r.positions[content.Data.Partition].Start = offsetSpec(content.Data.NextOffset)
+			r.advance(content.Data.Partition, content.Data.NextOffset)
 		}
 		r.activeAt = time.Now()
 		r.pauses.reset()
 	}
+}
+
+func (r *cursor) advance(partition uint32, offset uint64) {
+	r.positions[partition].Start = offsetSpec(offset)
+	r.finished.advance(r.assign, partition, offset)
 }
 
 func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
@@ -234,5 +253,6 @@ func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
 			position.End = offsetSpec(*assignment.EndOffset)
 		}
 		r.positions[assignment.Partition] = position
+		r.finished.advance(r.assign, assignment.Partition, assignment.NextOffset)
 	}
 }

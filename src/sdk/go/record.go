@@ -11,6 +11,9 @@ import (
 )
 
 // Record is a record of a topic. To send one, set Value, and any of the other fields above Topic.
+//
+// The keys and values of consumed records share blocks of about 1 MiB. To keep a few of them for
+// long, copy them with bytes.Clone.
 type Record struct {
 	// Key selects the partition, so that records with the same key keep their order. Nil means no
 	// key.
@@ -30,6 +33,15 @@ type Record struct {
 	Offset    int64
 	// Time is the time at which the cluster stored the record. Sending ignores it.
 	Time time.Time
+
+	// source is the assignment in which a member has received the record.
+	source *partition
+}
+
+// TopicPartition is a partition of a topic.
+type TopicPartition struct {
+	Topic     string
+	Partition int
 }
 
 // Header is a named value of a record.
@@ -168,23 +180,6 @@ func (r *Record) message() *pb.LogRecord {
 		message.EventTimeMs = &ms
 	}
 	return message
-}
-
-func recordsOf(data *pb.ConsumeData) []Record {
-	records := make([]Record, len(data.GetRecords()))
-	for i, stored := range data.GetRecords() {
-		records[i] = Record{
-			Key:       stored.Key,
-			Value:     stored.Value,
-			Headers:   headersOf(stored.Headers),
-			EventTime: eventTimeOf(stored.EventTimeMs),
-			Topic:     data.Topic,
-			Partition: int(data.Partition),
-			Offset:    int64(stored.Offset),
-			Time:      time.UnixMilli(stored.AppendTimeMs),
-		}
-	}
-	return records
 }
 
 func headersOf(messages []*pb.Header) Headers {

@@ -162,13 +162,13 @@ func (c *Client) readInbox(box *inbox, topic string) error {
 	return replies.read(c.running, box.deliver)
 }
 
-func (box *inbox) deliver(reply Record, _ error) bool {
+func (box *inbox) deliver(reply *Record, _ error) bool {
 	box.mu.Lock()
 	defer box.mu.Unlock()
 	// Other clients can share the topic, and a reply can come too late.
 	pending := box.pending[reply.Headers.Get(correlationID)]
 	if pending != nil && len(pending.replies) < pending.count {
-		pending.replies = append(pending.replies, reply)
+		pending.replies = append(pending.replies, *reply)
 		if len(pending.replies) == pending.count {
 			close(pending.complete)
 		}

@@ -16,15 +16,16 @@ import (
 const fullBytes = 4 << 20
 
 // Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
-// ends. A Tx is not safe for concurrent use, and is valid only in the function that gets it.
+// ends. A Tx is not safe for concurrent use, and accepts changes only in the function that gets it.
 type Tx struct {
 	request pb.WriteRequest
 	// batches has the last batch for each topic, and sizes has its size.
-	batches map[string]*pb.RecordBatch
-	sizes   map[string]int
-	bytes   int
-	jobs    []*Job
-	err     error
+	batches    map[string]*pb.RecordBatch
+	sizes      map[string]int
+	bytes      int
+	jobs       []*Job
+	err        error
+	isRepeated bool
 }
 
 func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}} }
@@ -66,6 +67,9 @@ func (tx *Tx) SetNumber(writer string, number uint64) {
 	tx.request.Writer, tx.request.Number = writer, number
 }
 
+// IsRepeated reports, after Transact has returned, whether the changes had been stored before.
+func (tx *Tx) IsRepeated() bool { return tx.isRepeated }
+
 // Transact calls a function once, and stores all changes that the function has added to the
 // transaction, or none. If the function returns an error, Transact stores nothing and returns that
 // error.
@@ -98,9 +102,11 @@ func (c *Client) Transform(
 	defer context.AfterFunc(running, func() { time.AfterFunc(c.config.timeout, giveUp) })()
 
 	var failure error
-	err := c.consume(ctx, config, batchRecordsMax, false, func(m *member, records []Record) bool {
+	config.MaxRecords, config.MaxWait = 1, 0
+	err := c.consume(ctx, config, true, func(m *member, records []Record) bool {
 		tx := newTx()
 		var err error
+		began := time.Now()
 		for i, record := range records {
 			if running.Err() != nil {
 				return false
@@ -109,6 +115,9 @@ func (c *Client) Transform(
 				return false
 			}
 			if i == len(records)-1 || tx.bytes >= fullBytes {
+				// A second of work for each transaction keeps rebalances short.
+				perSecond := float64(i+1) / max(time.Since(began).Seconds(), 1e-3)
+				m.config.MaxRecords = max(1, min(batchRecordsMax, int(perSecond)))
 				if failure = m.failure(); failure != nil {
 					return false
 				}
@@ -160,12 +169,12 @@ func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
 		request.Writer, request.Number = borrowed.name, borrowed.number
 	}
 	settings.isRepeatable = true
-	err := c.invoke(
-		ctx, settings, pb.TransactionService_Write_FullMethodName, request, &pb.WriteResponse{},
-	)
+	var written pb.WriteResponse
+	err := c.invoke(ctx, settings, pb.TransactionService_Write_FullMethodName, request, &written)
 	if err != nil {
 		return err
 	}
+	tx.isRepeated = written.IsRepeated
 	for _, job := range tx.jobs {
 		job.isFinished.Store(true)
 	}

@@ -1,0 +1,666 @@
+package quipu
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "quipu/v1"
+)
+
+const (
+	// turn is the time after which a busy member commits, and turns to its next partition.
+	turn = 100 * time.Millisecond
+	// creditBytes may be on their way from the node.
+	creditBytes = 4 << 20
+	// bufferBytes is the size of the buffer above which the node gets no credit.
+	bufferBytes = 32 << 20
+	// partitionBytes is the size at which a partition is paused, to leave room for the others.
+	partitionBytes = 2 << 20
+	// recordBytes is about the size of a Record without its content.
+	recordBytes = 168
+)
+
+var errMoved = newError(ErrConflict, "the partition is no longer assigned to this member")
+
+// member is a member of a group.
+//
+// A goroutine reads the stream into a buffer. The application takes records from that buffer, and
+// grants the node credit for more. If the stream breaks, the goroutine joins again as the same
+// member, and continues after the last record that the application has taken.
+type member struct {
+	client *Client
+	config ConsumerConfig
+	// isTransactional is true if transactions commit the offsets, for one partition at a time.
+	isTransactional bool
+	// groupID is the id of the group that the first stream has joined. Only the goroutine uses it.
+	groupID string
+	// changed wakes the application, and idle wakes the goroutine when the application has finished
+	// its records.
+	changed, idle chan struct{}
+	// staying ends when the member begins to leave. done is closed when the goroutine has ended.
+	staying      context.Context
+	beginToLeave context.CancelFunc
+	done         chan struct{}
+
+	mu     sync.Mutex
+	join   *pb.ConsumeJoin
+	stream *stream
+	// assigned has the partitions of the open stream by assignment id. former has those of earlier
+	// streams that the node has not confirmed yet.
+	assigned   map[uint64]*partition
+	former     []*partition
+	resumeBy   time.Time
+	buffer     buffer
+	usedCredit uint32
+	// inHand has the partitions of the records that the application is processing.
+	inHand []*partition
+	// Revoked partitions, before and after the application has been told.
+	revoked, releasing        []*partition
+	turnBeganAt, batchBeganAt time.Time
+	// If no message has arrived for the time of the lease, other members may have the partitions.
+	lease      time.Duration
+	receivedAt time.Time
+	// commitEnded is signalled when a commit is confirmed or has failed.
+	commitEnded sync.Cond
+	hasLeft     bool
+	err         error
+}
+
+func (c *Client) join(
+	ctx context.Context, config ConsumerConfig, isTransactional bool,
+) (*member, error) {
+	switch {
+	case len(config.Topics) == 0:
+		return nil, newError(ErrInvalidArgument, "Topics is empty: name at least one topic")
+	case config.MaxRecords < 0 || config.MaxWait < 0:
+		return nil, newError(ErrInvalidArgument, "MaxRecords and MaxWait must be 0 or above")
+	case config.OnRevoke != nil && !config.ManualCommit:
+		return nil, newError(ErrInvalidArgument, "OnRevoke needs ManualCommit")
+	case config.ManualCommit && isTransactional:
+		return nil, newError(ErrInvalidArgument, "Transform commits by itself: remove ManualCommit")
+	}
+	start, err := config.Start.or(Earliest())
+	if err != nil {
+		return nil, err
+	}
+	timeout := cmp.Or(config.ProcessingTimeout, 5*time.Minute)
+	if timeout < time.Second || timeout > 24*time.Hour {
+		return nil, newError(ErrInvalidArgument, "ProcessingTimeout must be 1s to 24h, not %v", timeout)
+	}
+	config.ProcessingTimeout = timeout
+	// This needs fewer permissions than an attempt to create the group.
+	wanted := &pb.CreateGroupRequest{Name: config.Group, Topics: config.Topics}
+	err = c.checkGroup(ctx, wanted)
+	if errors.Is(err, ErrNotFound) {
+		err = c.createGroup(ctx, wanted, config.Start, true)
+	}
+	if err != nil {
+		return nil, err
+	}
+	// The name is only shown to people, so it may lack the host.
+	host, _ := os.Hostname()
+	m := &member{
+		client:          c,
+		config:          config,
+		isTransactional: isTransactional,
+		changed:         make(chan struct{}, 1),
+		idle:            make(chan struct{}, 1),
+		done:            make(chan struct{}),
+		assigned:        map[uint64]*partition{},
+		join: &pb.ConsumeJoin{
+			Group:               config.Group,
+			Topics:              config.Topics,
+			Start:               start,
+			CreditBytes:         creditBytes,
+			StoredBatches:       true,
+			Decompress:          true,
+			ClientId:            fmt.Sprintf("go-%s-%d", host, os.Getpid()),
+			ProcessingTimeoutMs: uint32(timeout.Milliseconds()),
+		},
+	}
+	m.commitEnded.L = &m.mu
+	m.staying, m.beginToLeave = context.WithCancel(c.running)
+	if err := c.start(&c.members, m.run); err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+// step is the next thing for the application to do: one of these fields.
+type step struct {
+	records []Record
+	gap     *Gap
+	revoked []TopicPartition
+	// wait is the time after which take is due even if no message arrives.
+	wait time.Duration
+}
+
+// take finishes the last step, and returns the next one.
+func (m *member) take() (next step, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.finish()
+	for len(m.revoked)+len(m.releasing) > 0 {
+		m.release(m.releasing...)
+		m.releasing, m.revoked = m.revoked, nil
+		if len(m.releasing) > 0 && m.config.OnRevoke != nil {
+			return step{revoked: namesOf(m.releasing)}, nil
+		}
+	}
+	if m.err != nil {
+		return step{}, m.err
+	}
+	now := time.Now()
+	m.checkLease(now)
+	next.wait = m.config.ProcessingTimeout / 4
+	if wait := m.timeUntilBatch(now); wait > 0 {
+		next.wait = min(next.wait, wait)
+	} else {
+		m.batchBeganAt = time.Time{}
+		next.records, next.gap = m.takeBuffered()
+	}
+	if now.Sub(m.turnBeganAt) >= turn || m.config.MaxRecords > 1 || len(next.records) == 0 {
+		m.turnBeganAt = now
+		m.buffer.rotate()
+		m.commit()
+		m.grantCredit()
+		wake(m.idle)
+	}
+	return next, nil
+}
+
+// checkLease drops the stream after a freeze of the process, because its records may be outdated.
+func (m *member) checkLease(now time.Time) {
+	if m.lease > 0 && now.Sub(m.receivedAt) > m.lease {
+		m.forgetStream()
+	}
+}
+
+func (m *member) timeUntilBatch(now time.Time) time.Duration {
+	if m.buffer.count == 0 || m.buffer.count >= m.config.MaxRecords || m.buffer.bytes >= bufferBytes {
+		return 0
+	}
+	if m.batchBeganAt.IsZero() {
+		m.batchBeganAt = now
+	}
+	return m.config.MaxWait - now.Sub(m.batchBeganAt)
+}
+
+func (m *member) takeBuffered() (records []Record, gap *Gap) {
+	for len(m.buffer.ready) > 0 && len(records) < m.config.MaxRecords {
+		p := m.buffer.ready[0]
+		gap := p.messages[0].gap
+		if len(records) > 0 && (gap != nil || m.isTransactional && p != m.inHand[0]) {
+			break
+		}
+		taken := m.buffer.take(m.config.MaxRecords - len(records))
+		m.inHand = append(m.inHand, p)
+		switch {
+		case gap != nil:
+			return nil, gap
+		case len(records) > 0:
+			records = append(records, taken...)
+		case len(taken) > 0:
+			records = taken
+		default:
+			m.finish()
+		}
+	}
+	return records, nil
+}
+
+// finish notes that the application has asked for more.
+func (m *member) finish() {
+	for _, p := range m.inHand {
+		if !m.config.ManualCommit || p.processed >= p.returned {
+			p.processed = p.taken
+		}
+	}
+	m.inHand = m.inHand[:0]
+}
+
+// stop finishes the last step, and returns the partitions that the member still has.
+func (m *member) stop() []TopicPartition {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.finish()
+	m.release(m.releasing...)
+	return namesOf(append(slices.Collect(maps.Values(m.assigned)), m.former...))
+}
+
+// grantCredit asks for further records. Even without bytes, it shows that the application is alive.
+func (m *member) grantCredit() {
+	if m.stream == nil || m.hasLeft {
+		return
+	}
+	pause, resume := &pb.ConsumePause{}, &pb.ConsumeResume{}
+	for id, p := range m.assigned {
+		isFull := p.bytes >= partitionBytes && m.buffer.count >= m.config.MaxRecords
+		if isFull && !p.isPaused {
+			pause.AssignmentIds = append(pause.AssignmentIds, id)
+		} else if !isFull && p.isPaused {
+			resume.AssignmentIds = append(resume.AssignmentIds, id)
+		}
+		p.isPaused = isFull
+	}
+	if len(pause.AssignmentIds) > 0 {
+		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Pause{Pause: pause}})
+	}
+	if len(resume.AssignmentIds) > 0 {
+		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Resume{Resume: resume}})
+	}
+	credit := &pb.ConsumeCredit{}
+	if m.buffer.bytes < bufferBytes {
+		credit.Bytes = m.usedCredit
+	}
+	if credit.Bytes >= creditBytes/4 || time.Since(m.stream.sentAt) >= turn {
+		m.usedCredit -= credit.Bytes
+		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Credit{Credit: credit}})
+	}
+}
+
+// markProcessed prepares the manual commit of an offset.
+func (m *member) markProcessed(p *partition, offset uint64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	p.markProcessed(offset)
+	if p.commitError != nil && p.commitError != error(errMoved) {
+		// The failed commit is sent again.
+		p.commitError, p.committed = nil, p.confirmed
+	}
+}
+
+// confirm sends the manual commits, and waits for the outcome in one partition.
+func (m *member) confirm(ctx context.Context, p *partition, offset uint64) error {
+	defer context.AfterFunc(ctx, func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.commitEnded.Broadcast()
+	})()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for m.commit(); p.confirmed < offset; m.commitEnded.Wait() {
+		if err := cmp.Or(m.err, p.commitError); err != nil {
+			return err
+		}
+		if ctx.Err() != nil {
+			return newError(ErrOutcomeUnknown, "the cluster has not confirmed the commit in time")
+		}
+	}
+	return nil
+}
+
+// failure returns the error that has ended the membership, or nil.
+func (m *member) failure() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.err
+}
+
+// offsetsInHand returns the commit of the taken records up to and including last, for a
+// transaction.
+func (m *member) offsetsInHand(last Record) *pb.CommitOffsetsRequest {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	assignment := m.inHand[0].assignment
+	offset := &pb.OffsetCommit{
+		Topic:      assignment.Topic,
+		TopicId:    assignment.TopicId,
+		Partition:  assignment.Partition,
+		Generation: assignment.Generation,
+		NextOffset: uint64(last.Offset) + 1,
+	}
+	return &pb.CommitOffsetsRequest{
+		Group:    m.join.Group,
+		MemberId: m.join.MemberId,
+		Offsets:  []*pb.OffsetCommit{offset},
+	}
+}
+
+// dropPartitionInHand forgets the partition of the taken records, whose assignment has ended.
+func (m *member) dropPartitionInHand() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	p := m.inHand[0]
+	m.inHand = nil
+	wake(m.idle)
+	if m.assigned[p.assignment.AssignmentId] == p {
+		// The buffer has later records of the partition, whose commit would skip the taken ones. A
+		// new stream begins at the committed offsets.
+		m.forgetStream()
+	}
+}
+
+// leave commits the processed records, and leaves the group.
+func (m *member) leave() {
+	m.beginToLeave()
+	<-m.done
+}
+
+// commit commits all processed records.
+func (m *member) commit() {
+	if m.stream == nil || m.hasLeft {
+		return
+	}
+	var offsets []*pb.AssignmentCommit
+	for id, p := range m.assigned {
+		if p.processed > p.committed {
+			p.committed = p.processed
+			offsets = append(offsets, &pb.AssignmentCommit{AssignmentId: id, NextOffset: p.processed})
+		}
+	}
+	if len(offsets) > 0 {
+		commit := &pb.ConsumeCommit{Offsets: offsets}
+		if m.config.ManualCommit {
+			// The node responds only to a commit with a request id.
+			commit.RequestId = 1
+		}
+		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Commit{Commit: commit}})
+	}
+}
+
+// release commits the processed records, and then lets other members have the partitions.
+func (m *member) release(partitions ...*partition) {
+	m.commit()
+	ack := &pb.ConsumeRevokeAck{}
+	for _, p := range partitions {
+		if id := p.assignment.AssignmentId; m.assigned[id] == p {
+			ack.AssignmentIds = append(ack.AssignmentIds, id)
+			delete(m.assigned, id)
+			m.lose(p)
+		}
+	}
+	if len(ack.AssignmentIds) > 0 && !m.hasLeft {
+		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_RevokeAck{RevokeAck: ack}})
+	}
+}
+
+func (m *member) lose(p *partition) {
+	m.buffer.drop(p)
+	p.commitError = errMoved
+	m.commitEnded.Broadcast()
+}
+
+func (m *member) loseFormer() {
+	for _, p := range m.former {
+		m.lose(p)
+	}
+	m.former = nil
+}
+
+// run keeps a stream open until the member has left the group, or fails for good.
+func (m *member) run() {
+	defer close(m.done)
+	defer func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.loseFormer()
+	}()
+	log := m.client.log.With("group", m.join.Group)
+	pauses := m.client.newRetries("group " + m.join.Group)
+	for {
+		err := m.readStream(pauses)
+		if err == nil {
+			return
+		}
+		if m.staying.Err() == nil && !isTemporary(err) {
+			m.mu.Lock()
+			m.err = err
+			m.mu.Unlock()
+			wake(m.changed)
+			return
+		}
+		if reasonOf(err) == "SLOW_CONSUMER" {
+			log.Warn("quipu: a record or batch took longer than ProcessingTimeout, " +
+				"so it is delivered again")
+			m.waitUntilIdle()
+		}
+		if !pauses.wait(m.staying, err) {
+			log.Warn("quipu: the group may get its last records again, "+
+				"because their commit is not confirmed", "error", describe(err))
+			return
+		}
+	}
+}
+
+// waitUntilIdle lets a member that hangs leave its partitions to other members.
+func (m *member) waitUntilIdle() {
+	for m.staying.Err() == nil {
+		m.mu.Lock()
+		isIdle := len(m.inHand) == 0
+		m.mu.Unlock()
+		if isIdle {
+			return
+		}
+		select {
+		case <-m.idle:
+		case <-m.staying.Done():
+		}
+	}
+}
+
+// readStream joins the group, and reads one stream. It returns nil if the member has left.
+func (m *member) readStream(pauses *retries) error {
+	ctx, cancel := context.WithCancel(m.client.open)
+	defer cancel()
+	s, err := m.client.openStream(ctx, &pb.ConsumeRequest{
+		Message: &pb.ConsumeRequest_Join{Join: m.nextJoin()},
+	})
+	if err != nil {
+		return err
+	}
+	m.mu.Lock()
+	m.stream = s
+	m.mu.Unlock()
+	var leaving sync.WaitGroup
+	leaving.Go(func() { m.sendLeaveWhenDue(s) })
+	defer func() {
+		s.cancel()
+		leaving.Wait()
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.forgetStream()
+	}()
+	for {
+		response, err := s.receive()
+		if response == nil {
+			return err
+		}
+		if joined := response.GetJoined(); joined != nil {
+			if err := m.noteGroup(joined.GroupId); err != nil {
+				return err
+			}
+		}
+		m.mu.Lock()
+		if m.checkLease(time.Now()); m.stream == s {
+			m.receivedAt = time.Now()
+			m.handle(response)
+		}
+		m.mu.Unlock()
+		wake(m.changed)
+		if response.GetData() != nil || response.GetHeartbeat() != nil {
+			pauses.reset()
+		}
+	}
+}
+
+// noteGroup returns an error if the member has joined another group of the same name. That group
+// may read other topics, and uses the same generations again.
+func (m *member) noteGroup(id string) error {
+	if m.groupID != "" && m.groupID != id {
+		failure := newError(ErrNotFound,
+			"group %q was deleted and created again: start the consumer again", m.join.Group)
+		failure.Reason = "UNKNOWN_GROUP"
+		return failure
+	}
+	m.groupID = id
+	return nil
+}
+
+// sendLeaveWhenDue asks the node to end a stream when the member leaves, and limits the wait for
+// that.
+func (m *member) sendLeaveWhenDue(s *stream) {
+	select {
+	case <-s.ctx.Done():
+		return
+	case <-m.staying.Done():
+	}
+	m.mu.Lock()
+	m.commit()
+	m.hasLeft = true
+	s.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Leave{Leave: &pb.ConsumeLeave{}}})
+	m.mu.Unlock()
+	sleep(s.ctx, m.client.config.timeout)
+	s.cancel()
+}
+
+func (m *member) nextJoin() *pb.ConsumeJoin {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	join := proto.CloneOf(m.join)
+	for _, p := range m.former {
+		join.Positions = append(join.Positions, &pb.ResumePosition{
+			TopicId:    p.assignment.TopicId,
+			Partition:  p.assignment.Partition,
+			Generation: p.assignment.Generation,
+			NextOffset: p.taken,
+		})
+	}
+	return join
+}
+
+func (m *member) forgetStream() {
+	if m.stream != nil {
+		m.stream.cancel()
+	}
+	for _, p := range m.assigned {
+		m.buffer.drop(p)
+		// The results of a transaction may be lost, so a new stream begins at the committed offsets.
+		if m.isTransactional || p.isRevoked {
+			m.lose(p)
+		} else {
+			m.former = append(m.former, p)
+		}
+	}
+	clear(m.assigned)
+	m.stream, m.usedCredit, m.lease = nil, 0, 0
+}
+
+func (m *member) handle(response *response) {
+	switch content := response.Message.(type) {
+	case *pb.ConsumeResponse_Joined:
+		if content.Joined.MemberId != m.join.MemberId {
+			m.loseFormer()
+		}
+		m.join.MemberId = content.Joined.MemberId
+		m.lease = time.Duration(content.Joined.HeartbeatIntervalMs) * time.Millisecond * 5 / 2
+		m.resumeBy = time.Now().Add(time.Duration(content.Joined.SessionTimeoutMs) * time.Millisecond)
+	case *pb.ConsumeResponse_Assigned:
+		for _, assignment := range content.Assigned.Assignments {
+			if !m.assign(assignment) {
+				m.forgetStream()
+				return
+			}
+		}
+		m.commit()
+	case *pb.ConsumeResponse_Data:
+		m.usedCredit += content.Data.CreditUsedBytes
+		if p := m.assigned[content.Data.AssignmentId]; p != nil {
+			m.buffer.add(p, &message{
+				records:    response.records,
+				bytes:      int(content.Data.CreditUsedBytes) + recordBytes*len(response.records),
+				nextOffset: content.Data.NextOffset,
+			})
+		}
+	case *pb.ConsumeResponse_Committed:
+		for _, outcome := range content.Committed.Outcomes {
+			if p := m.assigned[outcome.AssignmentId]; p != nil {
+				p.confirmed = max(p.confirmed, outcome.GetNextOffset())
+				if failure := outcome.GetError(); failure != nil {
+					p.commitError = newError(ErrOutcomeUnknown, "%s", failure.Message)
+				}
+			}
+		}
+		m.commitEnded.Broadcast()
+	case *pb.ConsumeResponse_Gap:
+		if p := m.assigned[content.Gap.AssignmentId]; p != nil {
+			gap := &Gap{
+				p.assignment.Topic, int(p.assignment.Partition),
+				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset), content.Gap.IsSkip,
+			}
+			m.buffer.add(p, &message{nextOffset: content.Gap.ToOffset, gap: gap})
+		}
+	case *pb.ConsumeResponse_Revoke:
+		for _, id := range content.Revoke.AssignmentIds {
+			if p := m.assigned[id]; p != nil {
+				p.isRevoked = true
+				m.buffer.drop(p)
+				if m.config.ManualCommit || slices.Contains(m.inHand, p) {
+					m.revoked = append(m.revoked, p)
+				} else {
+					m.release(p)
+				}
+			}
+		}
+	case *pb.ConsumeResponse_Lost:
+		for _, id := range content.Lost.AssignmentIds {
+			if p := m.assigned[id]; p != nil {
+				if content.Lost.Reason == pb.LostReason_LOST_REASON_TOPIC_DELETED {
+					m.client.log.Warn("quipu: a topic was deleted",
+						"group", m.join.Group, "topic", p.assignment.Topic)
+				}
+				delete(m.assigned, id)
+				m.lose(p)
+			}
+		}
+	}
+	if m.receivedAt.After(m.resumeBy) {
+		m.loseFormer()
+	}
+}
+
+// assign adds a partition. It returns false if the member must join again.
+func (m *member) assign(assignment *pb.Assignment) bool {
+	offset := assignment.NextOffset
+	p := &partition{member: m, assignment: assignment}
+	p.taken, p.returned, p.processed, p.committed, p.confirmed = offset, offset, offset, offset, offset
+	i := slices.IndexFunc(m.former, func(former *partition) bool {
+		return former.assignment.TopicId == assignment.TopicId &&
+			former.assignment.Partition == assignment.Partition
+	})
+	if i < 0 && assignment.Resumed {
+		// DURABILITY: the member has given up the partition, perhaps with unprocessed records.
+		return false
+	}
+	if i >= 0 {
+		if assignment.Resumed {
+			p = m.former[i]
+			// The last commits of the broken stream may be lost, so they are sent again.
+			p.assignment, p.committed, p.isPaused = assignment, 0, false
+		} else {
+			m.lose(m.former[i])
+		}
+		m.former = slices.Delete(m.former, i, i+1)
+	}
+	m.assigned[assignment.AssignmentId] = p
+	m.client.log.Debug("quipu: a partition is assigned", "group", m.join.Group,
+		"topic", assignment.Topic, "partition", assignment.Partition, "offset", offset)
+	return true
+}
+
+// wake wakes the goroutine that waits for a channel with one slot.
+func wake(channel chan struct{}) {
+	select {
+	case channel <- struct{}{}:
+	default:
+	}
+}
