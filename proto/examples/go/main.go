@@ -17,6 +17,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/resolver"
@@ -29,17 +30,35 @@ import (
 func connect(servers string) (*grpc.ClientConn, error) {
 	var state resolver.State
 	for server := range strings.SplitSeq(servers, ",") {
-		state.Addresses = append(state.Addresses, resolver.Address{Addr: server})
+		state.Addresses = append(state.Addresses, resolver.Address{Addr: server, ServerName: server})
 	}
 	nodes := manual.NewBuilderWithScheme("quipu")
 	nodes.InitialState(state)
 	// With these pings, the client leaves a frozen node after 12 seconds. Go allows no shorter
 	// interval.
 	pings := keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}
-	return grpc.NewClient("quipu:///cluster",
-		grpc.WithResolvers(nodes), grpc.WithKeepaliveParams(pings),
-		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	options := []grpc.DialOption{grpc.WithResolvers(nodes), grpc.WithKeepaliveParams(pings)}
+	security := insecure.NewCredentials()
+	if ca := os.Getenv("QUIPU_CA"); ca != "" {
+		var err error
+		if security, err = credentials.NewClientTLSFromFile(ca, ""); err != nil {
+			return nil, err
+		}
+		options = append(options, grpc.WithPerRPCCredentials(tokenFile(os.Getenv("QUIPU_TOKEN"))))
+	}
+	options = append(options, grpc.WithTransportCredentials(security))
+	return grpc.NewClient("quipu:///cluster", options...)
 }
+
+// tokenFile adds the token in a file to each call.
+type tokenFile string
+
+func (f tokenFile) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	token, err := os.ReadFile(string(f))
+	return map[string]string{"authorization": "Bearer " + strings.TrimSpace(string(token))}, err
+}
+
+func (tokenFile) RequireTransportSecurity() bool { return true }
 
 func repeat(call func() error) {
 	for {

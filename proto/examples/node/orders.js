@@ -1,5 +1,6 @@
 // A producer without duplicates, and a member of a consumer group. See ../README.md.
 const { randomUUID } = require("node:crypto");
+const { readFileSync } = require("node:fs");
 const path = require("node:path");
 const readline = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
@@ -20,12 +21,30 @@ const { v1 } = grpc.loadPackageDefinition(
 // With these pings, the client leaves a frozen node after 5 seconds.
 const pings = { "grpc.keepalive_time_ms": 3000, "grpc.keepalive_timeout_ms": 2000 };
 const connect = (Service) =>
-  new Service(`ipv4:${servers}`, grpc.credentials.createInsecure(), pings);
+  servers.split(",").map((address) => new Service(address, credentials(), pings));
 
-async function repeat(call) {
-  for (;;) {
+function credentials() {
+  const { QUIPU_CA, QUIPU_TOKEN } = process.env;
+  if (!QUIPU_CA) return grpc.credentials.createInsecure();
+  const login = new grpc.Metadata();
+  login.set("authorization", `Bearer ${readFileSync(QUIPU_TOKEN, "utf8").trim()}`);
+  return grpc.credentials.combineChannelCredentials(
+    grpc.credentials.createSsl(readFileSync(QUIPU_CA)),
+    grpc.credentials.createFromMetadataGenerator((_, done) => done(null, login)),
+  );
+}
+
+// Tries the nodes in turn until the call succeeds.
+async function repeat(nodes, call) {
+  for (; ; nodes.push(nodes.shift())) {
+    // Connecting to a frozen node would never end.
+    const failure = await new Promise((done) => nodes[0].waitForReady(Date.now() + 3000, done));
+    if (failure) {
+      console.error(`cannot connect to ${nodes[0].getChannel().getTarget()}`);
+      continue;
+    }
     try {
-      return await call();
+      return await call(nodes[0]);
     } catch (error) {
       const { UNAVAILABLE, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED } = grpc.status;
       if (![UNAVAILABLE, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED].includes(error.code)) throw error;
@@ -35,8 +54,7 @@ async function repeat(call) {
   }
 }
 
-async function produce(transactions) {
-  const write = promisify(transactions.Write).bind(transactions);
+async function produce(nodes) {
   const writer = randomUUID();
   let number = 0;
   for await (const line of readline.createInterface({ input: process.stdin })) {
@@ -46,7 +64,9 @@ async function produce(transactions) {
       writer,
       number: number++,
     };
-    await repeat(() => write(request, { deadline: Date.now() + 15_000 }));
+    await repeat(nodes, (node) =>
+      promisify(node.Write).call(node, request, { deadline: Date.now() + 15_000 }),
+    );
   }
 }
 
@@ -71,11 +91,11 @@ async function consume(log, join, stop) {
 if (task === "produce") {
   produce(connect(v1.TransactionService));
 } else {
-  const [log, join, stop] = [
+  const [nodes, join, stop] = [
     connect(v1.LogService),
     { group, client_id: name },
     new AbortController(),
   ];
   process.on("SIGTERM", () => stop.abort());
-  repeat(() => consume(log, join, stop.signal));
+  repeat(nodes, (log) => consume(log, join, stop.signal));
 }

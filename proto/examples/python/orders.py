@@ -1,32 +1,43 @@
 # orders.py
-import queue, signal, sys, threading, time, uuid
+import os, pathlib, queue, signal, sys, threading, time, uuid
 import grpc
 from quipu.v1 import log_pb2, log_pb2_grpc, transaction_pb2, transaction_pb2_grpc
 
 # With these pings, the client leaves a frozen node after 5 seconds.
 PINGS = {"keepalive_time_ms": 3000, "keepalive_timeout_ms": 2000, "http2.ping_timeout_ms": 2000}
-options = [(f"grpc.{n}", ms) for n, ms in PINGS.items()]
-channel = grpc.insecure_channel(f"ipv4:{sys.argv[1]}", options)
+OPTIONS = {**PINGS, "min_reconnect_backoff_ms": 3000, "enable_http_proxy": 0}
+
+def connect(address):
+    options = [(f"grpc.{name}", value) for name, value in OPTIONS.items()]
+    if "QUIPU_CA" not in os.environ:
+        return grpc.insecure_channel(address, options)
+    tls = grpc.ssl_channel_credentials(pathlib.Path(os.environ["QUIPU_CA"]).read_bytes())
+    token = pathlib.Path(os.environ["QUIPU_TOKEN"]).read_text().strip()
+    login = grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(token))
+    return grpc.secure_channel(address, login, options)
+
+channels = [connect(address) for address in sys.argv[1].split(",")]
 
 def repeat(call):
     while True:
         try:
-            return call()
+            return call(channels[0])
         except grpc.RpcError as error:
             if error.code().name not in ("UNAVAILABLE", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"):
                 raise
             print("trying again:", error.details(), file=sys.stderr)
+            channels.append(channels.pop(0))  # Continue with the next node.
             time.sleep(0.2)
 
 def produce():
-    write, writer = transaction_pb2_grpc.TransactionServiceStub(channel).Write, str(uuid.uuid4())
+    stub, writer = transaction_pb2_grpc.TransactionServiceStub, str(uuid.uuid4())
     for number, line in enumerate(sys.stdin.buffer):
         key, value = line.strip().split(b":", 1)
         records = [{"topic": "orders", "batch": {"records": [{"key": key, "value": value}]}}]
         request = transaction_pb2.WriteRequest(records=records, writer=writer, number=number)
-        repeat(lambda: write(request, timeout=15))
+        repeat(lambda channel: stub(channel).Write(request, timeout=15))
 
-def consume(join, seconds, stop):
+def consume(channel, join, seconds, stop):
     requests = queue.SimpleQueue()
     requests.put(log_pb2.ConsumeRequest(join=join))
     for response in log_pb2_grpc.LogServiceStub(channel).Consume(iter(requests.get, None)):
@@ -46,4 +57,4 @@ if sys.argv[2] == "produce":
 else:
     join, stop = log_pb2.ConsumeJoin(group=sys.argv[3], client_id=sys.argv[4]), threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    repeat(lambda: consume(join, float(sys.argv[5]), stop))
+    repeat(lambda channel: consume(channel, join, float(sys.argv[5]), stop))

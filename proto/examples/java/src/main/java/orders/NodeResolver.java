@@ -1,5 +1,6 @@
 package orders;
 
+import io.grpc.Attributes;
 import io.grpc.EquivalentAddressGroup;
 import io.grpc.NameResolver;
 import io.grpc.NameResolverProvider;
@@ -30,7 +31,10 @@ final class NodeResolver extends NameResolverProvider {
         var nodes = Arrays.stream(target.getPath().substring(1).split(","))
                 .map(node -> URI.create("//" + node))
                 .map(node -> new EquivalentAddressGroup(
-                        new InetSocketAddress(node.getHost(), node.getPort())))
+                        new InetSocketAddress(node.getHost(), node.getPort()),
+                        // TLS verifies each node under its own name.
+                        Attributes.newBuilder().set(EquivalentAddressGroup.ATTR_AUTHORITY_OVERRIDE,
+                                node.getAuthority()).build()))
                 .toList();
         return new NameResolver() {
             @Override

@@ -3,13 +3,19 @@ package orders;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.protobuf.ByteString;
+import io.grpc.Grpc;
 import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
+import io.grpc.Metadata;
 import io.grpc.NameResolverRegistry;
 import io.grpc.Status;
 import io.grpc.StatusException;
 import io.grpc.StatusRuntimeException;
+import io.grpc.TlsChannelCredentials;
+import io.grpc.stub.MetadataUtils;
 import io.quipu.v1.*;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.Scanner;
 import java.util.Set;
 import java.util.UUID;
@@ -87,12 +93,23 @@ public final class Orders {
         return null;
     }
 
+    static ManagedChannelBuilder<?> channelTo(String target) throws Exception {
+        var ca = System.getenv("QUIPU_CA");
+        if (ca == null) return ManagedChannelBuilder.forTarget(target).usePlaintext();
+        var tls = TlsChannelCredentials.newBuilder().trustManager(Path.of(ca).toFile()).build();
+        var login = new Metadata();
+        login.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER),
+                "Bearer " + Files.readString(Path.of(System.getenv("QUIPU_TOKEN"))).strip());
+        return Grpc.newChannelBuilder(target, tls)
+                .intercept(MetadataUtils.newAttachHeadersInterceptor(login));
+    }
+
     public static void main(String[] args) throws Exception {
         NameResolverRegistry.getDefaultRegistry().register(new NodeResolver());
         // With these pings, the client leaves a frozen node after 12 seconds. Java allows no
         // shorter interval. Without round_robin, the client would then connect to the frozen node
         // again, and wait for it.
-        var channel = ManagedChannelBuilder.forTarget("quipu:///" + args[0]).usePlaintext()
+        var channel = channelTo("quipu:///" + args[0])
                 .keepAliveTime(10, SECONDS).keepAliveTimeout(2, SECONDS)
                 .defaultLoadBalancingPolicy("round_robin").build();
         if (args[1].equals("produce")) {
