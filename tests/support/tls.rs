@@ -1,6 +1,7 @@
 //! TLS files and secrets for tests. If the variable `QUIPU_TEST_TLS` is set, all test nodes require
 //! TLS and a token, and the clients of this module have them.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -101,9 +102,18 @@ fn created() -> &'static Access {
     })
 }
 
+thread_local! {
+    static IS_REQUIRED_BY_TEST: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Has the effect of `QUIPU_TEST_TLS` for the nodes and clients that the thread of a test creates.
+pub fn require() {
+    IS_REQUIRED_BY_TEST.set(true);
+}
+
 /// Returns the access to nodes that need it.
 fn access() -> Option<&'static Access> {
-    std::env::var_os("QUIPU_TEST_TLS").map(|_| created())
+    (IS_REQUIRED_BY_TEST.get() || std::env::var_os("QUIPU_TEST_TLS").is_some()).then(created)
 }
 
 /// Returns true if test nodes require TLS and a token.

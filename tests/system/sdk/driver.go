@@ -1,4 +1,5 @@
-// Command driver is the program of the conformance test for the Go library. See conformance.rs.
+// Command driver is the program of the conformance test for the Go library.
+// See conformance/mod.rs.
 package main
 
 import (
@@ -39,8 +40,22 @@ func run(ctx context.Context, client *quipu.Client, task string, args []string) 
 		if err != nil {
 			return err
 		}
+		orders = append(orders, args[3:]...)
 		return show(args[1], work,
 			client.Consume(ctx, quipu.ConsumerConfig{Group: args[0], Topics: orders}))
+	case "sink":
+		config := quipu.ConsumerConfig{Group: args[0], Topics: orders}
+		config.MaxRecords, config.MaxWait = 6_000, 3*time.Second
+		for batch, err := range client.ConsumeBatches(ctx, config) {
+			if err != nil {
+				return err
+			}
+			time.Sleep(time.Second)
+			printAll(fmt.Sprint(len(batch)), batch...)
+		}
+		return nil
+	case "collect":
+		return collect(ctx, client, quipu.ConsumerConfig{Group: args[0], Topics: orders}, args[1])
 	case "follow":
 		return show("follower", 0,
 			client.Follow(ctx, quipu.ReaderConfig{Topic: "orders", Start: quipu.Earliest()}))
@@ -79,13 +94,43 @@ func produce(ctx context.Context, client *quipu.Client) error {
 	return producer.Close()
 }
 
-func show(name string, work time.Duration, records iter.Seq2[quipu.Record, error]) error {
+func collect(
+	ctx context.Context, client *quipu.Client, config quipu.ConsumerConfig, name string,
+) error {
+	var pending []quipu.Record
+	flush := func([]quipu.TopicPartition) {
+		printAll(name, pending...)
+		if err := client.Commit(pending...); err != nil {
+			log.Fatal(err)
+		}
+		pending = nil
+	}
+	config.ManualCommit, config.OnRevoke = true, flush
+	for record, err := range client.Consume(ctx, config) {
+		if err != nil {
+			return err
+		}
+		time.Sleep(10 * time.Millisecond)
+		if pending = append(pending, *record); len(pending) == 100 {
+			flush(nil)
+		}
+	}
+	return nil
+}
+
+func printAll(name string, records ...quipu.Record) {
+	for _, record := range records {
+		fmt.Printf("%s %d %d %s\n", name, record.Partition, record.Offset, record.Value)
+	}
+}
+
+func show(name string, work time.Duration, records iter.Seq2[*quipu.Record, error]) error {
 	for record, err := range records {
 		if err != nil {
 			return err
 		}
 		time.Sleep(work)
-		fmt.Printf("%s %d %d %s\n", name, record.Partition, record.Offset, record.Value)
+		printAll(name, *record)
 	}
 	return nil
 }

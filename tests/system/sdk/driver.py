@@ -1,6 +1,6 @@
 """The program of the conformance test for the blocking API of the Python library.
 
-See conformance.rs.
+See conformance/mod.rs.
 """
 
 import os
@@ -16,18 +16,37 @@ def show(name: str, record: quipu.Record) -> None:
 
 
 with quipu.connect(sys.argv[1]) as client:
+    signal.signal(signal.SIGTERM, lambda *_: client.stop())
     match sys.argv[2:]:
         case ["produce"]:
             with client.producer("orders", compression="zstd") as producer:
                 for line in sys.stdin:
                     key, value = line.strip().split(":", 1)
                     producer.send(value, key=key)
-        case ["consume", group, name, seconds]:
-            consumer = client.consume("orders", group=group)
-            signal.signal(signal.SIGTERM, lambda *_: consumer.stop())
-            for record in consumer:
+        case ["consume", group, name, seconds, *more]:
+            for record in client.consume(["orders", *more], group=group):
                 time.sleep(float(seconds))
                 show(name, record)
+        case ["sink", group]:
+            consumer = client.consume("orders", group=group)
+            for batch in consumer.batches(6_000, max_wait=3):
+                time.sleep(1)
+                for record in batch:
+                    show(str(len(batch)), record)
+        case ["collect", group, name]:
+            pending: list[quipu.Record] = []
+
+            def flush(_: object = None) -> None:
+                while pending:
+                    show(name, pending.pop(0))
+                assert member.commit()
+
+            member = client.consume("orders", group=group, auto_commit=False, on_revoke=flush)
+            for record in member:
+                time.sleep(0.01)
+                pending.append(record)
+                if len(pending) == 100:
+                    flush()
         case ["follow"]:
             for record in client.follow("orders", start="earliest"):
                 show("follower", record)

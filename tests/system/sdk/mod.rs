@@ -45,6 +45,8 @@ conformance! {
         r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
             "$ROOT/tests/system/sdk/driver.go""#,
         r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
+    the_rust_library_conforms: is_library = true, "",
+        r#"exec "$(dirname "$SERVER_PROGRAM")/examples/driver" "$@""#;
     generated_python_conforms: is_library = false,
         r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
             "$ROOT"/proto/quipu/v1/*.proto"#,

@@ -32,11 +32,9 @@ impl Site {
 }
 
 async fn full_disk_and_quota(nodes: u64) {
-    let mut cluster = Cluster::new(nodes);
     // Only a cluster with TLS has users.
-    for id in 1..=nodes {
-        cluster.node(id).set_tls(&tls::optional());
-    }
+    tls::require();
+    let mut cluster = Cluster::new(nodes);
     let _disks = Disks::mount(&mut cluster, "size=96m");
     cluster.start_all().await;
     let site = Site(cluster);
@@ -49,13 +47,8 @@ async fn full_disk_and_quota(nodes: u64) {
     site.wait_for(&shorten).await;
     site.expect_end_of("free disk space").await;
 
-    let files = tls::optional().dir.unwrap();
-    let login = format!("export QUIPU_CA={0}/ca.crt QUIPU_TOKEN={0}/admin.token;", files.display());
-    site.run(&format!("{login} quipu user create team --manage bulk"));
-    site.run(&format!("{login} quipu user quota team --stored-bytes 1MiB"));
-    let remedy = site.remedy("stored bytes").await.replace("SIZE", "1GiB");
-    let raise = remedy.split('`').find(|part| part.starts_with("quipu user quota")).unwrap();
-    site.run(&format!("{login} {raise}"));
+    site.run("quipu user create team --manage bulk; quipu user quota team --stored-bytes 1MiB");
+    site.follow(&site.remedy("stored bytes").await.replace("SIZE", "1GiB")).await;
     site.expect_end_of("stored bytes").await;
     site.wait_for(&format!("{} bulk --all", runbook("DiskFull", "delete-records", &[]))).await;
     site.produce(31, 60);

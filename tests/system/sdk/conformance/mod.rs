@@ -6,27 +6,34 @@
 //! * `produce` stores each line `KEY:VALUE` of its input in the topic `orders`, and succeeds if all
 //!   are stored.
 //! * `consume GROUP NAME SECONDS` prints `NAME PARTITION OFFSET VALUE` after the work on each
-//!   record. Leaves after SIGTERM.
+//!   record. A library accepts further topics as arguments.
+//! * `sink GROUP` takes a second for each batch of 6,000, and prints its length as the name.
+//! * `collect GROUP NAME` prints and commits manually: after 100 records, and before a revocation.
 //! * `follow` prints all records in the same form, without a group.
 //! * `transform GROUP TOPIC` copies each value to a topic, in a transaction with its offset.
 //! * `work QUEUE TOPIC` copies each value to a topic, in a transaction with its acknowledgement.
 //!
-//! Only libraries have the last three tasks. All members of a group append to one file, so its
-//! lines have the order in which the records were processed.
+//! Generated clients have only the first two tasks. Each loop ends after SIGTERM. All members of a
+//! group append to one file, so its lines have the order in which the records were processed. The
+//! programs connect to host names with TLS, as a user without administrative rights.
+
+mod libraries;
+mod lost_response;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quipu::batch::{Codec, Record};
 use quipu::client::{Client, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::{CreateGroupRequest, FetchRequest, GroupMode};
-use quipu_testing::{Cluster, Process, TIMEOUT, Wait, wait_for};
+use quipu::proto::v1::{CreateGroupRequest, FetchRequest, GroupMode, Permission};
+use quipu_testing::users::create_user;
+use quipu_testing::{Cluster, Process, TIMEOUT, Wait, tls, wait_for};
 use rustix::process::Signal;
 
 use super::ROOT;
@@ -38,6 +45,7 @@ const PARTITIONS: u32 = 6;
 const BACKLOG: usize = 20_000;
 
 /// The program of a client.
+#[derive(Clone, Copy)]
 pub(super) struct Program {
     /// The directory in the cache in which the program runs.
     pub directory: &'static str,
@@ -47,12 +55,15 @@ pub(super) struct Program {
 }
 
 pub(super) async fn check(program: Program) {
-    let cluster = Cluster::start(3).await;
-    let client = cluster.client();
-    let mut test = Test { program, cluster, client };
+    tls::require();
+    lost_response::check(program).await;
+    let mut test = Test::start_on(program, Cluster::new(3)).await;
     test.members_come_and_go_during_a_backlog().await;
+    if program.is_library {
+        test.check_consumers_of_library().await;
+    }
     test.client.delete_group("calm", false).await.unwrap();
-    test.client.delete_topic(TOPIC).await.unwrap();
+    test.a_topic_is_created_again().await;
     test.nodes_and_members_fail().await;
 }
 
@@ -60,6 +71,8 @@ struct Test {
     program: Program,
     cluster: Cluster,
     client: Client,
+    /// The addresses for the programs.
+    servers: Vec<String>,
 }
 
 /// A line of a member.
@@ -72,6 +85,41 @@ struct Processed {
 }
 
 impl Test {
+    async fn start_on(program: Program, mut cluster: Cluster) -> Self {
+        cluster.start_all().await;
+        let grants = [Permission::Read, Permission::Write, Permission::Group].map(|may| (may, "*"));
+        let token = create_user(&cluster.client(), "shop", &grants).await;
+        let servers = cluster
+            .iter()
+            .map(|node| format!("localhost:{}", node.addresses.clients.port()))
+            .collect();
+        let test = Self { program, client: cluster.client(), cluster, servers };
+        fs::write(test.path("token"), token.reveal()).unwrap();
+        test
+    }
+
+    /// A reader must not continue at its old offsets in the new topic.
+    async fn a_topic_is_created_again(&self) {
+        let follower = self.program.is_library.then(|| self.start("outdated", &["follow"]));
+        if let Some(follower) = &follower {
+            self.wait_for_records("outdated", BACKLOG).await;
+            follower.signal(Signal::STOP);
+        }
+        self.client.delete_topic(TOPIC).await.unwrap();
+        self.cluster.create(TOPIC, PARTITIONS, 3).await;
+        if let Some(follower) = follower {
+            follower.signal(Signal::CONT);
+            assert!(!exit_of(follower).await.success());
+        }
+    }
+
+    async fn wait_for_records(&self, output: &str, count: usize) {
+        wait_for(&format!("{count} records in {output}"), async || {
+            self.processed(output).len() >= count
+        })
+        .await;
+    }
+
     async fn members_come_and_go_during_a_backlog(&mut self) {
         self.cluster.create(TOPIC, PARTITIONS, 3).await;
         self.create_group("calm", GroupMode::Ordered).await;
@@ -97,7 +145,6 @@ impl Test {
     }
 
     async fn nodes_and_members_fail(&mut self) {
-        self.cluster.create(TOPIC, PARTITIONS, 3).await;
         self.create_group("stormy", GroupMode::Ordered).await;
         let mut producer = self.start("producer", &["produce"]);
         let feeder = Feeder::start(&mut producer);
@@ -106,6 +153,10 @@ impl Test {
         self.wait_for_members(&["e", "f"]).await;
         for id in 1..=3 {
             self.cluster.node(id).suspend();
+            if id == 1 {
+                // This member starts while its first address is frozen.
+                members[1] = self.start_member("stormy", "f");
+            }
             self.wait_for_members(&["e", "f"]).await;
             self.cluster.node(id).resume();
             self.cluster.wait_until_healthy().await;
@@ -118,6 +169,9 @@ impl Test {
         for id in 1..=3 {
             self.cluster.node(id).kill();
             self.wait_for_members(&["f", "g"]).await;
+            if self.program.is_library {
+                self.wait_for_progress("followed", "follower").await;
+            }
             self.cluster.node(id).start();
             self.cluster.wait_until_healthy().await;
         }
@@ -134,6 +188,9 @@ impl Test {
         for process in members.iter_mut().chain(&mut others) {
             assert_eq!(process.exit_status(), None, "a program has not survived the faults");
         }
+        for process in others {
+            leave(process).await;
+        }
     }
 
     async fn start_tasks_of_libraries(&self) -> Vec<Process> {
@@ -141,10 +198,11 @@ impl Test {
             return Vec::new();
         }
         for (name, mode) in [("transformed", GroupMode::Ordered), ("worked", GroupMode::Queue)] {
-            self.cluster.create(name, 2, 3).await;
+            self.cluster.create(name, PARTITIONS, 3).await;
             self.create_group(name, mode).await;
         }
-        let mut processes = vec![self.start("followed", &["follow"])];
+        // The follower has to discover the other nodes.
+        let mut processes = vec![self.start_at(&self.servers[1..2], "followed", &["follow"])];
         processes.extend(self.start_copiers());
         processes
     }
@@ -175,6 +233,7 @@ impl Test {
         let request = CreateGroupRequest {
             name: name.to_owned(),
             mode: mode.into(),
+            session_timeout_ms: if name == libraries::IMPATIENT { 4_000 } else { 0 },
             topics: vec![TOPIC.to_owned()],
             start: Some(OffsetSpec::Earliest.into()),
             ..CreateGroupRequest::default()
@@ -201,10 +260,18 @@ impl Test {
 
     /// Starts the program. It appends its output to a file with the name `output`.
     fn start(&self, output: &str, arguments: &[&str]) -> Process {
+        self.start_at(&self.servers, output, arguments)
+    }
+
+    fn start_at(&self, servers: &[String], output: &str, arguments: &[&str]) -> Process {
         let append =
             |name| File::options().create(true).append(true).open(self.path(name)).unwrap();
         let mut shell = script(self.program.directory, self.program.run);
-        shell.env("ROOT", ROOT).arg(self.cluster.servers().join(",")).args(arguments);
+        shell.env("ROOT", ROOT).arg(servers.join(",")).args(arguments);
+        shell.env("QUIPU_CA", tls::of_nodes().dir.unwrap().join("ca.crt"));
+        shell
+            .env("QUIPU_TOKEN", self.path("token"))
+            .env("SERVER_PROGRAM", env!("CARGO_BIN_EXE_quipu"));
         // With this variable, Python would write a line and its end separately.
         shell.env_remove("PYTHONUNBUFFERED");
         shell.stdin(Stdio::piped()).stdout(append(output)).stderr(append("errors"));
@@ -321,9 +388,13 @@ async fn leave(member: Process) {
     wait_for_success("a member", member).await;
 }
 
-async fn wait_for_success(what: &str, mut process: Process) {
-    let status = tokio::task::spawn_blocking(move || process.wait(2 * TIMEOUT)).await.unwrap();
-    assert!(status.as_ref().is_ok_and(std::process::ExitStatus::success), "{what}: {status:?}");
+async fn wait_for_success(what: &str, process: Process) {
+    let status = exit_of(process).await;
+    assert!(status.success(), "{what}: {status}");
+}
+
+async fn exit_of(mut process: Process) -> ExitStatus {
+    tokio::task::spawn_blocking(move || process.wait(2 * TIMEOUT)).await.unwrap().unwrap()
 }
 
 /// Writes 40 lines a second to a producer.
