@@ -230,6 +230,7 @@ impl Consumer {
                 if self.failures.clear() {
                     self.client.note_recovery();
                 }
+                self.client.refresh();
                 self.take(message)
             }
             Err(failure) => self.recover(failure),

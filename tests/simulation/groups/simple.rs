@@ -377,9 +377,9 @@ async fn a_member_that_slows_down_keeps_its_partitions_while_it_commits() {
     };
     while work(Duration::ZERO).await.iter().sum::<u64>() < 8_000 {}
     sleep(Duration::from_millis(100)).await;
-    let mut second =
-        Stream::open(node, ConsumeJoin { processing_timeout_ms: 300_000, ..join() }).await;
-    for _ in 0..10 {
+    let mut second = Stream::open(node, join()).await;
+    // These messages were sent while the member was fast.
+    for _ in 0..8 {
         work(Duration::from_secs(3)).await;
     }
     let data = second.next_data().await.unwrap();
