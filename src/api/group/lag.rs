@@ -116,6 +116,7 @@ async fn inspect_local(
         if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };
     Ok(GroupOffset {
         offset,
+        is_stored: position.is_some(),
         is_committed: position.as_ref().is_some_and(|position| position.member.is_some()),
         metadata: position.as_ref().map(|p| p.metadata.clone()).unwrap_or_default(),
         leader_epoch: position.map_or(0, |position| position.leader_epoch),

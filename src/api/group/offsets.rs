@@ -365,6 +365,18 @@ fn shown(
             return api::GroupOffset { error: Some(error.detail()), ..shown };
         }
     };
+    if !progress.is_stored
+        && !group.lags_without_offset((target.topic_id.into(), &shown.topic), target.partition)
+    {
+        let GroupOffset { offset, generation, log_start_offset, high_watermark, .. } = progress;
+        return api::GroupOffset {
+            next_offset: offset,
+            generation,
+            log_start_offset,
+            high_watermark,
+            ..shown
+        };
+    }
     // `without_match` counts the next offsets that the filter of a queue is known to skip.
     let next_offset = progress.offset + progress.without_match;
     // Records that retention has deleted count as `skipped_records`, not as lag.

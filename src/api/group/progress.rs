@@ -67,6 +67,11 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
             readers.iter().filter_map(|group| offset_of(group, topic, partition, &positions));
         for GroupOffset { group, position, offset } in offsets {
             let lag = lags.entry(group.id).or_default();
+            if position.offset.is_none()
+                && !group.lags_without_offset((topic.id, &topic.name), partition)
+            {
+                continue;
+            }
             let log_start = handle.log_start();
             let status = handle.status();
             let cursor = position.queue.map_or(offset, |queue| queue.cursor);

@@ -24,6 +24,7 @@ use quipu_testing::wait_for;
 use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::cluster::Cluster;
+use crate::groups::simple::store_batch;
 use crate::links::faults::copy_again;
 use crate::links::{LINK, link_to, owners, wait_for_link};
 
@@ -521,4 +522,23 @@ async fn a_group_keeps_its_added_topic_if_the_former_owner_reopens_that_topic() 
     owners::reopen(&client).await;
     let topics = client.describe_group(GROUP).await.unwrap().topics;
     assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
+}
+
+#[apply(simulated)]
+async fn lag_begins_with_the_first_commit_in_a_partition() {
+    let cluster = Cluster::start(1).await;
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
+    for partition in 0..PARTITIONS {
+        store_batch(&grpc, TOPIC, partition, 100).await.unwrap();
+    }
+    let mut member = Member::new(&cluster.addresses()).await;
+    member.wait_for_partitions(4).await;
+    assert_eq!(member.commit(0).await, 0);
+    let offsets = grpc.fetch_offsets(GROUP, Vec::new()).await.unwrap();
+    assert_eq!(Vec::from_iter(offsets.iter().map(|offset| offset.lag)), [100, 0, 0, 0]);
+    wait_for("the same lag in the measurements", async || {
+        grpc.list_groups("").await.unwrap()[0].lag == Some(100)
+    })
+    .await;
 }
