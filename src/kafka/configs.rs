@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use quipu_api::Error;
 use quipu_api::gate::{Gate, to};
-use quipu_api::limits::{BATCH_BYTES, BATCH_BYTES_MAX};
+use quipu_api::limits::BATCH_BYTES;
 use quipu_api::topic::settings::{
     COMPRESSION_TYPE, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, TIMESTAMP_TYPE,
     UNLIMITED, canonical_name,
@@ -131,28 +131,18 @@ pub(super) fn translate(
     let mut translated = HashMap::new();
     for (name, value) in configs {
         let Some(value) = value else { continue };
-        let value = match name.as_str() {
-            // MirrorMaker copies this setting from clusters with a higher limit.
-            "max.message.bytes" if value.parse().is_ok_and(|max: u32| max > BATCH_BYTES_MAX) => {
-                BATCH_BYTES_MAX.to_string()
-            }
-            // Quipu refuses 0, because some users mean "no limit" by it. For Kafka, it has never
-            // meant that.
-            "retention.ms" | "retention.bytes" if value == "0" => "1".to_owned(),
-            _ if !has_type(&value, type_of(&name)) && Setting::named(&name).is_none() => {
-                return Err(Error::InvalidConfig {
-                    key: name,
-                    expected: "a value of the type that Kafka has for it".to_owned(),
-                });
+        let expected = match Setting::named(&name) {
+            None if !has_type(&value, type_of(&name)) => {
+                "a value of the type that Kafka has for it"
             }
             // DescribeConfigs would not show the setting.
-            _ if Setting::named(&name).is_some_and(|row| !row.is_in_kafka) => {
-                let expected = "a topic configuration of Kafka, like retention.ms".to_owned();
-                return Err(Error::InvalidConfig { key: name, expected });
+            Some(row) if !row.is_in_kafka => "a topic configuration of Kafka, like retention.ms",
+            _ => {
+                translated.insert(name, value);
+                continue;
             }
-            _ => value,
         };
-        translated.insert(name, value);
+        return Err(Error::InvalidConfig { key: name, expected: expected.to_owned() });
     }
     Ok(translated)
 }
@@ -242,12 +232,14 @@ pub(super) fn of_topic(
     let defaults = Settings::new(*defaults);
     configs.extend(SETTINGS.iter().filter(|row| row.is_in_kafka).map(|row| {
         let value = row.value(&settings);
-        let source = if value == row.value(&defaults) { DEFAULT } else { SET_FOR_TOPIC };
+        let is_set = topic.settings.contains_key(row.name) || value != row.value(&defaults);
+        let source = if is_set { SET_FOR_TOPIC } else { DEFAULT };
         entry(row.name, value.replace(UNLIMITED, "-1"), source)
     }));
-    configs.retain(|config| !topic.settings.contains_key(&config.name));
-    let set = topic.settings.iter();
-    configs.extend(set.map(|(name, value)| entry(name, value.clone(), SET_FOR_TOPIC)));
+    for (name, value) in topic.settings.iter().filter(|(name, _)| Setting::named(name).is_none()) {
+        configs.retain(|config| config.name != *name);
+        configs.push(entry(name, value.clone(), SET_FOR_TOPIC));
+    }
     configs.sort_by(|a, b| a.name.cmp(&b.name));
     configs
 }

@@ -65,6 +65,11 @@ async fn create_one(
     call: RequestContext,
 ) -> Result<CreatableTopicResult, Error> {
     let gate = &client.server.gate;
+    if topic.replication_factor == 2 {
+        let expected = "1, or at least 3: unlike in Kafka, a partition with two replicas stops \
+                        while either node is down";
+        return Err(Error::field(topic::REPLICAS, expected));
+    }
     let mut create = CreateTopicRequest {
         name: topic.name,
         partition_count: count_of(topic::PARTITIONS, topic.num_partitions)?,

@@ -106,7 +106,7 @@ async fn create_named(
     chosen: Vec<Placement>,
     call: RequestContext,
 ) -> Result<Created, Error> {
-    let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
+    let settings = Settings::new(context.limits().topic_defaults).with_explicit(&request.config)?;
     // The lock is held until the topic is stored. Otherwise, topics that are created at the same
     // time would get the same nodes.
     let placing = lock_placement(context).await;
@@ -313,15 +313,18 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
     let found = context.lookup(&request.name, "").await?;
     let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
     let defaults = &context.limits().topic_defaults;
-    let settings =
-        Settings::of(found.topic()).without(&request.reset, defaults)?.with(&request.set)?;
+    let settings = Settings::of(found.topic())
+        .without(&request.reset, defaults)?
+        .with_explicit(&request.set)?;
     let Settings { config, texts: settings } = settings;
     // Compaction needs all records on the disks.
     let becomes_compacted =
         is_compacted(settings.get(CLEANUP_POLICY)) && !found.topic().is_compacted();
     if becomes_compacted && context.node().state().bucket().is_some() {
         let expected =
-            "unchanged: in a cluster with a bucket, only a new topic can be compacted".to_owned();
+            "unchanged: in a cluster with a bucket, only a new topic can be compacted: run `quipu \
+             topic export`, delete the topic, create it compacted, and run `quipu topic import`"
+                .to_owned();
         return Err(Error::InvalidConfig { key: CLEANUP_POLICY.to_owned(), expected });
     }
     if config.is_memory != previous.is_memory {

@@ -336,6 +336,21 @@ impl Settings {
         Ok(self)
     }
 
+    /// Like [`Self::with`], for the request of a user. Kafka's tools expect to find what they have
+    /// set, even if it equals the default. So an empty text marks each such field.
+    ///
+    /// # Errors
+    /// Those of [`Self::with`].
+    pub fn with_explicit(self, values: &HashMap<String, String>) -> Result<Self, Error> {
+        let mut settings = self.with(values)?;
+        for row in
+            values.keys().filter_map(|name| Setting::named(name)).filter(|row| row.is_in_kafka)
+        {
+            settings.texts.entry(row.name.to_owned()).or_default();
+        }
+        Ok(settings)
+    }
+
     /// Validates a value, and stores it in `config` or in `texts`, as its row in `SETTINGS` says.
     /// After an error, `config` can have an invalid value, so the caller must drop these settings.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
@@ -373,7 +388,8 @@ impl Settings {
     /// Returns the settings for a response: all fields, and the texts that are set.
     pub fn show(&self) -> HashMap<String, String> {
         let fields = SETTINGS.iter().filter(|row| matches!(row.storage, Storage::Field { .. }));
-        fields.map(|row| (row.name.to_owned(), row.value(self))).chain(self.texts.clone()).collect()
+        let fields = fields.map(|row| (row.name.to_owned(), row.value(self)));
+        self.texts.clone().into_iter().chain(fields).collect()
     }
 }
 

@@ -4,11 +4,11 @@ use super::describe::NamedPartitions;
 use crate::codec::{Malformed, Reader, Uuid, Value, Writer, messages};
 
 messages! {
-    // CreateTopicsRequest 19: versions 2 to 7, flexible from 5.
+    // CreateTopicsRequest 19: versions 0 to 7, flexible from 5.
     CreateTopicsRequest {
         topics: Vec<CreatableTopic> = ..,
         timeout_ms: i32 = ..; 60000,
-        validate_only: bool = ..,
+        validate_only: bool = 1..,
     }
     CreatableTopic {
         name: String = ..,
@@ -25,16 +25,16 @@ messages! {
         name: String = ..,
         value: Option<String> = ..,
     }
-    // CreateTopicsResponse 19: versions 2 to 7, flexible from 5.
+    // CreateTopicsResponse 19: versions 0 to 7, flexible from 5.
     CreateTopicsResponse {
-        throttle_time_ms: i32 = ..,
+        throttle_time_ms: i32 = 2..,
         topics: Vec<CreatableTopicResult> = ..,
     }
     CreatableTopicResult {
         name: String = ..,
         topic_id: Uuid = 7..,
         error_code: i16 = ..,
-        error_message: Option<String> = ..,
+        error_message: Option<String> = 1..,
         num_partitions: i32 = 5..; -1,
         replication_factor: i16 = 5..; -1,
         configs: Option<Vec<CreatableTopicConfigs>> = 5..,

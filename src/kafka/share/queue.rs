@@ -123,7 +123,8 @@ pub(crate) async fn settings(
         Some(0) => FAILURES_MAX,
         Some(attempts) => attempts,
     };
-    let mut shown = vec![(ATTEMPTS, attempts.to_string(), attempts != ATTEMPTS_DEFAULT)];
+    let is_set = queue.is_some_and(|queue| queue.settings().kafka_settings.contains_key(ATTEMPTS));
+    let mut shown = vec![(ATTEMPTS, attempts.to_string(), is_set || attempts != ATTEMPTS_DEFAULT)];
     for (name, default) in [
         (OFFSET_RESET, "latest".to_owned()),
         (ISOLATION, "read_committed".to_owned()),
@@ -155,13 +156,13 @@ pub(crate) async fn alter_settings(
     for (key, value) in changes {
         check_setting(&key, value.as_deref())?;
         if key == ATTEMPTS {
-            failures_max =
-                Some(value.and_then(|value| value.parse().ok()).unwrap_or(ATTEMPTS_DEFAULT));
-        } else {
-            kafka_settings.insert(key, value.unwrap_or_default());
+            failures_max = Some(
+                value.as_ref().and_then(|value| value.parse().ok()).unwrap_or(ATTEMPTS_DEFAULT),
+            );
         }
+        kafka_settings.insert(key, value.unwrap_or_default());
     }
-    if validate_only || (kafka_settings.is_empty() && failures_max.is_none()) {
+    if validate_only || kafka_settings.is_empty() {
         return Ok(());
     }
     let id = find_or_create(client, &allowed).await?.id;

@@ -243,3 +243,49 @@ async fn each_node_creates_topics_with_a_timeout_of_zero() {
         wait_for("the topic", async || grpc.describe_topic(&name).await.ok()).await;
     }
 }
+
+#[apply(simulated)]
+async fn each_setting_reads_back_as_it_was_written_or_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC)).await.unwrap();
+    let mut kafka = Client::connect(cluster.nodes[0].address()).await.unwrap();
+    let resource = DescribeConfigsResource {
+        resource_type: RESOURCE,
+        resource_name: TOPIC.to_owned(),
+        configuration_keys: None,
+    };
+    let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+    let all: DescribeConfigsResponse = call(&mut kafka, Api::DescribeConfigs, 4, &request).await;
+    for setting in &all.results[0].configs {
+        let default = setting.value.as_deref().unwrap();
+        for value in [default, "-1", "0", "1", "20971520"] {
+            let written = [(&*setting.name, value)];
+            if replace(&mut kafka, &written).await != 0 {
+                assert_ne!(value, default, "{setting:?}");
+                continue;
+            }
+            assert_eq!(configs(&mut kafka).await, pairs(&written));
+            let shown = grpc.describe_topic(TOPIC).await.unwrap().config;
+            assert_eq!(shown[&setting.name].replace("unlimited", "-1"), value);
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn two_replicas_are_refused_also_in_the_first_versions_of_the_request() {
+    let cluster = Cluster::start(3).await;
+    let mut client = Client::connect(cluster.nodes[0].address()).await.unwrap();
+    for (replication_factor, version, code) in [(2, 7, 38), (2, 0, 38), (3, 1, 0)] {
+        let topic = CreatableTopic {
+            name: TOPIC.to_owned(),
+            num_partitions: 1,
+            replication_factor,
+            ..CreatableTopic::default()
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], ..CreateTopicsRequest::default() };
+        let created: CreateTopicsResponse =
+            call(&mut client, Api::CreateTopics, version, &request).await;
+        assert_eq!(created.topics[0].error_code, code);
+    }
+}
