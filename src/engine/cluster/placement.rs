@@ -250,13 +250,14 @@ impl Departure {
     /// # Errors
     /// [`PlacementError`].
     pub fn nodes(&self, topic: &Counts, partition: &Partition) -> Result<Vec<u64>, PlacementError> {
-        let desired = desired_nodes(partition);
-        let count = desired.len();
-        let mut kept: Vec<_> = desired.into_iter().filter(|node| *node != self.leaving).collect();
-        if kept.len() < count {
-            kept.push(self.others.next(topic, &kept, count)?);
+        let mut nodes = desired_nodes(partition);
+        let count = nodes.len();
+        if let Some(place) = nodes.iter().position(|node| *node == self.leaving) {
+            nodes.remove(place);
+            // The new node also inherits the preferred leadership, so that leaders stay balanced.
+            nodes.insert(place, self.others.next(topic, &nodes, count)?);
         }
-        Ok(kept)
+        Ok(nodes)
     }
 }
 

@@ -397,7 +397,7 @@ fn the_replica_of_a_leaving_node_moves_to_a_node_without_one() {
     let partition = &log.topic(topic_id(1)).partitions[0];
     let nodes =
         Departure::new(&log.0, &Slots::new(), 2).nodes(&Counts::default(), partition).unwrap();
-    assert_eq!(nodes, [1, 3, 4]);
+    assert_eq!(nodes, [1, 4, 3], "the new node takes the place of the old one");
     log.follow(CommandKind::SetNodeState(SetNodeState { node: 4, state })).unwrap();
     let partition = &log.topic(topic_id(1)).partitions[0];
     assert!(Departure::new(&log.0, &Slots::new(), 2).nodes(&Counts::default(), partition).is_err());
