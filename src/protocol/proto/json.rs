@@ -176,6 +176,9 @@ impl Place<'_> {
             }
             _ => None,
         };
+        // A text can be a secret.
+        let found =
+            if let Unexpected::Str(_) = found { Unexpected::Other("string") } else { found };
         put.ok_or_else(|| E::invalid_value(found, &self))
     }
 }
@@ -537,6 +540,7 @@ mod tests {
         for (text, expected) in [
             (r#"{"topik":"t"}"#, "unknown field `topik`, use topic, topic_id, partition, batch"),
             (r#"{"acks":"ALL"}"#, "expected acks to be ACKS_UNSPECIFIED, ACKS_QUORUM"),
+            (r#"{"partition":"secret"}"#, "invalid value: string, expected partition"),
             (r#"{"partition":-1}"#, "invalid value: integer `-1`, expected partition to be uint32"),
             (r#"{"partition":1.5}"#, "expected partition to be uint32"),
             (r#"{"topic":["t"]}"#, "expected topic to be text"),
