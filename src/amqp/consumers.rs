@@ -322,8 +322,8 @@ impl Consumers {
             // Only this count proves that the queue is empty: a search also finds nothing while the
             // partition has no leader.
             let waiting = worker.measure(&queue, call()).await?.waiting;
-            // Even an empty queue is asked, because after a change of leaders, only a worker's request
-            // restarts the clock by which leases end.
+            // Even an empty queue is asked, because after a change of leaders, only a worker's
+            // request restarts the clock by which leases end.
             let found = source.find(if waiting == 0 { Duration::ZERO } else { wait }).await?;
             let delivery = match &found {
                 Some(found) => source.lease(found, 1, LEASE, None).await?.pop(),

@@ -115,7 +115,7 @@ impl Peer {
         let counted = caller.throttle().connect(&self.slots);
         counted.map_err(|error| Code::NotAllowed.because(error))?;
         if let Some(user) = caller.user() {
-            self.entry.note_user(user.name());
+            self.entry.note_user(user);
         }
         Ok(caller)
     }

@@ -635,7 +635,7 @@ async fn authenticate(
         caller.throttle().connect(&connection.slots)?;
         connection.client.set_known();
         if let Some(user) = caller.user() {
-            connection.entry.note_user(user.name());
+            connection.entry.note_user(user);
         }
     }
 

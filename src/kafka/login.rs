@@ -202,7 +202,7 @@ impl Admission {
         let caller = self.caller(Api::SaslAuthenticate, credential.map(Some)).await?;
         caller.throttle().connect(&self.slots)?;
         if let Some(user) = caller.user() {
-            self.entry.note_user(user.name());
+            self.entry.note_user(user);
         }
         self.login.send_replace(Some(caller));
         Ok(())

@@ -74,6 +74,14 @@ enum Witness {
 }
 
 impl Principal {
+    /// Returns the id of the token, if the client has logged in with a token of Quipu.
+    pub(crate) fn token_id(&self) -> Option<String> {
+        match &self.proof {
+            Proof::Token(hash) => Some(token_id(hash.bytes())),
+            Proof::Identity { .. } => None,
+        }
+    }
+
     /// Returns the principal of a client that has sent a name with a token of Quipu.
     pub(crate) fn with_token(name: &str, token: &str) -> Self {
         Self { name: name.to_owned(), proof: Proof::Token(TokenHash::of(token)) }

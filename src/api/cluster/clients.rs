@@ -12,6 +12,7 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, now_ms};
 use tokio::time::timeout;
 
+use crate::access::Principal;
 use crate::context::Context;
 use crate::error::Error;
 use crate::limits::RESPONSE_BYTES_MAX;
@@ -45,7 +46,7 @@ struct Description {
     connected_ms: i64,
     protocol: OnceLock<&'static str>,
     client_id: OnceLock<String>,
-    user: OnceLock<String>,
+    user: OnceLock<Principal>,
 }
 
 impl ConnectedClients {
@@ -73,7 +74,8 @@ impl ConnectedClients {
                 node_id: node.0,
                 protocol: (*protocol).to_owned(),
                 address: description.address.to_string(),
-                user: description.user.get().cloned().unwrap_or_default(),
+                user: description.user.get().map_or("", Principal::name).to_owned(),
+                token_id: description.user.get().and_then(Principal::token_id).unwrap_or_default(),
                 client_id: description.client_id.get().cloned().unwrap_or_default(),
                 connected_ms: description.connected_ms,
             });
@@ -102,8 +104,8 @@ impl ClientEntry {
     }
 
     /// Notes the user of the first login.
-    pub fn note_user(&self, user: &str) {
-        self.description.user.get_or_init(|| user.to_owned());
+    pub fn note_user(&self, user: &Principal) {
+        self.description.user.get_or_init(|| user.clone());
     }
 }
 

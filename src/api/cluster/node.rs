@@ -58,6 +58,8 @@ pub async fn describe(
         quarantined_logs: quarantine::describe(context).await,
         silent_nodes: silent(context.node()),
         refused_calls: context.clients().refused.list(),
+        certificate_is_for_other_host: tls.is_some_and(NodeTls::is_certificate_for_other_host),
+        duplicate_nodes: context.node().duplicates().waiting(),
         tls_error: tls_error.unwrap_or_default(),
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),

@@ -187,14 +187,18 @@ impl PeerServer {
     }
 
     /// Completes a registration at the leader of the metadata, which knows whether the old
-    /// directory of the node is gone.
+    /// directory of the node is gone. Followers note duplicates too, because they may lead next.
     fn complete(node: &Node, kind: &mut CommandKind) {
         let CommandKind::RegisterNode(register) = kind else { return };
         let state = node.state();
         let Some(registered) = state.node(register.node.node_id()) else { return };
         let is_other = registered.directory != register.node.directory;
+        let is_silent =
+            node.liveness().silence(registered.node_id(), registered.incarnation) > SILENT;
         if is_other
-            && node.liveness().silence(registered.node_id(), registered.incarnation) > SILENT
+            && !node.duplicates().note(&register.node, is_silent)
+            && is_silent
+            && node.leads_metadata()
         {
             register.replaces = Some(registered.directory);
         }
@@ -270,10 +274,10 @@ impl PeerServer {
         hops: u32,
     ) -> ProposeResponse {
         let proposer = Proposer::new(node.clone(), self.bootstrap.channels().clone());
+        if let Some(kind) = command.as_mut().and_then(|command| command.kind.as_mut()) {
+            Self::complete(node, kind);
+        }
         if node.leads_metadata() {
-            if let Some(kind) = command.as_mut().and_then(|command| command.kind.as_mut()) {
-                Self::complete(node, kind);
-            }
             return response(proposer.run_local(command.as_ref()).await);
         }
         if hops >= HOPS_MAX {

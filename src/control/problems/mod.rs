@@ -137,7 +137,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     let mut findings = cluster::check(&cluster, &reports, &silences, is_replaceable);
     findings.extend(reports.iter().flat_map(|report| nodes::check(&report.node)));
     findings.extend(of_partitions(context, &state, &cluster, &silences));
-    findings.extend(partitions::of_single_replicas(&state));
+    findings.extend(partitions::of_few_replicas(&state));
     findings.extend(links::check(&links));
     findings.extend(state.topics().filter_map(|topic| {
         links::of_topic_elsewhere(&topic.name, &owner_of(&state, topic)?, &links)
@@ -320,6 +320,17 @@ async fn of_offsets(
         findings.extend(links::of_other_cluster(&name, &offsets));
     }
     for group in &others {
+        if !group.members.is_empty()
+            && !group.topics.is_empty()
+            && subscription::topics(state, group).next().is_none()
+        {
+            let what = "its members wait, because none of its topics exists";
+            findings.push(Finding::note(
+                &format!("group {}", group.name),
+                what,
+                "create the topics, or stop the members",
+            ));
+        }
         findings.extend(subscriptions::check(group, &lag(group)));
         findings.extend(queues::of_conflicts(state, group));
         findings.extend(queues::of_bindings(state, group));

@@ -43,6 +43,14 @@ pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
         let what = format!("{blocked} stopped for lack of disk space");
         findings.push(problem(what, "free disk space; they then continue"));
     }
+    for (id, address) in &described.duplicate_nodes {
+        let what = format!("a second process at {address} tries to join with this node id");
+        findings.push(Finding::problem(
+            &name(*id),
+            what,
+            "stop that process, or give it an unused id",
+        ));
+    }
     findings.extend(of_certificates(&about, described));
     findings.extend(of_corruption(&about, described));
     let stopped = described.stopped_replicas.iter();
@@ -67,6 +75,14 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let what = format!("changed TLS files are not used: {}", described.tls_error);
         let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
         findings.push(Finding::problem(about, what, remedy));
+    }
+    if described.certificate_is_for_other_host {
+        let what = "tls.crt is not valid for the host in `advertise`, so clients do not get it";
+        findings.push(Finding::problem(
+            about,
+            what,
+            "use a certificate for that host, or correct `advertise`",
+        ));
     }
     // This is 0 if the node has no certificate.
     let expires_ms = described.certificate_expires_ms;
@@ -250,7 +266,7 @@ mod tests {
     #[test]
     fn a_sound_node_gives_no_findings_and_each_fault_one() {
         assert_eq!(check(&described(1)), []);
-        let faults: [fn(&mut DescribeNodeResponse); 12] = [
+        let faults: [fn(&mut DescribeNodeResponse); 13] = [
             |node| {
                 node.task_failures =
                     vec![TaskFailure { duration_ms: 60_000, ..Default::default() }];
@@ -266,6 +282,7 @@ mod tests {
             |node| node.uncompacted_partitions = vec![Default::default()],
             |node| node.tls_error = "tls.key is not valid".to_owned(),
             |node| node.certificate_expires_ms = 1,
+            |node| node.certificate_is_for_other_host = true,
         ];
         for (n, fault) in faults.into_iter().enumerate() {
             let mut described = described(1);

@@ -31,20 +31,24 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     findings
 }
 
-/// Returns a note for each topic with a single replica, if the cluster has room for three. A topic
-/// gets no further replicas when its cluster grows.
-pub(super) fn of_single_replicas(state: &State) -> Vec<Finding> {
+/// Returns a note for each topic with one or two replicas, if the cluster has room for three. A
+/// topic gets no further replicas when its cluster grows.
+pub(super) fn of_few_replicas(state: &State) -> Vec<Finding> {
     let mut findings = Vec::new();
     if state.nodes().count() < 3 {
         return findings;
     }
     // The cluster itself adds replicas to internal topics.
     for topic in state.topics().filter(|topic| !is_internal(&topic.name)) {
-        if topic.partitions.iter().any(|partition| partition.desired_replicas().len() == 1) {
-            let what = "one replica: the loss of a single disk loses records";
-            let remedy = "give each partition three nodes: see `quipu cluster move --help`";
-            findings.push(Finding::note(&topic.name, what, remedy));
-        }
+        let what =
+            match topic.partitions.iter().map(|partition| partition.desired_replicas().len()).min()
+            {
+                Some(1) => "one replica: the loss of a single disk loses records",
+                Some(2) => "two replicas: a partition stops while either of its nodes is down",
+                _ => continue,
+            };
+        let remedy = "give each partition three nodes: see `quipu cluster move --help`";
+        findings.push(Finding::note(&topic.name, what, remedy));
     }
     findings
 }

@@ -21,7 +21,7 @@ pub enum Rejection {
     /// Another data directory uses this node id.
     #[error(
         "node id {0} is used by another data directory of this cluster; use another id, or stop \
-         the other node permanently"
+         the other node permanently and start this one with an empty data directory"
     )]
     NodeInUse(u64),
     /// The node still has replicas.

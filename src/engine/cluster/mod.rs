@@ -34,6 +34,7 @@ pub mod command;
 mod compaction;
 mod copies;
 mod directories;
+mod duplicates;
 mod error;
 mod exchanges;
 mod former_queues;
@@ -63,6 +64,7 @@ pub use self::addresses::Addresses;
 pub use self::compaction::CompactionRules;
 pub use self::copies::{Copies, CopyStatus, LinkTotals};
 pub use self::directories::KnownDirectories;
+pub use self::duplicates::Duplicates;
 pub use self::error::Rejection;
 pub use self::exchanges::{
     ANY_VALUE, Exchanges, HeaderLookup, MATCH_ARGUMENT, MATCH_VALUES, Route, TOPOLOGY_BYTES_MAX,

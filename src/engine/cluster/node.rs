@@ -10,6 +10,7 @@ use quipu_protocol::proto::internal::Resource;
 use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId};
 use tokio::sync::{oneshot, watch};
 
+use super::Duplicates;
 use super::addresses::Addresses;
 use super::clocks::deviation_ms;
 use super::command::{Command, Node as Registered, NodeState, Partition, Topic, topic_of};
@@ -51,6 +52,7 @@ pub struct Node {
     registry: Registry,
     reports: ReplicaReports,
     liveness: Liveness,
+    duplicates: Duplicates,
     addresses: Addresses,
     state: watch::Sender<Arc<State>>,
     producer_ids: Mutex<Range<u64>>,
@@ -129,6 +131,7 @@ impl Node {
             partitions,
             registry,
             reports: ReplicaReports::default(),
+            duplicates: Duplicates::default(),
             liveness,
             addresses: Addresses::default(),
             state: watch::Sender::new(Arc::new(State::starting_after(0))),
@@ -189,6 +192,11 @@ impl Node {
     /// Returns the last reports of all nodes about their replicas.
     pub fn reports(&self) -> &ReplicaReports {
         &self.reports
+    }
+
+    /// Returns the processes that ask for the id of a running node.
+    pub fn duplicates(&self) -> &Duplicates {
+        &self.duplicates
     }
 
     /// Returns the liveness information of the nodes.

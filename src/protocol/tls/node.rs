@@ -120,6 +120,14 @@ impl NodeTls {
         }))
     }
 
+    /// Returns true if `tls.crt` is not valid for the advertised host, so clients do not get it.
+    pub fn is_certificate_for_other_host(&self) -> bool {
+        let current = self.current();
+        let host =
+            self.advertised.map(|ip| ip.to_string()).or_else(|| self.advertised_name.clone());
+        current.given.is_some() && host.is_some_and(|host| current.given_for(&host).is_none())
+    }
+
     /// Returns true if the node also accepts connections without TLS.
     pub fn is_optional(&self) -> bool {
         self.is_optional

@@ -59,8 +59,9 @@ async fn only_valid_certificates_replace_the_former_one_under_load() {
     // An incomplete key, and a certificate that expires soon.
     write(&tls, "tls.key", &read(&tls, "tls.key")[..100]);
     wait_for("the metric", async || is_refused(&node).then_some(())).await;
+    let program = node.program.clone();
     let doctor = || {
-        let mut command = command(&node.program);
+        let mut command = command(&program);
         let dir = tls.dir.as_ref().unwrap();
         command
             .env("QUIPU_CA", dir.join("company.crt"))
@@ -71,4 +72,11 @@ async fn only_valid_certificates_replace_the_former_one_under_load() {
     let found = doctor();
     assert!(found.contains("changed TLS files are not used: tls.key is not valid"), "{found}");
     load.stop().await;
+    assert!(!found.contains("`advertise`"), "{found}");
+
+    issue(&tls, 2997);
+    node.kill();
+    node.set(&format!("--advertise=localhost:{}", address.port()));
+    node.start();
+    wait_for("the finding", async || doctor().contains("not valid for the host")).await;
 }

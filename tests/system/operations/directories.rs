@@ -73,6 +73,12 @@ async fn a_second_data_directory_cannot_replace_a_running_node() {
         duplicate.timeout = 3 * TIMEOUT;
         assert!(!duplicate.wait().unwrap().success());
     }
+    cluster.wait_for_output(&["doctor"], "a second process").await;
+    // Its supervisor starts a duplicate again, while the real node restarts slowly.
+    cluster.node(ids[0]).terminate().unwrap();
+    duplicates[0].start();
+    assert!(duplicates[0].wait().is_ok_and(|status| !status.success()));
+    cluster.node(ids[0]).start();
     for duplicate in &duplicates {
         assert!(!duplicate.log().contains(" ready"), "{}", duplicate.log());
     }

@@ -906,9 +906,13 @@ type DescribeNodeResponse struct {
 	// for none.
 	RevocationListExpiresMs int64 `protobuf:"varint,26,opt,name=revocation_list_expires_ms,json=revocationListExpiresMs,proto3" json:"revocation_list_expires_ms,omitempty"`
 	// The users whose topics refuse records on this node, because of the quota for stored bytes.
-	FullUsers     []string `protobuf:"bytes,27,rep,name=full_users,json=fullUsers,proto3" json:"full_users,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FullUsers []string `protobuf:"bytes,27,rep,name=full_users,json=fullUsers,proto3" json:"full_users,omitempty"`
+	// True if `tls.crt` is not valid for the host that the node advertises.
+	CertificateIsForOtherHost bool `protobuf:"varint,28,opt,name=certificate_is_for_other_host,json=certificateIsForOtherHost,proto3" json:"certificate_is_for_other_host,omitempty"`
+	// The peer addresses of processes that try to join with the id of a running node, by that id.
+	DuplicateNodes map[uint64]string `protobuf:"bytes,29,rep,name=duplicate_nodes,json=duplicateNodes,proto3" json:"duplicate_nodes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DescribeNodeResponse) Reset() {
@@ -1112,6 +1116,20 @@ func (x *DescribeNodeResponse) GetRevocationListExpiresMs() int64 {
 func (x *DescribeNodeResponse) GetFullUsers() []string {
 	if x != nil {
 		return x.FullUsers
+	}
+	return nil
+}
+
+func (x *DescribeNodeResponse) GetCertificateIsForOtherHost() bool {
+	if x != nil {
+		return x.CertificateIsForOtherHost
+	}
+	return false
+}
+
+func (x *DescribeNodeResponse) GetDuplicateNodes() map[uint64]string {
+	if x != nil {
+		return x.DuplicateNodes
 	}
 	return nil
 }
@@ -1777,7 +1795,9 @@ type ConnectedClient struct {
 	// characters.
 	ClientId string `protobuf:"bytes,5,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// The time at which the connection was opened, in milliseconds since the Unix epoch.
-	ConnectedMs   int64 `protobuf:"varint,6,opt,name=connected_ms,json=connectedMs,proto3" json:"connected_ms,omitempty"`
+	ConnectedMs int64 `protobuf:"varint,6,opt,name=connected_ms,json=connectedMs,proto3" json:"connected_ms,omitempty"`
+	// The id of the token with which the user has first logged in. Empty for other logins.
+	TokenId       string `protobuf:"bytes,7,opt,name=token_id,json=tokenId,proto3" json:"token_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1852,6 +1872,13 @@ func (x *ConnectedClient) GetConnectedMs() int64 {
 		return x.ConnectedMs
 	}
 	return 0
+}
+
+func (x *ConnectedClient) GetTokenId() string {
+	if x != nil {
+		return x.TokenId
+	}
+	return ""
 }
 
 // Response of ListClients.
@@ -3204,7 +3231,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12>\n" +
-	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xfd\t\n" +
+	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xdf\v\n" +
 	"\x14DescribeNodeResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x19\n" +
@@ -3235,10 +3262,15 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\rreplica_limit\x18\x19 \x01(\tR\freplicaLimit\x12;\n" +
 	"\x1arevocation_list_expires_ms\x18\x1a \x01(\x03R\x17revocationListExpiresMs\x12\x1d\n" +
 	"\n" +
-	"full_users\x18\x1b \x03(\tR\tfullUsers\x1aQ\n" +
+	"full_users\x18\x1b \x03(\tR\tfullUsers\x12@\n" +
+	"\x1dcertificate_is_for_other_host\x18\x1c \x01(\bR\x19certificateIsForOtherHost\x12[\n" +
+	"\x0fduplicate_nodes\x18\x1d \x03(\v22.quipu.v1.DescribeNodeResponse.DuplicateNodesEntryR\x0eduplicateNodes\x1aQ\n" +
 	"\x10SilentNodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01J\x04\b\x16\x10\x17J\x04\b\x17\x10\x18\"\x8a\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01\x1aA\n" +
+	"\x13DuplicateNodesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x16\x10\x17J\x04\b\x17\x10\x18\"\x8a\x01\n" +
 	"\vTaskFailure\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\tR\x04task\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +
@@ -3283,14 +3315,15 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12.\n" +
 	"\ahistory\x18\x02 \x03(\v2\x14.quipu.v1.LoadSampleR\ahistory\"-\n" +
 	"\x12ListClientsRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xb4\x01\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xcf\x01\n" +
 	"\x0fConnectedClient\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04user\x18\x04 \x01(\tR\x04user\x12\x1b\n" +
 	"\tclient_id\x18\x05 \x01(\tR\bclientId\x12!\n" +
-	"\fconnected_ms\x18\x06 \x01(\x03R\vconnectedMs\"r\n" +
+	"\fconnected_ms\x18\x06 \x01(\x03R\vconnectedMs\x12\x19\n" +
+	"\btoken_id\x18\a \x01(\tR\atokenId\"r\n" +
 	"\x13ListClientsResponse\x123\n" +
 	"\aclients\x18\x01 \x03(\v2\x19.quipu.v1.ConnectedClientR\aclients\x12&\n" +
 	"\x0fsilent_node_ids\x18\x02 \x03(\x04R\rsilentNodeIds\"K\n" +
@@ -3425,7 +3458,7 @@ func file_quipu_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_quipu_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                     // 0: quipu.v1.NodeState
 	(SilenceCause)(0),                  // 1: quipu.v1.SilenceCause
@@ -3474,8 +3507,9 @@ var file_quipu_v1_cluster_proto_goTypes = []any{
 	(*FinalizeUpgradeRequest)(nil),     // 44: quipu.v1.FinalizeUpgradeRequest
 	(*FinalizeUpgradeResponse)(nil),    // 45: quipu.v1.FinalizeUpgradeResponse
 	nil,                                // 46: quipu.v1.DescribeNodeResponse.SilentNodesEntry
-	(*OffsetRange)(nil),                // 47: quipu.v1.OffsetRange
-	(*ErrorDetail)(nil),                // 48: quipu.v1.ErrorDetail
+	nil,                                // 47: quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
+	(*OffsetRange)(nil),                // 48: quipu.v1.OffsetRange
+	(*ErrorDetail)(nil),                // 49: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.Node.state:type_name -> quipu.v1.NodeState
@@ -3483,59 +3517,60 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	1,  // 2: quipu.v1.Silence.cause:type_name -> quipu.v1.SilenceCause
 	3,  // 3: quipu.v1.DescribeClusterResponse.nodes:type_name -> quipu.v1.Node
 	5,  // 4: quipu.v1.DescribeClusterResponse.upgrade:type_name -> quipu.v1.Upgrade
-	47, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
+	48, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
 	9,  // 6: quipu.v1.DescribeNodeResponse.stopped_replicas:type_name -> quipu.v1.StoppedReplica
 	10, // 7: quipu.v1.DescribeNodeResponse.quarantined_logs:type_name -> quipu.v1.QuarantinedLog
 	46, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
 	14, // 9: quipu.v1.DescribeNodeResponse.refused_calls:type_name -> quipu.v1.RefusedCall
 	13, // 10: quipu.v1.DescribeNodeResponse.uncompacted_partitions:type_name -> quipu.v1.UncompactedPartition
 	12, // 11: quipu.v1.DescribeNodeResponse.task_failures:type_name -> quipu.v1.TaskFailure
-	48, // 12: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
-	16, // 13: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
-	19, // 14: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
-	22, // 15: quipu.v1.ListClientsResponse.clients:type_name -> quipu.v1.ConnectedClient
-	25, // 16: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
-	3,  // 17: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
-	26, // 18: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
-	3,  // 19: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
-	3,  // 20: quipu.v1.ResumeNodeResponse.node:type_name -> quipu.v1.Node
-	39, // 21: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
-	2,  // 22: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
-	42, // 23: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
-	4,  // 24: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
-	6,  // 25: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
-	8,  // 26: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
-	15, // 27: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
-	18, // 28: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
-	21, // 29: quipu.v1.ClusterService.ListClients:input_type -> quipu.v1.ListClientsRequest
-	24, // 30: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
-	28, // 31: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
-	30, // 32: quipu.v1.ClusterService.ResumeNode:input_type -> quipu.v1.ResumeNodeRequest
-	32, // 33: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
-	34, // 34: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
-	36, // 35: quipu.v1.ClusterService.RemoveNode:input_type -> quipu.v1.RemoveNodeRequest
-	38, // 36: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
-	41, // 37: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
-	44, // 38: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
-	7,  // 39: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
-	11, // 40: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
-	17, // 41: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
-	20, // 42: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
-	23, // 43: quipu.v1.ClusterService.ListClients:output_type -> quipu.v1.ListClientsResponse
-	27, // 44: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
-	29, // 45: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
-	31, // 46: quipu.v1.ClusterService.ResumeNode:output_type -> quipu.v1.ResumeNodeResponse
-	33, // 47: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
-	35, // 48: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
-	37, // 49: quipu.v1.ClusterService.RemoveNode:output_type -> quipu.v1.RemoveNodeResponse
-	40, // 50: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
-	43, // 51: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
-	45, // 52: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
-	39, // [39:53] is the sub-list for method output_type
-	25, // [25:39] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	47, // 12: quipu.v1.DescribeNodeResponse.duplicate_nodes:type_name -> quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
+	49, // 13: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
+	16, // 14: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
+	19, // 15: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
+	22, // 16: quipu.v1.ListClientsResponse.clients:type_name -> quipu.v1.ConnectedClient
+	25, // 17: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
+	3,  // 18: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
+	26, // 19: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
+	3,  // 20: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
+	3,  // 21: quipu.v1.ResumeNodeResponse.node:type_name -> quipu.v1.Node
+	39, // 22: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
+	2,  // 23: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
+	42, // 24: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
+	4,  // 25: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
+	6,  // 26: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
+	8,  // 27: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
+	15, // 28: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
+	18, // 29: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
+	21, // 30: quipu.v1.ClusterService.ListClients:input_type -> quipu.v1.ListClientsRequest
+	24, // 31: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
+	28, // 32: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
+	30, // 33: quipu.v1.ClusterService.ResumeNode:input_type -> quipu.v1.ResumeNodeRequest
+	32, // 34: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
+	34, // 35: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
+	36, // 36: quipu.v1.ClusterService.RemoveNode:input_type -> quipu.v1.RemoveNodeRequest
+	38, // 37: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
+	41, // 38: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
+	44, // 39: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
+	7,  // 40: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
+	11, // 41: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
+	17, // 42: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
+	20, // 43: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
+	23, // 44: quipu.v1.ClusterService.ListClients:output_type -> quipu.v1.ListClientsResponse
+	27, // 45: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
+	29, // 46: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
+	31, // 47: quipu.v1.ClusterService.ResumeNode:output_type -> quipu.v1.ResumeNodeResponse
+	33, // 48: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
+	35, // 49: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
+	37, // 50: quipu.v1.ClusterService.RemoveNode:output_type -> quipu.v1.RemoveNodeResponse
+	40, // 51: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
+	43, // 52: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
+	45, // 53: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
+	40, // [40:54] is the sub-list for method output_type
+	26, // [26:40] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_cluster_proto_init() }
@@ -3553,7 +3588,7 @@ func file_quipu_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_cluster_proto_rawDesc), len(file_quipu_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -3019,7 +3019,8 @@ type GroupOffset struct {
 	LogStartOffset uint64 `protobuf:"varint,9,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// The first offset that is not replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,10,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	// The number of records that the group has not committed.
+	// The number of records that the group has not committed. 0 if Kafka clients read the group, and
+	// it has neither a committed offset nor a start in the partition.
 	Lag uint64 `protobuf:"varint,11,opt,name=lag,proto3" json:"lag,omitempty"`
 	// The age of the oldest of these records, in milliseconds. 0 if there is none.
 	LagMs uint64 `protobuf:"varint,12,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`

@@ -20,7 +20,7 @@ const HEADER_BYTES_MAX: usize = 7 << 10;
 const HEADERS_MAX: usize = 64;
 
 const ENCODED_IN_NAMES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
-const ENCODED_IN_VALUES: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+const ENCODED_IN_VALUES: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 /// Returns the request for a record of a queue. `timestamp` is the time in seconds since 1970.
 pub(super) fn build(
@@ -106,7 +106,10 @@ fn convert(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     let name =
         percent_encode(header.name.as_bytes(), ENCODED_IN_NAMES).to_string().to_ascii_lowercase();
     // The attributes of a CloudEvent have the prefix `ce_` in Kafka, and `ce-` in HTTP.
-    let name = name.strip_prefix("ce_").map(|attribute| format!("ce-{attribute}")).unwrap_or(name);
+    // Only HTTP requires percent-encoding for their values.
+    if let Some(attribute) = name.strip_prefix("ce_") {
+        return Some((format!("ce-{attribute}").parse().ok()?, encode(header.value())?));
+    }
     let is_standard =
         matches!(&*name, "content-type" | "traceparent" | "tracestate") || name.starts_with("ce-");
     if is_standard && let Ok(value) = HeaderValue::from_bytes(header.value()) {
@@ -134,7 +137,7 @@ mod tests {
             ("Host", "other"),
             ("long", &long),
             ("ce-id", "1\r\nhost: other"),
-            ("ce_type", "order"),
+            ("ce_type", "new order"),
             ("a:b", "ä"),
             ("Content-Type", "text/csv; a=b"),
         ];
@@ -152,7 +155,7 @@ mod tests {
         let expected = [
             "quipu-header-host: other",
             "quipu-header-ce-id: 1%0D%0Ahost:%20other",
-            "ce-type: order",
+            "ce-type: new%20order",
             "quipu-header-a%3ab: %C3%A4",
             "content-type: text/csv; a=b",
             "quipu-omitted-headers: 1",
