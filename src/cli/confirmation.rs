@@ -1,13 +1,13 @@
 //! The confirmation that a command requests before it destroys data.
 //!
-//! Scripts have no terminal, so their commands run without a question.
+//! Without a terminal, nobody can answer, so such a command needs `--yes`.
 
 use std::io::{self, IsTerminal as _};
 
 /// The option of all commands that destroy data.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Confirmation {
-    /// Do not ask for a confirmation
+    /// Do not ask for a confirmation; required without a terminal
     #[arg(short, long)]
     yes: bool,
 }
@@ -18,11 +18,6 @@ pub(super) struct Confirmation {
 pub(super) struct Declined;
 
 impl Confirmation {
-    /// Returns false if [`Self::request`] succeeds although nobody has agreed.
-    pub(super) fn is_explicit(self) -> bool {
-        self.yes || has_terminal()
-    }
-
     /// Returns true if the user confirms a plan that the command has printed. Without a terminal,
     /// the command must be repeated with `--yes`.
     ///
@@ -40,8 +35,7 @@ impl Confirmation {
         Ok(is_given)
     }
 
-    /// Shows on a terminal what will be lost, and waits until the user confirms it. Returns at once
-    /// without a terminal and with `--yes`.
+    /// Shows what will be lost, and waits until the user confirms it. Returns at once with `--yes`.
     ///
     /// `loss` returns full sentences, or `None` if nothing will be lost. It does not run if the
     /// user is not asked.
@@ -52,12 +46,15 @@ impl Confirmation {
         self,
         loss: impl AsyncFnOnce() -> anyhow::Result<Option<String>>,
     ) -> anyhow::Result<()> {
-        if self.yes || !has_terminal() {
+        if self.yes {
             return Ok(());
         }
         let Some(loss) = loss().await? else { return Ok(()) };
         eprintln!("{loss}");
-        if is_confirmed("continue")? { Ok(()) } else { Err(Declined.into()) }
+        if !has_terminal() {
+            eprintln!("to continue, add --yes");
+        }
+        if has_terminal() && is_confirmed("continue")? { Ok(()) } else { Err(Declined.into()) }
     }
 }
 

@@ -247,8 +247,11 @@ async fn report_retries(client: Client, config: ClientConfig, timeout: Duration)
         tokio::time::sleep(REPORT_AFTER).await;
         let Some(failure) = failures.borrow().clone() else { continue };
         let diagnosis = diagnose(&config, &failure).await;
-        let is_starting = diagnosis.is_none() && failure.reason == ErrorReason::NodeStarting;
-        if is_starting && began.elapsed() < REPORT_START_AFTER {
+        // A command can simply take a few seconds.
+        let is_slow = failure.origin == FailureSource::Connection;
+        let is_routine =
+            diagnosis.is_none() && (is_slow || failure.reason == ErrorReason::NodeStarting);
+        if is_routine && began.elapsed() < REPORT_START_AFTER {
             continue;
         }
         let diagnosis = diagnosis.unwrap_or_else(|| Diagnosis {

@@ -307,7 +307,8 @@ impl Delete {
         let request = DeleteGroupRequest {
             group: name.clone(),
             force: self.force,
-            with_shared_topics: self.confirmation.is_explicit(),
+            // The confirmation has named the other readers.
+            with_shared_topics: true,
         };
         let id = with_group_hint(client, name, client.call(request)).await?.group_id;
         output.result(&json!({"group": name, "id": id}), &format!("deleted {name} ({id})"))

@@ -205,7 +205,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::Delete { name, confirmation } => {
             if let Some(unsaved) = loss::of_unsaved(client, name).await? {
                 eprintln!("{unsaved}");
-                // Even a script has to confirm this, because a copy is expected to be replaceable.
+
                 anyhow::ensure!(confirmation.is_given("delete it")?, Declined);
             } else {
                 confirmation.request(async || loss::of_topic(client, name).await).await?;
@@ -219,6 +219,9 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
 impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
+        if self.replicas == Some(2) {
+            eprintln!("warning: with two replicas, a partition stops while either node is down");
+        }
         let request = CreateTopicRequest {
             name: name.clone(),
             partition_count: self.partitions.unwrap_or_default(),
@@ -263,8 +266,7 @@ impl Alter {
         let Self { name, reset, .. } = self;
         let config = keep::settings(&self.keep, &self.config);
         if self.endangers_unfinished_records(client).await? {
-            // A script has to confirm this, too: the user may not know that --keep replaces the
-            // rule.
+            // The user may not know that --keep replaces the rule.
             eprintln!(
                 "{name} keeps records until they are consumed. With this --keep, it will also \
                  delete records that its queues and groups have not finished. To prevent that, add \

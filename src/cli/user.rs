@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use quipu_client::{Client, Token};
 use quipu_protocol::proto::v1::{
-    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, Quota,
-    RouteAction, User,
+    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, ListClientsRequest, NewToken,
+    Permission, Quota, RouteAction, User,
 };
 use quipu_protocol::tls::token_id;
 use quipu_protocol::types::{Unit, unix_ms};
@@ -319,7 +319,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::Create { name, permissions, token } => {
             create(client, name, permissions, token, output).await
         }
-        Subcommand::List => print_list(&client.list_users().await?, output),
+        Subcommand::List => list(client, output).await,
         Subcommand::Grant { name, permissions } => {
             let grant = permissions.grants();
             let add_identities = permissions.identities.clone();
@@ -463,11 +463,14 @@ fn limits(quota: &Quota) -> Vec<String> {
     set.map(|(name, unit, value)| format!("--{name} {}", unit.show(value))).collect()
 }
 
-fn print_list(users: &[User], output: &mut Output) -> anyhow::Result<()> {
+async fn list(client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    let users = &client.list_users().await?;
     if output.format == Format::Json {
         return output.json(&ApiMessage::all(users));
     }
-    let mut table = Table::new(&["USER", "TOKEN", "CREATED", "EXPIRES", "SCRAM", "PERMISSIONS"]);
+    let clients = client.call(ListClientsRequest::default()).await?.clients;
+    let mut table =
+        Table::new(&["USER", "TOKEN", "CLIENTS", "CREATED", "EXPIRES", "SCRAM", "PERMISSIONS"]);
     for user in users {
         let mut name = user.name.as_str();
         let mut granted = options(user);
@@ -475,6 +478,7 @@ fn print_list(users: &[User], output: &mut Output) -> anyhow::Result<()> {
             let expires = expiry(token.expires_ms).map_or("-".to_owned(), time);
             [
                 token.id.clone(),
+                clients.iter().filter(|client| client.token_id == token.id).count().to_string(),
                 time(token.created_ms),
                 expires,
                 if token.has_scram_keys { "yes" } else { "no" }.to_owned(),
@@ -482,12 +486,20 @@ fn print_list(users: &[User], output: &mut Output) -> anyhow::Result<()> {
         });
         let mut tokens: Vec<_> = tokens.collect();
         if tokens.is_empty() {
-            tokens.push(["-"; 4].map(str::to_owned));
+            tokens.push(["-"; 5].map(str::to_owned));
         }
         // Further tokens have lines without the name.
-        for [id, created, expires, scram] in tokens {
+        for [id, clients, created, expires, scram] in tokens {
             let name = std::mem::take(&mut name).to_owned();
-            table.push(vec![name, id, created, expires, scram, std::mem::take(&mut granted)]);
+            table.push(vec![
+                name,
+                id,
+                clients,
+                created,
+                expires,
+                scram,
+                std::mem::take(&mut granted),
+            ]);
         }
     }
     table.print(output, 0)

@@ -320,6 +320,9 @@ impl Copy {
                 status.is_open = false;
                 status.failure = Some(failed);
                 status.diverged_offset = diverged_offset;
+                if diverged_offset.is_some() {
+                    status.end_offset = self.job.handle.reader().log_end_offset();
+                }
             });
             sleep(if diverged_offset.is_some() { DIVERGED_PAUSE } else { backoff.next_pause() })
                 .await;

@@ -1,12 +1,10 @@
 //! The lines of an input, and their parts.
 
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read};
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use quipu_engine::storage::fs::os::OsFs;
-use quipu_engine::storage::fs::{File, Fs as _, OpenMode};
 use quipu_protocol::batch::Limits;
 
 const READ_BYTES: usize = 256 << 10;
@@ -33,7 +31,11 @@ impl Lines {
                 }
                 Box::new(BufReader::with_capacity(READ_BYTES, io::stdin()))
             }
-            Some(path) => Box::new(BufReader::with_capacity(READ_BYTES, Input::open(path)?)),
+            Some(path) => {
+                let file =
+                    File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+                Box::new(BufReader::with_capacity(READ_BYTES, file))
+            }
         };
         let bytes_max = Limits::LARGEST.record_bytes_max as usize;
         Ok(Self::new(input, if is_json { JSON_BYTES_MAX } else { bytes_max }))
@@ -58,28 +60,6 @@ impl Lines {
             bail!("line {}: too long: use at most {bytes_max} bytes", self.number);
         }
         Ok(is_whole || !self.line.is_empty())
-    }
-}
-
-/// A file that is read from its beginning.
-struct Input {
-    file: Arc<dyn File>,
-    position: u64,
-}
-
-impl Input {
-    fn open(path: &Path) -> anyhow::Result<Self> {
-        let file = OsFs::new().open(path, OpenMode::Read);
-        let file = file.with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(Self { file, position: 0 })
-    }
-}
-
-impl Read for Input {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.file.read_at(buffer, self.position)?;
-        self.position += bytes as u64;
-        Ok(bytes)
     }
 }
 

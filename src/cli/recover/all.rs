@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::{StreamExt as _, stream};
 use quipu_client::Client;
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::proto::v1::RecoverPartitionRequest;
@@ -10,6 +11,9 @@ use serde::Serialize;
 use super::Args;
 use super::partition::{NO_COPY, print_silent_nodes};
 use crate::output::{Format, Output, Table, optional, or_dash};
+
+/// The number of partitions that are inspected or recovered concurrently.
+const AT_ONCE: usize = 16;
 
 /// A partition without a leader.
 #[derive(Serialize)]
@@ -28,23 +32,29 @@ struct Partition {
 }
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let mut partitions = Vec::new();
+    let mut offline = Vec::new();
     let internal = client.list_topics(TRANSACTIONS_TOPIC).await?;
     for topic in client.list_topics("").await?.into_iter().chain(internal) {
         for partition in client.describe_topic(&topic.name).await?.partitions {
             if partition.leader_id == 0 {
-                partitions.push(plan(args, client, &topic.name, partition.index).await);
+                offline.push((topic.name.clone(), partition.index));
             }
         }
     }
+    let plans = stream::iter(&offline).map(|(topic, index)| plan(args, client, topic, *index));
+    let mut partitions: Vec<_> = plans.buffered(AT_ONCE).collect().await;
     if output.format == Format::Table {
         print_plan(&partitions, output)?;
         output.flush()?;
     }
     let is_any_ready = partitions.iter().any(|partition| partition.error.is_none());
     if is_any_ready && args.confirmation.is_given("recover these partitions")? {
-        for partition in &mut partitions {
+        let recoveries = stream::iter(&mut partitions).map(async |partition| {
             recover(client, partition).await;
+            partition
+        });
+        let mut recoveries = recoveries.buffered(AT_ONCE);
+        while let Some(partition) = recoveries.next().await {
             if output.format == Format::Table {
                 let Partition { name, partition, error, .. } = partition;
                 let result = error.as_deref().unwrap_or("recovered");

@@ -30,7 +30,11 @@ pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Opti
         none if none.is_empty() => "No group reads it.".to_owned(),
         names => format!("Groups that read it: {names}."),
     };
-    Ok(Some(format!("{name} will be deleted, with {records} in {partitions}. {readers}")))
+    let mut loss = format!("{name} will be deleted, with {records} in {partitions}. {readers}");
+    if names.contains(&name) && client.describe_group(name).await?.own_topics == [name] {
+        loss += " The queue of that name owns the topic, and is deleted too unless it has others.";
+    }
+    Ok(Some(loss))
 }
 
 /// Returns the partitions of a topic as its link sees them. Empty unless a link copies the topic.

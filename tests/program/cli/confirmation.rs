@@ -51,13 +51,16 @@ async fn data_is_only_destroyed_after_a_confirmation() {
 }
 
 #[tokio::test]
-async fn scripts_are_not_asked() {
+async fn scripts_need_yes() {
     let fake = FakeCluster::start(1).await;
     let delete = ["group", "delete", GROUP, "--force"];
-    assert!(out(&quipu(&fake, &delete, "").await).starts_with("deleted"));
+    let refused = quipu(&fake, &delete, "").await;
+    assert!(
+        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("add --yes")
+    );
     let output = on_terminal(&fake, &[&delete[..], &["--yes"]].concat(), "").await;
     assert!(!out(&output).contains("Type yes"), "{output:?}");
-    assert_eq!(fake.state().groups.deleted.len(), 2);
+    assert_eq!(fake.state().groups.deleted.len(), 1);
 }
 
 #[tokio::test]

@@ -81,10 +81,10 @@ async fn a_reset_reports_new_offsets_and_errors() {
 #[tokio::test]
 async fn a_group_with_members_is_only_deleted_with_force() {
     let fake = FakeCluster::start(1).await;
-    let output = quipu(&fake, &["group", "delete", GROUP], "").await;
+    let output = quipu(&fake, &["group", "delete", GROUP, "--yes"], "").await;
     assert_eq!(output.status.code(), Some(5), "{output:?}");
     assert!(text(&output.stderr).contains("--force"), "{output:?}");
-    let output = quipu(&fake, &["group", "delete", GROUP, "--force"], "").await;
+    let output = quipu(&fake, &["group", "delete", GROUP, "--force", "--yes"], "").await;
     assert!(out(&output).starts_with("deleted billing"), "{output:?}");
 }
 

@@ -47,7 +47,7 @@ async fn the_commands_manage_a_group() {
     assert_eq!(again, "", "the group has read all records");
     let dry = quipu(&["group", "reset", GROUP, "--from", "7", "--dry-run"]).await;
     assert!(dry.contains("10      7"), "{dry}");
-    quipu(&["group", "reset", GROUP, "--from", "7", "--topic", "orders:0,1"]).await;
+    quipu(&["group", "reset", GROUP, "--from", "7", "--topic", "orders:0,1", "--yes"]).await;
     // Partitions are assigned at most once a second, so the next member has to wait for its
     // partitions.
     let mut member = client.group_consumer(GroupConsumerConfig::new(GROUP));
@@ -57,6 +57,6 @@ async fn the_commands_manage_a_group() {
     assert_eq!(replay.lines().count(), 6, "{replay}");
     assert!(quipu(&["group", "list"]).await.contains(GROUP));
     assert!(quipu(&["group", "describe", GROUP]).await.contains("0 members"));
-    quipu(&["group", "delete", GROUP]).await;
+    quipu(&["group", "delete", GROUP, "--yes"]).await;
     cluster.stop(0).await;
 }

@@ -88,7 +88,12 @@ async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() 
     assert_eq!(worker.wait(TIMEOUT).unwrap().code(), Some(1));
     assert_eq!(open(&client).await.1, 0, "the record is not leased");
 
-    assert!(quipu(&["queue", "reset", QUEUE, "--from", "latest"]).wait(TIMEOUT).unwrap().success());
+    assert!(
+        quipu(&["queue", "reset", QUEUE, "--from", "latest", "--yes"])
+            .wait(TIMEOUT)
+            .unwrap()
+            .success()
+    );
     assert_eq!(open(&client).await, (0, 0, 0));
 }
 
@@ -120,12 +125,12 @@ async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
     send(&["bad"]).await;
     assert_eq!(quipu("consume --queue mails --until-end --exec false"), "");
     send(&["c", "d"]).await;
-    assert_eq!(quipu("queue purge mails"), "purged queue mails, which had 2 records\n");
+    assert_eq!(quipu("queue purge mails --yes"), "purged queue mails, which had 2 records\n");
     assert_eq!(quipu("queue redrive mails"), "redrove 1 record\n");
     assert_eq!(quipu("consume --queue mails --until-end"), "bad\n");
 
     // The user decides whether a new queue delivers the records of an existing topic.
-    assert!(quipu("queue delete mails").starts_with("deleted mails"));
+    assert!(quipu("queue delete mails --yes").starts_with("deleted mails"));
     nodes.run(&["topic", "create", "mails", "--partitions", "1", "--keep", "until-consumed"]);
     send(&["e", "f", "g", "h", "i"]).await;
     assert!(quipu("queue create mails").contains("--from earliest"));
@@ -282,4 +287,14 @@ async fn a_refused_combination_names_both_settings_and_changes_nothing() {
     }
     assert_eq!(cluster.client().list_topics("").await.unwrap().len(), 2);
     attempt(&cluster, "queue alter closed --max-length 0 --breaker 3").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_are_read_through_a_symbolic_link() {
+    let cluster = Cluster::start(1).await;
+    let [file, link] = ["file", "link"].map(|name| cluster.root().join(name));
+    std::fs::write(&file, "hello\n").unwrap();
+    std::os::unix::fs::symlink(file, &link).unwrap();
+    cluster.run(&["queue", "create", "mails"]);
+    cluster.run(&["produce", "mails", "--file", link.to_str().unwrap()]);
 }

@@ -87,7 +87,7 @@ fn metrics() {
     metrics.sort_by(|a, b| a.name.cmp(&b.name));
     let mut page = String::new();
     for metric in metrics {
-        let name = metric.samples()[0].replace("_bucket", "");
+        let name = metric.samples()[0].trim_end_matches("_bucket").to_owned();
         let mut kind = format!("{:?}", metric.kind).to_lowercase();
         if !metric.labels.is_empty() {
             kind += &format!(", by `{}`", metric.labels.join("`, `"));

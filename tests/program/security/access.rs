@@ -47,7 +47,7 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     let token = as_admin(&["user", "create", "shop", "--read", "orders*"]);
     std::fs::write(path("shop.token"), &token).unwrap();
     let shop = format!("--token={}", path("shop.token"));
-    let delete = ["topic", "delete", "orders", &ca, &shop];
+    let delete = ["topic", "delete", "orders", &ca, &shop, "--yes"];
     let (code, _, refused) = quipu(&node, &delete);
     assert_eq!(code, Some(5), "{refused}");
     let remedy = refused.split("can allow it with `").nth(1).unwrap().split('`').next().unwrap();

@@ -308,7 +308,7 @@ async fn read_across_skips(programs: Vec<Program>) {
     nodes.wait_for_output(&["backup", "status"], "restorable: from").await;
     // Each restore skips further than the one before.
     for topic in topics {
-        nodes.run(&["topic", "delete", topic]);
+        nodes.run(&["topic", "delete", topic, "--yes"]);
         nodes.run(&["backup", "restore", "--topics", topic, "--yes"]);
         quipu_testing::queues::send_one(&client, topic, "after", "after", Duration::ZERO).await;
     }

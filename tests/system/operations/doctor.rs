@@ -51,7 +51,7 @@ async fn a_node_with_other_tls_settings_does_not_count_as_dead() {
     })
     .await;
     assert!(remedy.contains("tls.dir") && !remedy.contains("disk"), "{remedy}");
-    let output = cluster.try_run(&["node", "remove", "3", "--dead"]);
+    let output = cluster.try_run(&["node", "remove", "3", "--dead", "--yes"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && error.contains("node 3 runs, but refuses node "),

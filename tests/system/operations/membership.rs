@@ -98,7 +98,7 @@ async fn a_partition_moves_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_node_replaces_a_removed_one() {
     let (mut cluster, client, mut load) = start_with_fourth_node().await;
-    cluster.run(&["node", "remove", "3"]);
+    cluster.run(&["node", "remove", "3", "--yes"]);
     wait_for_replacement(&cluster).await;
     load.progress(50).await;
     cluster.node(3).kill();
@@ -114,7 +114,7 @@ async fn a_new_node_replaces_a_removed_one() {
 async fn a_node_can_join_if_the_metadata_leader_is_not_a_seed() {
     let mut cluster = Cluster::start(3).await;
     assert_eq!(cluster.join().await, 4);
-    cluster.run(&["node", "remove", "3"]);
+    cluster.run(&["node", "remove", "3", "--yes"]);
     wait_for("the removal of node 3", async || {
         described(&cluster, 3).await.is_none().then_some(())
     })
@@ -134,7 +134,7 @@ async fn a_node_can_join_if_the_metadata_leader_is_not_a_seed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_is_replaced_and_a_live_node_is_not_declared_dead() {
     let (mut cluster, client, mut load) = start_with_fourth_node().await;
-    let remove = ["node", "remove", "3", "--dead"];
+    let remove = ["node", "remove", "3", "--dead", "--yes"];
     let output = cluster.try_run(&remove);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{output:?}");
@@ -194,7 +194,7 @@ async fn a_move_to_a_dead_node_is_replaced() {
     kill(&mut cluster, 4).await;
     let before = partitions(&cluster).await[0].replicas.clone();
     cluster.run(&["cluster", "move", TOPIC, "0", "--replicas", "1,2,4"]);
-    cluster.run(&["node", "remove", "4", "--dead"]);
+    cluster.run(&["node", "remove", "4", "--dead", "--yes"]);
     wait_for("the removal of node 4", async || {
         described(&cluster, 4).await.is_none().then_some(())
     })

@@ -297,11 +297,11 @@ async fn link_settings_without_tls(nodes: u64) {
     copy.cure("does not copy these topics").await;
     copy.cure("its own topic of that name").await;
     copy.wait_for("quipu topic describe replaced").await;
-    origin.run("quipu topic delete replaced; quipu topic create replaced");
+    origin.run("quipu topic delete replaced --yes; quipu topic create replaced");
     copy.cure("deleted and created again").await;
 
     copy.expect_numbers(60).await;
-    origin.run("quipu topic delete orders");
+    origin.run("quipu topic delete orders --yes");
     copy.cure_before("only here", ", or").await;
     copy.produce(61, 90);
     copy.expect_numbers(90).await;
