@@ -230,7 +230,7 @@ function consumerGroup({ name, members }, offsets, filters) {
       { label: 'Trend', value: progress(name, lag) || (lag > 0 ? '–' : 'up to date') },
       { label: 'Members', value: count(members.length), kind: members.length === 0 && 'bad' }),
     table([['Topic', 'b'], ['Partition', 'n'], ['Offset', 'n x'], ['End', 'n x'], ['Lag', 'n'],
-      ['', 'x'], ['Oldest', 'n'], ['Member', 'w m']],
+      ['Share of the highest lag', 'x'], ['Oldest', 'n'], ['Member', 'w m']],
     offsets.map(row), 'The topics have no partitions yet.'),
     filters,
     terminal(`quipu group describe ${name}`),

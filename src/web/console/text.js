@@ -35,7 +35,7 @@ export const date = ms =>
 export const minute =
   new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit' }).format
 
-const CLOCK = { hour: '2-digit', minute: '2-digit', second: '2-digit' }
+const CLOCK = { hour: '2-digit', minute: '2-digit', second: '2-digit', timeZoneName: 'short' }
 
 // Returns a time in the zone of the browser, with its date if that is not today.
 export function time(at, digits = undefined) {

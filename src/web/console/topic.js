@@ -6,12 +6,13 @@ import {
   ask, axisEnd, button, copyButton, h, link, select, table, terminal, time, toggle, withAxes,
   withCommands,
 } from './elements.js'
+import { groupLink } from './groups.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
 import { between, count, localTime, minute, quote, rate, some, sum } from './text.js'
-import { readersOf } from './topics.js'
+import { readersOf, withCommas } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
 
@@ -264,8 +265,12 @@ const deleteTopic = ({ name, id, partitions }) => ask({
 // `tab` is empty for the records, or else `partitions` or `settings`.
 export async function topic(name, tab = '') {
   const { hash } = location
-  const [{ topic }, transactions] =
-    await Promise.all([call('TopicService/DescribeTopic', { name }), longTransactions([name])])
+  const [{ topic }, transactions, { groups }] = await Promise.all([
+    call('TopicService/DescribeTopic', { name }),
+    longTransactions([name]),
+    callPages('GroupService/ListGroups'),
+  ])
+  const readers = readersOf(groups)(name).map(groupLink)
   // The user has left the screen, so it must not begin to read.
   if (hash !== location.hash) return []
   const { partitions, config } = topic
@@ -284,7 +289,8 @@ export async function topic(name, tab = '') {
     h('div.tabs', {}, tabs.map(tabLink), h('span.grow'),
       button('New record', () => send(name), 'go')),
     // A note that appears must not move the form to another child, which would clear its fields.
-    h('div.notes', {}, transactions),
+    h('div.notes', {}, transactions,
+      readers.length > 0 && h('p.dim', {}, 'Read by ', withCommas(readers))),
     content(topic, tab),
   ]
 }

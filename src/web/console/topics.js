@@ -39,7 +39,7 @@ export const createTopic = () => ask({
   },
 })
 
-const withCommas = items => items.map((item, n) => [n > 0 && ', ', item])
+export const withCommas = items => items.map((item, n) => [n > 0 && ', ', item])
 
 // Says that no topic has the name in the search field. It can be a place, or a text in a record.
 function nothingFound(topics) {
