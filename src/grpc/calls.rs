@@ -54,6 +54,7 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::decode::{decode, item_bytes};
+use crate::decode::BoundedProduce;
 
 /// The response to a call.
 pub type Answering = BoxFuture<'static, Response<Body>>;
@@ -246,8 +247,9 @@ fn dispatch(call: Call) -> Answering {
             // A client may send to several topics, and lack the permission for one of them. So a
             // refused request gets an error as its response, and the stream continues.
             let reject = produce_stream::StreamRequest::reject;
-            let requests =
-                checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller.clone(), reject);
+            let requests = requests(request, PRODUCE_MESSAGE_BYTES_MAX)?
+                .map_ok(|BoundedProduce(request)| request);
+            let requests = checked(requests.boxed(), caller.clone(), reject);
             produce_stream::produce_stream(state, requests, stream, caller).await
         }),
         Method::Fetch => call.unary(async |call, mut request: FetchRequest| {

@@ -7,9 +7,11 @@
 use std::sync::LazyLock;
 
 use bytes::Buf as _;
+use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use quipu_api::Error;
+use quipu_api::log::produce_stream::StreamRequest;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::stream::{BytesList, DecodeMessage};
 use tonic::Status;
@@ -36,6 +38,29 @@ static WITH_LISTS: LazyLock<Vec<Option<MessageDescriptor>>> = LazyLock::new(|| {
         })
         .collect()
 });
+
+/// A request of a produce stream. One with too many items is refused like one with too many bytes.
+pub(super) struct BoundedProduce(pub(super) StreamRequest);
+
+impl DecodeMessage for BoundedProduce {
+    const HEAD_BYTES: usize = StreamRequest::HEAD_BYTES;
+
+    fn take(mut message: BytesList) -> Result<Self, DecodeError> {
+        let len = message.remaining();
+        // A small request cannot have that many items, so it is spared the walk.
+        if len > ITEM_BYTES_MAX / (4 * FIELD_BYTES)
+            && item_bytes(Method::ProduceStream, &message).is_err()
+        {
+            let head = message.copy_to_bytes(Self::HEAD_BYTES);
+            return Ok(Self::too_large(&head, len).expect("a produce stream answers each request"));
+        }
+        DecodeMessage::take(message).map(Self)
+    }
+
+    fn too_large(head: &[u8], len: usize) -> Option<Self> {
+        StreamRequest::too_large(head, len).map(Self)
+    }
+}
 
 /// Decodes a request. Unlike an invalid response, an invalid request is the mistake of the client.
 pub(super) fn decode<Q: DecodeMessage>(message: BytesList) -> Result<Q, Status> {
@@ -104,13 +129,28 @@ fn has_list(kind: &MessageDescriptor) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quipu_protocol::proto::v1::{ProduceRequest, WriteRequest};
+    use quipu_protocol::proto::v1::{
+        ProduceRequest, ProduceStreamRequest, ReadPosition, WriteRequest,
+    };
 
     use super::*;
 
     fn of_write(records: Vec<ProduceRequest>) -> Result<usize, Error> {
         let request = WriteRequest { records, ..WriteRequest::default() };
         item_bytes(Method::Write, &BytesList::encode(request, None))
+    }
+
+    #[test]
+    fn a_produce_stream_does_not_decode_a_huge_position() {
+        let position = ReadPosition {
+            offsets: (0..300_000).map(|partition| (partition, 1)).collect(),
+            ..Default::default()
+        };
+        let produce =
+            Some(ProduceRequest { unchanged_since: Some(position), ..Default::default() });
+        let request =
+            BytesList::encode(ProduceStreamRequest { produce, ..Default::default() }, None);
+        assert!(matches!(request.decode(), Ok(BoundedProduce(StreamRequest::Rejected { .. }))));
     }
 
     #[test]
@@ -126,11 +166,5 @@ mod tests {
         assert!(
             of_write(vec![ProduceRequest { batch, ..ProduceRequest::default() }]).unwrap() < 1_000
         );
-    }
-
-    /// The node does not walk through the requests of a produce stream.
-    #[test]
-    fn a_produce_request_has_no_list() {
-        assert!(WITH_LISTS[Method::ProduceStream as usize].is_none());
     }
 }

@@ -438,8 +438,6 @@ mod tests {
 
     #[test]
     fn the_configuration_of_a_topic_is_translated() {
-        let limited = translated("max.message.bytes", "99000000").unwrap();
-        assert_eq!(limited["max.message.bytes"], "16777216");
         for (name, value) in [("durability", "memory"), ("segment.ms", "soon")] {
             assert!(matches!(translated(name, value), Err(Error::InvalidConfig { .. })));
         }

@@ -68,7 +68,7 @@ async fn a_position_that_cannot_be_checked_is_refused() {
     client.delete_records(TOPIC, 0, 731).await.unwrap();
     assert_fails(append(&client, "alice", 730).await, "deleted");
     assert_eq!(append(&client, "alice", 731).await, Ok(731));
-    let add = AddPartitionsRequest { name: TOPIC.into(), partition_count: 7, ..Default::default() };
+    let add = AddPartitionsRequest { name: TOPIC.into(), partition_count: 7 };
     client.call(add).await.unwrap();
     assert_fails(append(&client, "alice", 732).await, "no offset for partition");
 }

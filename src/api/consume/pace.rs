@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn a_member_gets_about_one_second_of_work_or_one_or_two_records() {
         for (per_record_ms, work_ms) in
-            [(1, 750..=1_001), (70, 750..=1_070), (1_000, 2_000..=2_000), (5_000, 5_000..=5_000)]
+            [(1, 750..=1_001), (70, 750..=1_070), (1_000, 2_000..=2_000), (50_000, 50_000..=50_000)]
         {
             let work = Member::new().work(100, Duration::from_millis(per_record_ms));
             assert!(work_ms.contains(&work.as_millis()), "{work:?} at {per_record_ms} ms");

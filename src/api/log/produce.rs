@@ -15,7 +15,7 @@ use quipu_engine::partition::{
     Rejection, RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
-use quipu_protocol::batch::{self, Summary, Verified, decompressed_bytes, payload_crc};
+use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes, payload_crc};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
     Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
@@ -213,8 +213,7 @@ async fn find_first_attempt(
     }
 }
 
-/// Checks that a topic accepts a batch: its checksum, encoding and sizes, and that each record has
-/// a key if the topic is compacted. Returns the summary and the checksum.
+/// Checks that a topic accepts a batch. Returns the summary and the checksum.
 fn admit(
     context: &Context,
     request: &ProduceRequest,
@@ -229,22 +228,29 @@ fn admit(
     if let Err(full) = check_space(context, target.topic_id.into()) {
         return Either::Left(ready(Err(full)));
     }
-    let decompressed = decompressed_bytes(&request.batch);
-    let limits = if request.kafka == KafkaBatch::Unspecified as i32 {
-        batch_limits(&target.config)
-    } else {
+    context.compute(decompressed_bytes(&request.batch).unwrap_or(0), validation(request, target))
+}
+
+/// Returns the check of a batch: its checksum, encoding and sizes, and that each record has a key
+/// if the topic is compacted.
+fn validation(
+    request: &ProduceRequest,
+    target: PartitionRef,
+) -> impl FnOnce(&mut Scratch) -> Result<(Summary, u32), Error> + use<> {
+    let mut limits = batch_limits(&target.config);
+    if request.kafka != KafkaBatch::Unspecified as i32 {
         // The node that converted this Kafka batch has checked its original size already.
-        converted_limits(&target.config, decompressed.is_some())
-    };
+        limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
+    }
     let batch = request.batch.clone();
     let crc = request.crc;
-    context.compute(decompressed.unwrap_or(0), move |scratch| {
+    move |scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
         if target.needs_keys {
             check_keys(&verified)?;
         }
         Ok((verified.summary(), verified.crc()))
-    })
+    }
 }
 
 /// Checks that all records have a key.

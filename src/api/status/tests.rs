@@ -194,6 +194,8 @@ fn errors_have_the_metadata_that_their_reasons_declare() {
             missing.retain(|found| *found != (reason, key.as_str()));
         }
     }
+    // `log::conditional` adds this value to the finished error.
+    missing.remove(&(Reason::ConditionFailed, "scanned_bytes"));
     assert!(missing.is_empty(), "no error has {missing:?}");
 }
 

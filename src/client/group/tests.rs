@@ -98,7 +98,7 @@ impl World {
     }
 
     fn receive(&mut self, message: ServerMessage) -> Result<(), ErrorDetail> {
-        self.member.on_activity(self.now);
+        self.member.on_activity(self.now).unwrap();
         self.member.on_response(self.now, message)
     }
 
@@ -151,7 +151,7 @@ impl World {
             Step::Next => self.next(),
             Step::Wait(ms) => {
                 self.now += Duration::from_millis(ms);
-                self.member.on_activity(self.now);
+                self.member.on_activity(self.now).unwrap();
                 self.member.on_timer(self.now).unwrap();
             }
             Step::Answer => self.answer(),

@@ -565,6 +565,7 @@ impl Log {
         removes_topic: bool,
     ) -> Result<CommandResult, Rejection> {
         self.follow(CommandKind::SetSubscription(SetSubscription {
+            starts: Vec::new(),
             group: GROUP,
             generation,
             subscription,

@@ -458,6 +458,7 @@ mod tests {
                     let value = value_of(&kind.map_entry_value_field().kind(), number);
                     let key = match kind.map_entry_key_field().kind() {
                         Kind::String => MapKey::String(format!("\"{number}")),
+                        Kind::Uint32 => MapKey::U32(number as u32),
                         Kind::Uint64 => MapKey::U64(number),
                         kind => panic!("{kind:?}"),
                     };

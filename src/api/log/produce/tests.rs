@@ -30,7 +30,8 @@ fn batch(codec: Codec, records: usize, len: usize) -> Bytes {
 }
 
 fn check(request: ProduceRequest, config: TopicConfig) -> Result<ValidatedRequest, Error> {
-    validate(request, target(config), &mut Scratch::default())
+    let (summary, crc) = validation(&request, target(config))(&mut Scratch::default())?;
+    ValidatedRequest::new(request, target(config), summary, crc)
 }
 
 fn reason(outcome: Result<ValidatedRequest, Error>) -> ErrorReason {
