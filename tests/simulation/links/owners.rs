@@ -408,7 +408,7 @@ async fn a_former_owner_keeps_records_that_only_it_has() {
     restart(&mut origin).await;
     let client = origin.client();
     client.create_link(link_to(&mirror, &["*"])).await.unwrap();
-    wait_for_link(&client, "not stopped", has_state("orders", MirrorState::Diverged, 0)).await;
+    wait_for_link(&client, "not stopped", has_state("orders", MirrorState::Diverged, 110)).await;
     assert_eq!(records(&client, "orders", 110).await.len(), 110);
 }
 
