@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use quipu_protocol::skips::SKIP_OFFSETS;
 use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, unix_ms};
 
 /// A record from a partition.
@@ -81,4 +82,12 @@ pub struct Gap {
     /// True if the partition has skipped these offsets after a recovery, a forced move or a
     /// restore. Records that had some of them may be lost.
     pub is_skip: bool,
+}
+
+impl Gap {
+    /// Returns true if the reader was already inside a skip, because it has read records that are
+    /// now lost. State that was built from those records no longer matches the log.
+    pub fn follows_lost_records(&self) -> bool {
+        self.is_skip && !(self.to_offset - self.from_offset).is_multiple_of(SKIP_OFFSETS)
+    }
 }

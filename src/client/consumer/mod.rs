@@ -115,6 +115,7 @@ pub struct Consumer {
     /// True for a [`Replay`].
     has_end: bool,
     positions: BTreeMap<u32, Position>,
+    has_read_lost_records: bool,
     subscription: Option<Subscription>,
     /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
     /// application that polls with a short timeout would otherwise never finish connecting.
@@ -136,6 +137,7 @@ impl Client {
             topic_id: String::new(),
             has_end: false,
             positions: BTreeMap::new(),
+            has_read_lost_records: false,
             subscription: None,
             opening: JoinSet::new(),
             events: VecDeque::new(),
@@ -209,6 +211,7 @@ impl Consumer {
         });
         ReadPosition {
             offsets: received.chain(waiting).collect(),
+            includes_lost_records: self.has_read_lost_records,
             topic_id: self.topic_id.clone(),
             key: self.config.key.clone(),
         }
@@ -258,13 +261,15 @@ impl Consumer {
                 let partition = gap.assignment_id as u32;
                 let position = self.position_mut(partition);
                 position.next_offset = gap.to_offset;
-                self.events.push_back(Event::Gap(Gap {
+                let gap = Gap {
                     topic: self.topic.clone(),
                     partition,
                     from_offset: gap.from_offset,
                     to_offset: gap.to_offset,
                     is_skip: gap.is_skip,
-                }));
+                };
+                self.has_read_lost_records |= gap.follows_lost_records();
+                self.events.push_back(Event::Gap(gap));
                 Ok(())
             }
             Message::Heartbeat(heartbeat) => {

@@ -16,6 +16,8 @@ type ReadPosition struct {
 	topicID string
 	key     []byte
 	offsets map[int]int64
+	// includesLostRecords is true if the reader has seen records that the topic has since lost.
+	includesLostRecords bool
 }
 
 // PositionAt returns the position with these offsets, for example stored ones.
@@ -31,7 +33,20 @@ func (p *ReadPosition) Offsets() map[int]int64 { return p.Clone().offsets }
 func (p *ReadPosition) Clone() *ReadPosition {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &ReadPosition{topicID: p.topicID, key: p.key, offsets: maps.Clone(p.offsets)}
+	return &ReadPosition{
+		topicID:             p.topicID,
+		key:                 p.key,
+		offsets:             maps.Clone(p.offsets),
+		includesLostRecords: p.includesLostRecords,
+	}
+}
+
+func (p *ReadPosition) noteGap(gap Gap) {
+	if p != nil && gap.FollowsLostRecords() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.includesLostRecords = true
+	}
 }
 
 func (p *ReadPosition) advance(read *pb.ConsumeAssign, partition uint32, offset uint64) {
@@ -50,15 +65,24 @@ func (p *ReadPosition) advance(read *pb.ConsumeAssign, partition uint32, offset 
 // follows the position of a reader. Without a key, no record at all may follow the position.
 //
 // It returns [ErrConditionFailed] if such a record exists, or if the node cannot rule that out.
+// If another goroutine advances the position, pass a [ReadPosition.Clone] that you took before you
+// read the state.
 func (c *Client) SendIfUnchanged(
 	ctx context.Context, topic string, record Record, since *ReadPosition,
 ) (Position, error) {
 	if err := record.check(); err != nil {
 		return Position{}, err
 	}
+	if since == nil {
+		return Position{}, newError(ErrInvalidArgument, "since is nil: pass the position of a reader")
+	}
 	since = since.Clone()
-	position := &pb.ReadPosition{TopicId: since.topicID, Key: since.key}
-	position.Offsets = map[uint32]uint64{}
+	position := &pb.ReadPosition{
+		TopicId:             since.topicID,
+		Key:                 since.key,
+		Offsets:             map[uint32]uint64{},
+		IncludesLostRecords: since.includesLostRecords,
+	}
 	for partition, offset := range since.offsets {
 		position.Offsets[uint32(partition)] = uint64(offset)
 	}

@@ -215,6 +215,7 @@ func (r *cursor) readStream(ctx context.Context, yield func(*Record, error) bool
 				return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
 			}
 			r.client.log.Warn("quipu: " + gap.String())
+			r.finished.noteGap(gap)
 			r.advance(uint32(gap.Partition), content.Gap.ToOffset)
 		case *pb.ConsumeResponse_Data:
 			for i := range response.records {

@@ -101,6 +101,13 @@ type Gap struct {
 	IsSkip bool
 }
 
+// FollowsLostRecords reports whether the reader has read records that are now lost, and so stood
+// inside the skip.
+func (g Gap) FollowsLostRecords() bool {
+	const skipOffsets = 1_000_000_000
+	return g.IsSkip && (g.To-g.From)%skipOffsets != 0
+}
+
 // String describes the gap for people.
 func (g Gap) String() string {
 	if g.IsSkip {

@@ -532,9 +532,12 @@ type ReadPosition struct {
 	// The id of the topic. Optional: protects against a new topic with the same name.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The only key that the client has read. Optional: a batch with another key is refused.
-	Key           []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// Set this after a ConsumeGap with `is_skip` whose length is not a multiple of one billion: the
+	// client has read records that the partition has since lost. The append is then refused.
+	IncludesLostRecords bool `protobuf:"varint,4,opt,name=includes_lost_records,json=includesLostRecords,proto3" json:"includes_lost_records,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ReadPosition) Reset() {
@@ -586,6 +589,13 @@ func (x *ReadPosition) GetKey() []byte {
 		return x.Key
 	}
 	return nil
+}
+
+func (x *ReadPosition) GetIncludesLostRecords() bool {
+	if x != nil {
+		return x.IncludesLostRecords
+	}
+	return false
 }
 
 // Response of Produce. The batch is stored as `acks` requires.
@@ -3700,11 +3710,12 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tis_lookup\x18\f \x01(\bR\bisLookupB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
-	"\x04_crc\"\xc3\x01\n" +
+	"\x04_crc\"\xf7\x01\n" +
 	"\fReadPosition\x12=\n" +
 	"\aoffsets\x18\x01 \x03(\v2#.quipu.v1.ReadPosition.OffsetsEntryR\aoffsets\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x15\n" +
-	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x88\x01\x01\x1a:\n" +
+	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x88\x01\x01\x122\n" +
+	"\x15includes_lost_records\x18\x04 \x01(\bR\x13includesLostRecords\x1a:\n" +
 	"\fOffsetsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x06\n" +

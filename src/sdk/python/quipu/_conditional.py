@@ -36,6 +36,7 @@ class ConditionalSender:
         request.unchanged_since.offsets.update(since)
         if isinstance(since, ReadPosition):
             request.unchanged_since.topic_id = since.topic_id
+            request.unchanged_since.includes_lost_records = since.includes_lost_records
             if since.key is not None:
                 request.unchanged_since.key = since.key
         producer = self._borrow()

@@ -37,10 +37,12 @@ class Cursor:
         self._assign = ConsumeAssign(
             topic=topic, key=self._key, stored_batches=True, decompress=True
         )
+        self._has_read_lost_records = False
         if isinstance(start, ReadPosition):
             if start.key not in (None, self._key):
                 raise InvalidArgumentError(f"start is the position of the key {start.key!r} only")
             self._assign.topic_id = start.topic_id
+            self._has_read_lost_records = start.includes_lost_records
         if end is not None:
             self._assign.end.CopyFrom(offset_spec("end", end))
         self._assign.add_new_partitions = end is None and partitions is None
@@ -85,6 +87,7 @@ class Cursor:
         """Returns the offsets after the records that the application has finished."""
         position = ReadPosition(self._finished)
         position.topic_id, position.key = self._assign.topic_id, self._key
+        position.includes_lost_records = self._has_read_lost_records
         return position
 
     def take(self) -> Record | None:
@@ -160,6 +163,7 @@ class Cursor:
             if not gap.is_skip:
                 raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
             log.warning("%s", missed)
+            self._has_read_lost_records |= missed.follows_lost_records
             self._positions[gap.assignment_id].start.offset = gap.to_offset
             self._finished[gap.assignment_id] = gap.to_offset
         if response.HasField("data"):

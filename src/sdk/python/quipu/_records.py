@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +22,8 @@ Start = Literal["earliest", "latest"] | int | datetime | timedelta
 
 # About 30 years. A higher number is probably a point in time, and not a duration.
 _DELAY_MAX = 1_000_000_000
+# The length of a skip is a multiple of this number.
+_SKIP_OFFSETS = 1_000_000_000
 _DELIVER_AT = "deliver-at-ms"
 
 
@@ -94,10 +97,16 @@ class ReadPosition(dict[int, int]):
     Attributes:
         topic_id: Distinguishes the topic from a later topic with the same name.
         key: The only key that the reader has read, or None.
+        includes_lost_records: True if the reader has seen records that the topic has since lost.
     """
 
     topic_id: str = ""
     key: bytes | None = None
+    includes_lost_records: bool = False
+
+    def copy(self) -> ReadPosition:
+        """Returns a copy that keeps the attributes."""
+        return copy.copy(self)
 
 
 class Gap(NamedTuple):
@@ -112,6 +121,11 @@ class Gap(NamedTuple):
     from_offset: int
     to_offset: int
     is_skip: bool = False
+
+    @property
+    def follows_lost_records(self) -> bool:
+        """True if the reader has read records that are now lost, and so stood inside the skip."""
+        return self.is_skip and (self.to_offset - self.from_offset) % _SKIP_OFFSETS != 0
 
     def __str__(self) -> str:
         if self.is_skip:

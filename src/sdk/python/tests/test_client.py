@@ -22,7 +22,7 @@ import quipu.aio
 from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
-from quipu.v1.log_pb2 import ProduceRequest
+from quipu.v1.log_pb2 import ConsumeGap, ConsumeResponse, ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import (
     AddPartitionsRequest,
@@ -89,6 +89,17 @@ class ServiceTest(ClusterTest):
         stored = self.client.send(topic, "-1", key="alice", unchanged_since=history.position)
         [new] = self.client.replay(topic, key="alice", start=history.position)
         self.assertEqual((new.partition, new.offset), stored)
+
+    def test_a_reader_of_lost_records_cannot_append_even_after_catching_up(self) -> None:
+        reader = self.client.replay(self.topic)
+        gap = ConsumeGap(from_offset=3, to_offset=1_000_000_001, is_skip=True)
+        with self.assertLogs("quipu", "WARNING"):
+            reader._cursor._handle(ConsumeResponse(gap=gap))
+        position = reader.position.copy()
+        position[0] = 0  # The real topic has no skip.
+        position = self.client.replay(self.topic, start=position).position
+        with self.assertRaisesRegex(quipu.ConflictError, "were lost"):
+            self.client.send(self.topic, "-1", key="alice", unchanged_since=position)
 
     def test_only_commit_commits_in_manual_mode(self) -> None:
         self.fill(5)

@@ -97,7 +97,7 @@ class ProduceRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[ReadPosition, _Mapping]] = ..., is_lookup: bool = ...) -> None: ...
 
 class ReadPosition(_message.Message):
-    __slots__ = ("offsets", "topic_id", "key")
+    __slots__ = ("offsets", "topic_id", "key", "includes_lost_records")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -108,10 +108,12 @@ class ReadPosition(_message.Message):
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    INCLUDES_LOST_RECORDS_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.ScalarMap[int, int]
     topic_id: str
     key: bytes
-    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
+    includes_lost_records: bool
+    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ..., includes_lost_records: bool = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("topic_id", "base_offset", "record_count", "durability", "positions", "is_duplicate", "scanned_bytes")
