@@ -53,6 +53,8 @@ type buffer struct {
 	count, bytes int
 	// ready are the partitions that have messages.
 	ready []*partition
+	// served is the partition whose records were taken last.
+	served *partition
 }
 
 func (b *buffer) add(p *partition, added *message) {
@@ -68,6 +70,7 @@ func (b *buffer) add(p *partition, added *message) {
 // take removes up to count records from the first message of the first partition.
 func (b *buffer) take(count int) []Record {
 	p := b.ready[0]
+	b.served = p
 	first := p.messages[0]
 	count = min(count, len(first.records))
 	records := first.records[:count:count]
@@ -92,7 +95,7 @@ func (b *buffer) take(count int) []Record {
 
 // rotate gives the next partition its turn.
 func (b *buffer) rotate() {
-	if len(b.ready) > 1 {
+	if len(b.ready) > 1 && b.ready[0] == b.served {
 		b.ready = append(b.ready[1:], b.ready[0])
 	}
 }

@@ -273,6 +273,7 @@ func (m *member) markProcessed(p *partition, offset uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p.markProcessed(offset)
+	wake(m.idle)
 	if p.commitError != nil && p.commitError != error(errMoved) {
 		// The failed commit is sent again.
 		p.commitError, p.committed = nil, p.confirmed
@@ -434,17 +435,14 @@ func (m *member) run() {
 
 // waitUntilIdle lets a member that hangs leave its partitions to other members.
 func (m *member) waitUntilIdle() {
-	for m.staying.Err() == nil {
-		m.mu.Lock()
-		isIdle := len(m.inHand) == 0
-		m.mu.Unlock()
-		if isIdle {
-			return
-		}
-		select {
-		case <-m.idle:
-		case <-m.staying.Done():
-		}
+	select {
+	case <-m.idle: // This sign of life is older than the timeout.
+	default:
+	}
+	wake(m.changed)
+	select {
+	case <-m.idle:
+	case <-m.staying.Done():
 	}
 }
 

@@ -28,7 +28,7 @@ class Partition:
 
     assignment: Assignment
     generation: int
-    """The first generation of the assignment. It does not change when a stream is resumed."""
+    """Identifies the assignment within this process. It does not change when a stream is resumed."""
     taken: int
     """Includes offsets without a record for the application, for example filtered ones."""
     returned: int
@@ -62,6 +62,7 @@ class Buffer:
         self.bytes = 0
         self.ready: OrderedDict[Partition, None] = OrderedDict()
         """The partitions that have messages."""
+        self._served: Partition | None = None
 
     def add(self, partition: Partition, content: ConsumeData | Gap) -> None:
         """Appends a message."""
@@ -79,6 +80,7 @@ class Buffer:
 
     def take(self, partition: Partition, count: int) -> list[Record]:
         """Removes up to `count` records from the first message of a partition."""
+        self._served = partition
         message = partition.messages[0]
         records = list(islice(message.records, count))
         if records:
@@ -96,8 +98,8 @@ class Buffer:
 
     def rotate(self) -> None:
         """Gives the next partition its turn."""
-        if self.ready:
-            self.ready.move_to_end(next(iter(self.ready)))
+        if self._served and self._served in self.ready:
+            self.ready.move_to_end(self._served)
 
     def drop(self, partition: Partition) -> None:
         """Removes the messages of a partition."""

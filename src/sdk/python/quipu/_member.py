@@ -7,6 +7,7 @@ continues after the last record that the application has taken.
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import socket
@@ -56,6 +57,7 @@ _BUFFER_BYTES = 32 << 20
 _PARTITION_BYTES = 2 << 20
 _MOVED = "the partition has moved to another member"
 _TOO_SLOW = "a record or batch took longer than processing_timeout, so it is delivered again"
+_generations = itertools.count(1)
 
 OnRevoke = Callable[[list[TopicPartition]], object]
 Taken = list[Record] | Callable[[], object] | bool
@@ -118,6 +120,8 @@ class Member:
         # After this time without a message, other members may have the partitions.
         self._lease = self._lease_ends_at = math.inf
         self._error: Exception | None = None
+        # True from a processing timeout until the application calls the member again.
+        self._is_hanging = False
         self._is_stopped = False
         self._has_announced_stop = False
         self._is_closed = False
@@ -131,6 +135,7 @@ class Member:
 
         The caller holds the lock. After False, it calls again within `next_poll` seconds.
         """
+        self._note_activity()
         self.finish()
         now = time.monotonic()
         if self._revoked or self._releasing or self._is_stopped:
@@ -150,6 +155,11 @@ class Member:
             self._commit()
             self._grant_credit(count)
         return taken
+
+    def _note_activity(self) -> None:
+        if self._is_hanging:
+            self._is_hanging = False
+            self.monitor.notify()
 
     def next_poll(self, max_wait: float) -> float:
         """Returns the seconds after which `take` is due even if no message arrives."""
@@ -228,12 +238,12 @@ class Member:
             raise InvalidArgumentError("commit needs a consumer with auto_commit=False")
         with self.monitor.lock:
             self.check_open()
+            self._note_activity()
             partitions = self._partitions()
             if record is None:
                 failure, self._has_lost_records = _MOVED if self._has_lost_records else "", False
             else:
-                place = record.topic, record.partition, record.generation
-                partitions = [it for it in partitions if (*it.name, it.generation) == place]
+                partitions = [it for it in partitions if it.generation == record.generation]
                 failure = "" if partitions else _MOVED
             for partition in partitions:
                 partition.mark_processed(record.offset + 1 if record else partition.taken)
@@ -368,7 +378,10 @@ class Member:
                     elif error.reason == "SLOW_CONSUMER":
                         log.warning("group %s: %s", self._join.group, _TOO_SLOW)
                         # A member that hangs must leave the partitions to other members.
-                        self.monitor.wait(lambda: self._is_closed or not self._in_hand)
+                        with self.monitor.lock:
+                            self._is_hanging = True
+                            self.monitor.notify()
+                        self.monitor.wait(lambda: self._is_closed or not self._is_hanging)
                     elif retries.wait(error) and self._is_closed and self._former:
                         self._warn_of_repetition(error)
         except Exception as error:
@@ -490,7 +503,7 @@ class Member:
     def _assign(self, assignment: Assignment) -> None:
         offset = assignment.next_offset
         partition = Partition(
-            assignment, assignment.generation, offset, offset, offset, offset, offset
+            assignment, next(_generations), offset, offset, offset, offset, offset
         )
         former = next((it for it in self._former if it.name == partition.name), None)
         if assignment.resumed and not former:

@@ -19,6 +19,7 @@ from unittest import mock
 
 import quipu
 import quipu.aio
+from quipu._buffer import Buffer, Partition
 from quipu._records import hash_key
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
@@ -387,6 +388,25 @@ class ConsumerTest(ClusterTest):
             with self.client.consume(self.topic, group=self.group) as other:
                 self.assertEqual(other.poll(60).offset, 0)
         self.assertIn("processing_timeout", " ".join(logs.output))
+
+    def test_a_member_that_hangs_without_a_record_does_not_join_again(self) -> None:
+        hanging = self.client.consume(self.topic, group=self.group, processing_timeout=1)
+        with self.assertLogs("quipu", "WARNING") as logs, hanging:
+            self.assertIsNone(hanging.poll(0.1))
+            self.fill(1)
+            wait_until(lambda: logs.output)
+            with self.client.consume(self.topic, group=self.group) as other:
+                self.assertEqual(other.poll(60).offset, 0)
+        self.assertEqual(sum("processing_timeout" in line for line in logs.output), 1)
+
+    def test_a_partition_that_runs_empty_does_not_cost_the_next_one_its_turn(self) -> None:
+        buffer = Buffer()
+        partitions = [Partition(mock.Mock(), 0, 0, 0, 0, 0, 0) for _ in range(3)]
+        for partition in partitions:
+            buffer.add(partition, quipu.Gap(self.topic, 0, 0, 1))
+        buffer.take(partitions[0], 1)
+        buffer.rotate()
+        self.assertEqual(list(buffer.ready), partitions[1:])
 
     def test_a_replay_has_a_start_and_an_end(self) -> None:
         self.fill(5)
