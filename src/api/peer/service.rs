@@ -193,10 +193,13 @@ impl PeerServer {
         let state = node.state();
         let Some(registered) = state.node(register.node.node_id()) else { return };
         let is_other = registered.directory != register.node.directory;
+        let id = registered.node_id();
+        // A clean shutdown counts as silence at once, but the node may only be restarting.
+        let unseen_for = node.liveness().unseen_for(id).unwrap_or(Duration::MAX);
         let is_silent =
-            node.liveness().silence(registered.node_id(), registered.incarnation) > SILENT;
+            node.liveness().silence(id, registered.incarnation).min(unseen_for) > SILENT;
         if is_other
-            && !node.duplicates().note(&register.node, is_silent)
+            && !node.duplicates().note(&register.node, unseen_for)
             && is_silent
             && node.leads_metadata()
         {

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use super::command::{Id, Node};
 
-/// Time for which both processes must have run. It exceeds the wait of a real successor.
-const CERTAIN_AFTER: Duration = Duration::from_secs(20);
+/// Time for which both processes must have run. A late response of a node that has stopped is
+/// not that late.
+const CERTAIN_AFTER: Duration = Duration::from_secs(3);
 /// A longer pause between two requests proves nothing, because this node may have been frozen.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Time after its last request for which a duplicate is reported.
@@ -29,27 +30,34 @@ struct Applicant {
     address: String,
     first: Instant,
     last: Instant,
-}
-
-impl Applicant {
-    fn is_duplicate(&self) -> bool {
-        self.last - self.first >= CERTAIN_AFTER
-    }
+    is_duplicate: bool,
 }
 
 impl Duplicates {
     /// Notes a request for the id of another directory. Returns true if it comes from a duplicate.
-    pub fn note(&self, new: &Node, is_owner_silent: bool) -> bool {
+    /// `owner_unseen_for` is the time since the registered node last answered a call.
+    pub fn note(&self, new: &Node, owner_unseen_for: Duration) -> bool {
         let now = Instant::now();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = all.get_mut(&new.id).filter(|known| known.directory == new.directory)
-            && (known.is_duplicate() || (!is_owner_silent && now - known.last <= PAUSE_MAX))
+            && (known.is_duplicate || now - known.last <= PAUSE_MAX)
         {
             known.last = now;
-            return known.is_duplicate();
+            let overlap = (now - known.first).saturating_sub(owner_unseen_for);
+            known.is_duplicate |= overlap >= CERTAIN_AFTER;
+            return known.is_duplicate;
         }
         let address = new.peer_address.clone();
-        all.insert(new.id, Applicant { directory: new.directory, address, first: now, last: now });
+        all.insert(
+            new.id,
+            Applicant {
+                directory: new.directory,
+                address,
+                first: now,
+                last: now,
+                is_duplicate: false,
+            },
+        );
         false
     }
 
@@ -58,7 +66,7 @@ impl Duplicates {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let waiting = all
             .iter()
-            .filter(|(_, known)| known.is_duplicate() && known.last.elapsed() < REPORTED_FOR);
+            .filter(|(_, known)| known.is_duplicate && known.last.elapsed() < REPORTED_FOR);
         waiting.map(|(id, known)| (*id, known.address.clone())).collect()
     }
 }
