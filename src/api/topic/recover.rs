@@ -116,11 +116,12 @@ pub async fn recover(
         .and_then(|topic| topic.partitions.get(target.partition as usize))
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let (copies, silent_nodes) = copies(context, &request, call).await?;
+    let preferred_leader = ReplicaId(partition.desired_replicas()[0]).node().0;
     let is_empty = copies.is_empty();
     let log_end_offset = if is_empty {
         check_empty(&request, &silent_nodes)?;
         if request.node == 0 {
-            request.node = ReplicaId(partition.desired_replicas()[0]).node().0;
+            request.node = preferred_leader;
         }
         0
     } else {
@@ -154,6 +155,7 @@ pub async fn recover(
         skips: skips::needed_for(longest - log_end_offset),
         is_empty,
         restarts_members: true,
+        preferred_leader,
     };
     context.propose(CommandKind::RecoverPartition(recover)).await?;
     response.leader_epoch = wait_for_leader(context, target.log, leader_epoch, call.deadline).await;

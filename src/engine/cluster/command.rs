@@ -353,6 +353,9 @@ pub struct RecoverPartition {
     /// The number of skips that become due, unless a link copies the lost records again.
     #[prost(uint64, tag = "10")]
     pub skips: u64,
+    /// The node that leads after the recovery, if it is among `nodes`. 0 in old logs.
+    #[prost(uint64, tag = "11")]
+    pub preferred_leader: u64,
 }
 
 /// Raises [`DueSkips::total`](crate::partition::DueSkips::total) to the skips that a partition has

@@ -254,8 +254,13 @@ impl Departure {
         let count = nodes.len();
         if let Some(place) = nodes.iter().position(|node| *node == self.leaving) {
             nodes.remove(place);
-            // The new node also inherits the preferred leadership, so that leaders stay balanced.
             nodes.insert(place, self.others.next(topic, &nodes, count)?);
+            if place == 0 {
+                // The node that leads the fewest partitions inherits the preferred leadership.
+                nodes.sort_by_key(|node| {
+                    (topic.on(*node).leaders, self.others.all.on(*node).leaders)
+                });
+            }
         }
         Ok(nodes)
     }

@@ -736,8 +736,13 @@ impl State {
         self.unchanged_partition(recover.id, recover.partition, recover.partition_epoch)?;
         // DURABILITY: nodes that had replicas get new ids, too. Their replicas may have
         // acknowledged entries that the copy lacks, and voted in terms that it does not know.
-        let target: Vec<u64> = recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
+        let mut target: Vec<u64> =
+            recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
         let replica = target[0];
+        if let Some(place) = recover.nodes.iter().position(|node| *node == recover.preferred_leader)
+        {
+            target.swap(0, place);
+        }
         let RecoverPartition { leader_epoch, log_end_offset, is_empty, .. } = *recover;
         let partition = self.partition_mut(recover.id, recover.partition)?;
         partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset, is_empty });

@@ -477,6 +477,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
             skips: 1,
             is_empty: false,
             restarts_members: true,
+            preferred_leader: 3,
         })
     };
     let all = &before.replicas;
@@ -489,7 +490,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
     let after = log.topic(id).partitions[0].clone();
     assert_eq!(
         (&after.replicas[..], nodes_of(&after.target_replicas)),
-        (&[replica][..], vec![2, 3, 4])
+        (&[replica][..], vec![3, 2, 4])
     );
     let recovery = Recovery { replica, leader_epoch: 7, log_end_offset: 100, is_empty: false };
     assert_eq!(after.recovery, Some(recovery));
