@@ -118,6 +118,8 @@ struct Alter {
     /// Change the filter only for this topic of the group [default: all its topics]
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: Option<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// The options of `reset`, for groups and queues.
@@ -266,6 +268,7 @@ impl Alter {
             ),
             None => group.topics.clone(),
         };
+        confirm_filter(self.confirmation, client, name, &self.filter).await?;
         for topic in topics {
             let request = SubscribeRequest {
                 group: name.clone(),
@@ -373,6 +376,36 @@ fn check_offsets_exist(plan: &[OffsetReset]) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Asks before a new filter applies to records that are already waiting.
+async fn confirm_filter(
+    confirmation: Confirmation,
+    client: &Client,
+    name: &str,
+    filter: &str,
+) -> anyhow::Result<()> {
+    if filter.is_empty() {
+        return Ok(());
+    }
+    confirmation
+        .request(async || loss_of_waiting(client, name, "do not match the new filter").await)
+        .await
+}
+
+/// Describes the loss of the waiting records that meet a `condition`. Returns `None` if none wait.
+pub(super) async fn loss_of_waiting(
+    client: &Client,
+    name: &str,
+    condition: &str,
+) -> anyhow::Result<Option<String>> {
+    let offsets = client.fetch_offsets(name, Vec::new()).await?;
+    let records: u64 = offsets.iter().map(|offset| offset.lag + offset.delayed.unwrap_or(0)).sum();
+    if records == 0 && offsets.iter().all(|offset| offset.error.is_none()) {
+        return Ok(None);
+    }
+    let waiting = count(records, "waiting record");
+    Ok(Some(format!("{name} has {waiting}, and will never deliver those that {condition}.")))
 }
 
 /// Describes the records that a group skips or reads again after a reset. Returns `None` if its

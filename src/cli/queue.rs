@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use anyhow::{bail, ensure};
 use quipu_client::{Client, ErrorReason, GroupStart};
 use quipu_protocol::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, Group, GroupMode, OwnTopic,
+    AlterGroupRequest, CreateGroupRequest, Group, GroupMode, MaxLength, OwnTopic,
 };
 use serde_json::json;
 
@@ -114,6 +114,8 @@ struct Alter {
     /// Deliver records again
     #[arg(long, conflicts_with = "pause")]
     resume: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// The options of `quipu queue purge`.
@@ -263,12 +265,12 @@ impl Create {
 
 impl Alter {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { name, settings, pause, resume } = self;
+        let Self { name, settings, pause, resume, confirmation } = self;
         if *settings == QueueSettings::default() && !pause && !resume {
             usage_error("name at least one change: see `quipu queue alter --help`");
         }
         let known = find(client, name).await?;
-        let has_secret = known.webhook.is_some_and(|webhook| webhook.secret_count > 0);
+        let has_secret = known.webhook.as_ref().is_some_and(|webhook| webhook.secret_count > 0);
         let secret = (settings.lacks_secret() && !has_secret).then(new_secret);
         let request = AlterGroupRequest {
             group: name.clone(),
@@ -281,6 +283,7 @@ impl Alter {
             max_length: settings.max_length(known.max_length),
             dead_letter_route: settings.dead_letter_route(),
         };
+        confirmation.request(async || loss_of_change(client, &known, &request).await).await?;
         let altered = client.alter_group(request).await?;
         let verb = match (pause, resume) {
             (true, _) => "paused",
@@ -289,6 +292,26 @@ impl Alter {
         };
         print::changed(&altered, secret, &format!("{verb} queue {name}"), output)
     }
+}
+
+/// Describes the waiting records that stricter limits can drop.
+async fn loss_of_change(
+    client: &Client,
+    queue: &Group,
+    change: &AlterGroupRequest,
+) -> anyhow::Result<Option<String>> {
+    // For both limits, 0 means unlimited.
+    let is_stricter = |new: u64, old: u64| new > 0 && (old == 0 || new < old);
+    let dropped_above = |length: Option<MaxLength>| match length {
+        Some(length) if !length.reject_new => length.records,
+        _ => 0,
+    };
+    if is_stricter(change.ttl_ms.unwrap_or(0), queue.ttl_ms.unwrap_or(0))
+        || is_stricter(dropped_above(change.max_length), dropped_above(queue.max_length))
+    {
+        return group::loss_of_waiting(client, &queue.name, "exceed the new limit").await;
+    }
+    Ok(None)
 }
 
 impl Purge {

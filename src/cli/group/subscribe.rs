@@ -32,6 +32,8 @@ pub(crate) struct Subscribe {
     from: Option<GroupStart>,
     #[command(flatten)]
     consent: Consent,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Debug, clap::Args)]
@@ -65,6 +67,12 @@ impl Subscribe {
                 "{name} reads {topic} already, and keeps its offsets; `reset` changes them"
             ),
             _ => {}
+        }
+        if let Some(filter) = &self.filter
+            && *filter != present.filter
+            && known.topics.contains(topic)
+        {
+            super::confirm_filter(self.confirmation, client, name, filter).await?;
         }
         let request = SubscribeRequest {
             group: name.clone(),

@@ -10,6 +10,7 @@ use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
 use quipu_testing::queues::{
     QUEUE, create_group, create_topic, open, receive, send, send_one, value,
 };
+use quipu_testing::transactions::records;
 use quipu_testing::{Cluster, Process, TIMEOUT, command, program, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -297,4 +298,21 @@ async fn jobs_are_read_through_a_symbolic_link() {
     std::os::unix::fs::symlink(file, &link).unwrap();
     cluster.run(&["queue", "create", "mails"]);
     cluster.run(&["produce", "mails", "--file", link.to_str().unwrap()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_drops_waiting_records_needs_a_confirmation() {
+    let cluster = Cluster::start(1).await;
+    attempt(&cluster, "queue create jobs --partitions 1 --ttl 1h").unwrap();
+    cluster.client().call(records("jobs", Some(0), &["a".into(), "b".into()])).await.unwrap();
+    for line in [
+        "queue alter jobs --ttl 1s",
+        "queue alter jobs --max-length 1",
+        "queue subscribe jobs --topic jobs --filter a=1",
+    ] {
+        let error = attempt(&cluster, line).unwrap_err();
+        assert!(error.contains("2 waiting records") && error.contains("--yes"), "{line}: {error}");
+    }
+    attempt(&cluster, "queue alter jobs --ttl 2h --max-length 1 --reject-new").unwrap();
+    attempt(&cluster, "queue alter jobs --ttl 1s --yes").unwrap();
 }

@@ -38,7 +38,7 @@ async fn failing_and_expiring_queues(nodes: u64) {
     site.run("quipu queue create late --topic orders --from earliest");
     let receive = ReceiveRequest { group: "late".into(), lease_ms: 600_000, ..Default::default() };
     site.0.client().call(receive).await.unwrap();
-    site.run("quipu queue alter late --ttl 1s");
+    site.run("quipu queue alter late --ttl 1s --yes");
     site.cure("time to live").await;
     site.expect_numbers(30).await;
 }
