@@ -109,7 +109,7 @@ async fn restore(archive: &str) -> Cluster {
     unpack(archive, cluster.root());
     let url = format!("file://{}", cluster.root().join("bucket").display());
     cluster.wait_for_output(&["backup", "verify", &url], "the backup is restorable").await;
-    cluster.run(&["backup", "restore", &url, "--copy"]);
+    cluster.run(&["backup", "restore", &url, "--copy", "--yes"]);
     cluster
 }
 

@@ -126,7 +126,8 @@ impl Site {
         let Some(found) = found else { return Err(report) };
         let [what, remedy] = ["what", "remedy"].map(|field| found[field].as_str().unwrap());
         // The error of a background task contains its own remedy.
-        Ok(if what.contains("`quipu ") { what } else { remedy }.to_owned())
+        Ok(if what.contains("`quipu ") && !remedy.contains("link status") { what } else { remedy }
+            .to_owned())
     }
 
     async fn remedy(&self, problem: &str) -> String {
