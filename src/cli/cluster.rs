@@ -126,6 +126,9 @@ impl Move {
             });
             return output.result(&moved, &format!("node {leader} leads {topic}/{partition}"));
         }
+        if replicas.len() == 2 {
+            eprintln!("{}", crate::topic::TWO_REPLICAS);
+        }
         let call = client.move_partition(topic, *partition, replicas.clone());
         with_topic_hint(client, topic, call).await?;
         let text = format!(

@@ -162,6 +162,9 @@ fn settings_help() -> String {
     help
 }
 
+pub(super) const TWO_REPLICAS: &str =
+    "warning: with two replicas, a partition stops while either node is down";
+
 const AFTER_HELP: &str = "\
 A topic stores records in partitions. It keeps them forever, unless you set a limit with --keep.
 
@@ -220,7 +223,7 @@ impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
         if self.replicas == Some(2) {
-            eprintln!("warning: with two replicas, a partition stops while either node is down");
+            eprintln!("{TWO_REPLICAS}");
         }
         let request = CreateTopicRequest {
             name: name.clone(),
