@@ -160,6 +160,7 @@ impl Connection {
             .try_certificate()
             .await
             .map_err(|error| self.close(Api::SaslAuthenticate, error))?;
+        let mut previous_len = 0;
         loop {
             let needs_login = self.admission.needs_login();
             if !needs_login {
@@ -186,7 +187,8 @@ impl Connection {
                 .await
                 .map_err(io::Error::other)?;
             let check = |start: &[u8]| check_start(len, start);
-            let request = receive(&mut input, len, &mut share, check).await?;
+            let request = receive(&mut input, len, previous_len, &mut share, check).await?;
+            previous_len = len;
             // Only a fetch waits for the user's limit of calls. The members of a group wait for
             // each other, so with that limit, they could not all join.
             let is_fetch = [Api::Fetch, Api::ShareFetch]

@@ -15,12 +15,15 @@ const FIRST_BYTES: usize = 4 << 10;
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Receives a request of `len` bytes. `share` counts its memory, and `check` gets its first bytes.
+/// A client that has sent `previous_len` bytes in its last request is granted twice that memory at
+/// once, which spares a busy producer the copies of a growing buffer.
 ///
 /// # Errors
 /// The client is too slow, or `check` fails. The connection has to be closed.
 pub(super) async fn receive(
     input: &mut (impl AsyncRead + Unpin),
     len: usize,
+    previous_len: usize,
     share: &mut Share,
     check: impl Fn(&[u8]) -> io::Result<()>,
 ) -> io::Result<Bytes> {
@@ -28,7 +31,7 @@ pub(super) async fn receive(
     receive_part(input, &mut request, len.min(FIRST_BYTES)).await?;
     check(&request)?;
     while request.len() < len {
-        let end = len.min(2 * request.len());
+        let end = len.min(2 * request.len().max(previous_len));
         share.set_roughly(end);
         receive_part(input, &mut request, end).await?;
     }
@@ -70,7 +73,7 @@ mod tests {
         let memory = ClientMemory::new(2 * LEN);
         let mut share = memory.open(Default::default(), true).share();
         let (mut client, mut server) = tokio::io::duplex(LEN);
-        let mut receiving = Box::pin(receive(&mut server, LEN, &mut share, |_| Ok(())));
+        let mut receiving = Box::pin(receive(&mut server, LEN, 0, &mut share, |_| Ok(())));
         client.write_all(&[0; FIRST_BYTES]).await.unwrap();
         assert!((&mut receiving).now_or_never().is_none());
         assert_eq!(memory.used_bytes().0, 0, "the client has only announced the rest");

@@ -39,6 +39,8 @@ const CHECKED_FROM: usize = 21;
 const PRODUCER_AT: usize = 43;
 /// The size of a batch without records, in bytes.
 pub const HEADER_BYTES: usize = 61;
+/// The usual maximum by which a record grows in the conversion.
+const RECORD_GROWTH_BYTES: usize = 8;
 
 const CODEC_MASK: u16 = 0x07;
 /// Kafka's numbers of the codecs.
@@ -169,7 +171,10 @@ pub fn from_kafka(
         _ => Some(decompress(codec, compressed, limits.uncompressed_bytes_max as usize)?),
     };
     let mut input = Input(plain.as_deref().unwrap_or(compressed));
-    let mut builder = BatchBuilder::with_capacity(*limits, input.0.len());
+    // A stored record is a few bytes longer, because its time is not relative. The count is not
+    // verified yet, so the reserve has a bound.
+    let growth = (RECORD_GROWTH_BYTES * header.record_count as usize).min(input.0.len());
+    let mut builder = BatchBuilder::with_capacity(*limits, input.0.len() + growth);
     let mut headers = Vec::new();
     let mut has_all_keys = true;
     for ordinal in 0..header.record_count {
