@@ -2,33 +2,19 @@
 
 use quipu_benches::comparison::{Line, Scoreboard};
 
-/// The races of Kafka's Java client with its defaults, each with its heading.
-const FLOODS: [(&str, &str); 2] = [
-    ("flood/partitions=16/keys=false", "Without keys, 16 partitions"),
-    ("flood/partitions=100/keys=true", "With keys, 100 partitions"),
-];
-const STEADY_LOADS: [(&str, &str); 3] = [
+const FLOOD: [(&str, &str); 1] =
+    [("flood/partitions=100", "Kafka's Java client with its defaults, 100 partitions")];
+const PAUSE: [(&str, &str); 1] =
+    [("pause-after-kill/partitions=16", "kill -9 of one of three servers")];
+const STEADY_LOADS: [(&str, &str); 2] = [
     ("steady/partitions=6/rate=500", "500 records per second, 6 partitions"),
-    ("steady/partitions=100/rate=2000", "2,000 records per second, 100 partitions"),
     ("steady/partitions=100/rate=5000", "5,000 records per second, 100 partitions"),
 ];
-/// The races in which each server has its own clients.
-const RACES: [(&str, &str); 7] = [
-    ("streams/partitions=16", "Produce without keys, 16 partitions"),
-    ("keys/partitions=256", "Produce with keys, 256 partitions"),
-    ("keys/partitions=1000", "Produce with keys, 1,000 partitions"),
-    ("fan-out/consumers=50", "Deliver single records to 50 consumers"),
-    ("queues/in-turn", "Queue: store, then receive and acknowledge"),
-    ("queues/ahead", "Queue: receive while storing"),
-    ("queues/backlog", "Queue: drain a backlog"),
-];
 /// The sides, each with its label.
-const SIDES: [(&str, &str); 5] = [
+const SIDES: [(&str, &str); 3] = [
     ("quipu-r3-synced", "Quipu, synced"),
     ("kafka-r3-default", "Kafka, not synced"),
-    ("nats-r3-default", "NATS, not synced"),
-    ("nats-r3-synced", "NATS, synced"),
-    ("rabbitmq-r3-synced", "RabbitMQ, synced"),
+    ("disk", "Limit of the disk"),
 ];
 /// Lengths in pixels.
 const ROW: u32 = 19;
@@ -38,23 +24,32 @@ const BAR_MAX: f64 = 290.0;
 /// A bar: its value, and the text after it.
 type Bar = (f64, String);
 
-/// Returns the name and the content of each SVG image whose races have run. Each race has its own
-/// scale.
-pub(crate) fn draw(board: &Scoreboard) -> Vec<(&'static str, String)> {
-    let mut defaults = Chart::new(board);
-    let title = "Kafka's Java client with its defaults: records per second. Longer is better.";
-    defaults.add_section(title, &FLOODS, rate);
-    let title = "The same client: median time from producer to consumer. Shorter is better.";
-    defaults.add_section(title, &STEADY_LOADS, latency);
-    let mut rivals = Chart::new(board);
-    rivals.add_section("Records per second with three replicas. Longer is better.", &RACES, rate);
-    let mut images = Vec::new();
-    for (name, chart) in [("defaults.svg", defaults), ("rivals.svg", rivals)] {
-        if chart.has_bars {
-            images.push((name, chart.to_svg()));
-        }
-    }
-    images
+/// Returns an SVG image, unless none of its races has run. Each race has its own scale.
+pub(crate) fn draw(board: &Scoreboard) -> Option<String> {
+    let mut chart = Chart::new(board);
+    chart.add_section(
+        "Records of 1 KiB per second, three replicas. Longer is better.",
+        &FLOOD,
+        rate,
+    );
+    chart.add_section("Processor time of the servers per record. Shorter is better.", &FLOOD, cost);
+    chart.add_section(
+        "Median time from producer to consumer. Shorter is better.",
+        &STEADY_LOADS,
+        latency,
+    );
+    chart.add_section("Longest pause after a failure. Shorter is better.", &PAUSE, pause);
+    chart.has_bars.then(|| chart.to_svg())
+}
+
+fn cost(line: &Line) -> Option<Bar> {
+    let micros = line.processor_nanos? / 1e3;
+    Some((micros, format!("{micros:.1} µs")))
+}
+
+fn pause(line: &Line) -> Option<Bar> {
+    let seconds = line.nanos? / 1e9;
+    Some((seconds, format!("{seconds:.2} s")))
 }
 
 fn rate(line: &Line) -> Option<Bar> {

@@ -3,32 +3,37 @@
 //! The same client program uses three brokers of Kafka and three nodes of Quipu. Both clusters run
 //! all loads, in the same order and for the same time, so both are equally warm.
 
-use std::time::Duration;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use quipu_benches::comparison::{Scoreboard, TimedLap};
+use quipu_benches::comparison::{Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::processes::Nodes;
+use quipu_benches::noise::random_bytes;
+use quipu_benches::peers::Driver;
+use quipu_benches::processes::{Nodes, Process};
 use tokio::runtime::Runtime;
 
-use crate::{LOAD, LONG_LAP, comparison, kafka};
+use crate::{LAP, LOAD, LONG_LAP, comparison, kafka};
 
 const ROUNDS: usize = 3;
 
 /// A load of `drivers/Clients.java`.
 #[derive(Clone, Copy)]
 enum Load {
-    /// The producer sends as fast as it can.
-    Flood { partitions: usize, has_keys: bool },
+    /// The producer sends records with keys as fast as it can.
+    Flood { partitions: usize },
     /// The producer sends records with keys at a fixed rate, and the consumer reads them.
     Steady { partitions: usize, records_per_second: usize },
 }
 
 /// The loads, each with the seconds for which both sides run it before the race. The first round
 /// does not count either. The JVMs compile their code in this time: those of the brokers need a
-/// minute of the first flood, and that of a client needs longer if it has fewer records.
-const LOADS: [(Load, u64); 5] = [
-    (Load::Flood { partitions: 16, has_keys: false }, 70),
-    (Load::Flood { partitions: 100, has_keys: true }, 10),
+/// minute of the flood, and that of a client needs longer if it has fewer records.
+const LOADS: [(Load, u64); 4] = [
+    (Load::Flood { partitions: 100 }, 60),
     (Load::Steady { partitions: 6, records_per_second: 500 }, 30),
     (Load::Steady { partitions: 100, records_per_second: 2_000 }, 40),
     (Load::Steady { partitions: 100, records_per_second: 5_000 }, 40),
@@ -37,18 +42,18 @@ const LOADS: [(Load, u64); 5] = [
 /// Compares Kafka and Quipu under each load.
 pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let root = directory.path();
-    let Some((brokers, _processes)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
+    let Some((brokers, processes)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
     let nodes = Nodes::start(runtime, root, 3);
     for (load, warm_up_seconds) in LOADS {
         let (name, numbers, comparison) = match load {
-            Load::Flood { partitions, has_keys } => {
-                let parameters = format!("partitions={partitions}/keys={has_keys}");
-                let numbers = [partitions, usize::from(has_keys), LOAD.record_bytes];
-                ("flood", numbers, comparison("flood", parameters, 2.0))
+            Load::Flood { partitions } => {
+                let parameters = format!("partitions={partitions}");
+                let numbers = vec![partitions, LOAD.record_bytes];
+                ("flood", numbers, comparison("flood", parameters, 1.5))
             }
             Load::Steady { partitions, records_per_second } => {
                 let parameters = format!("partitions={partitions}/rate={records_per_second}");
-                let numbers = [partitions, records_per_second, LOAD.record_bytes];
+                let numbers = vec![partitions, records_per_second, LOAD.record_bytes];
                 // Both sides have the same rate, unless one of them falls behind.
                 ("steady", numbers, comparison("steady", parameters, 0.99))
             }
@@ -60,10 +65,40 @@ pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtim
         };
         let Some(mut kafka) = start_warm(&brokers) else { return };
         let Some(mut quipu) = start_warm(&nodes.addresses) else { return };
-        let sides: &mut [(&str, TimedLap<'_>)] = &mut [
-            ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),
-            ("quipu-r3-synced", &mut || quipu.publish(LONG_LAP)),
-        ];
-        board.race(&comparison, sides, ROUNDS);
+        let kafka = &mut || lap(&mut kafka, || processes.iter().map(Process::processor_time).sum());
+        let quipu = &mut || lap(&mut quipu, || nodes.processor_time());
+        let disk = &mut || Some(write_three_files(root));
+        let mut sides: Vec<(&str, TimedLap<'_>)> =
+            vec![("kafka-r3-default", kafka), ("quipu-r3-synced", quipu)];
+        if matches!(load, Load::Flood { .. }) {
+            sides.push(("disk", disk));
+        }
+        board.race(&comparison, &mut sides, ROUNDS);
     }
+}
+
+fn lap(driver: &mut Driver, processor_time: impl Fn() -> Duration) -> Option<Work> {
+    let before = processor_time();
+    let work = driver.publish(LONG_LAP)?;
+    Some(Work { processor_time: Some(processor_time() - before), ..work })
+}
+
+/// Measures the limit of the disk: three writers, each of which syncs after every 4 MiB.
+fn write_three_files(root: &Path) -> Work {
+    let chunk = random_bytes(4 << 20);
+    let files = [(); 3].map(|()| tempfile::tempfile_in(root).unwrap());
+    let started = Instant::now();
+    let write = |mut file: &File| {
+        while started.elapsed() < LAP {
+            file.write_all(&chunk).unwrap();
+            file.sync_data().unwrap();
+        }
+    };
+    thread::scope(|scope| {
+        for file in &files {
+            scope.spawn(|| write(file));
+        }
+    });
+    let bytes: u64 = files.iter().map(|file| file.metadata().unwrap().len()).sum();
+    Work::new(bytes / 3 / LOAD.record_bytes as u64, started.elapsed())
 }

@@ -19,7 +19,7 @@ use crate::{LOAD, ROUNDS, comparison};
 const RECORDS: u128 = 200_000;
 
 pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
-    for (language, rival, target) in [("python", "confluent-kafka", 0.5), ("go", "franz-go", 0.8)] {
+    for (language, rival, target) in [("python", "confluent-kafka", 0.7), ("go", "franz-go", 1.0)] {
         let Some([program]) = installed(rival, [&format!("libraries/{language}")]) else {
             continue;
         };

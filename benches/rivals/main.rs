@@ -2,13 +2,14 @@
 //!
 //! `cargo bench -p quipu-benches --bench rivals` starts all servers that it needs, and runs all
 //! [`PARTS`]. Names select parts: `-- streams queues`. The bench ends with a table of ratios to the
-//! first side of each race, and draws the races in SVG files in `target`. Other servers are
+//! first side of each race, and draws a chart in `target/benchmarks.svg`. Other servers are
 //! included if `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records
 //! during a part, which needs up to 50 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
 mod chart;
+mod conditional;
 mod defaults;
 mod kafka;
 mod libraries;
@@ -57,7 +58,7 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 16] = [
+const PARTS: [(&str, Part); 17] = [
     ("defaults", defaults::compare),
     ("streams", streams),
     ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
@@ -71,6 +72,7 @@ const PARTS: [(&str, Part); 16] = [
     ("partitions", partition_counts),
     ("kafka-client", with_kafka_client),
     ("libraries", libraries::compare),
+    ("conditional", conditional::compare),
     ("transactions", transactions),
     ("compaction", compaction),
     ("pauses", pauses),
@@ -88,8 +90,8 @@ fn main() {
         }
     }
     board.print();
-    for (name, image) in chart::draw(&board) {
-        let path = quipu_benches::project_path("target").join(name);
+    if let Some(image) = chart::draw(&board) {
+        let path = quipu_benches::project_path("target/benchmarks.svg");
         std::fs::write(&path, image).unwrap();
         println!("a chart is in {}", path.display());
     }
@@ -414,15 +416,10 @@ fn pauses(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime)
         laps.set(laps.get() + 1);
         directory.path().join(format!("pause-{}", laps.get()))
     };
-    let nats = |is_synced| {
-        nats::start(&root(), Setup { replicas: 3, is_synced }, PAUSED_LOAD)?.longest_pause()
-    };
-    let kafka = |is_synced| kafka::start(&root(), is_synced, PAUSED_LOAD)?.longest_pause();
+    let setup = Setup { replicas: 3, is_synced: false };
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [
-        ("nats-r3-synced", &mut || nats(true)),
-        ("nats-r3-default", &mut || nats(false)),
-        ("kafka-r3-synced", &mut || kafka(true)),
-        ("kafka-r3-default", &mut || kafka(false)),
+        ("kafka-r3-default", &mut || kafka::start(&root(), false, PAUSED_LOAD)?.longest_pause()),
+        ("nats-r3-default", &mut || nats::start(&root(), setup, PAUSED_LOAD)?.longest_pause()),
         ("quipu-r3-synced", &mut || Some(pause_of_quipu(&root(), runtime))),
     ];
     let parameters = format!("partitions={}", PAUSED_LOAD.streams);

@@ -121,5 +121,5 @@ fn parse(report: &str) -> Option<Work> {
         return None;
     }
     let latency = Latency { median: median(&mut medians), p99: median(&mut p99s) };
-    Some(Work { operations: messages as u64, took, latency: Some(latency) })
+    Some(Work { latency: Some(latency), ..Work::new(messages as u64, took) })
 }

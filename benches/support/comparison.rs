@@ -53,12 +53,14 @@ pub struct Work {
     pub took: Duration,
     /// The latency of single operations, if the lap measures it.
     pub latency: Option<Latency>,
+    /// The processor time of the servers, if the lap measures it.
+    pub processor_time: Option<Duration>,
 }
 
 impl Work {
     /// Creates the work of a lap that measures no latency.
     pub fn new(operations: u64, took: Duration) -> Self {
-        Self { operations, took, latency: None }
+        Self { operations, took, latency: None, processor_time: None }
     }
 
     fn nanos_each(&self) -> f64 {
@@ -109,6 +111,8 @@ pub struct Line {
     /// The median time for an operation; `None` if the side failed.
     pub nanos: Option<f64>,
     pub latency: Option<Latency>,
+    /// The median processor time of the servers for an operation.
+    pub processor_nanos: Option<f64>,
     bytes_per_second: Option<f64>,
     ratio: Option<f64>,
     target: Option<f64>,
@@ -206,6 +210,7 @@ impl Scoreboard {
                 id: format!("{}/{}/{name}", comparison.group, comparison.parameters),
                 nanos: medians[n],
                 latency: Latency::of(&laps[n]),
+                processor_nanos: processor_nanos(&laps[n]),
                 bytes_per_second: medians[n]
                     .filter(|_| comparison.bytes > 0)
                     .map(|nanos| operation_bytes * 1e9 / nanos),
@@ -240,7 +245,7 @@ impl Scoreboard {
             };
             let missed = line.target.zip(line.ratio).is_some_and(|(target, ratio)| ratio < target);
             println!(
-                "{:<52}{:>12}{:>9}{:>10}{:>8}{}{}",
+                "{:<52}{:>12}{:>9}{:>10}{:>8}{}{}{}",
                 line.id,
                 line.nanos.map_or_else(|| "failed".to_owned(), in_words),
                 line.bytes_per_second
@@ -249,6 +254,8 @@ impl Scoreboard {
                 percent(line.target),
                 if missed { "  missed" } else { "" },
                 Latency::in_words(line.latency),
+                line.processor_nanos
+                    .map_or_else(String::new, |nanos| format!("  processor: {}", in_words(nanos))),
             );
         }
         for Figure { id, value, unit, at_most } in &self.figures {
@@ -270,6 +277,7 @@ impl Scoreboard {
             json!({
                 "id": line.id,
                 "nanos": line.nanos,
+                "processor_nanos": line.processor_nanos,
                 "median_nanos": line.latency.map(|latency| latency.median.as_nanos() as u64),
                 "p99_nanos": line.latency.map(|latency| latency.p99.as_nanos() as u64),
                 "bytes_per_second": line.bytes_per_second,
@@ -285,6 +293,12 @@ impl Scoreboard {
         let figures: Vec<_> = self.figures.iter().map(figure).collect();
         json!({ "comparisons": lines, "figures": figures })
     }
+}
+
+fn processor_nanos(laps: &[Work]) -> Option<f64> {
+    let each = |lap: &Work| Some(lap.processor_time?.as_secs_f64() * 1e9 / lap.operations as f64);
+    let mut nanos: Vec<_> = laps.iter().filter_map(each).collect();
+    (!nanos.is_empty()).then(|| median(&mut nanos))
 }
 
 /// Waits until the disk has written all data and the machine is idle.

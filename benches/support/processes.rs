@@ -86,6 +86,11 @@ impl Process {
         (Self(process), Pipes { input, output, log: log.to_owned() })
     }
 
+    /// Returns the processor time that the process has used.
+    pub fn processor_time(&self) -> Duration {
+        processor_time(self.0.0.id())
+    }
+
     /// Suspends or resumes the process.
     pub fn suspend(&self, is_suspended: bool) {
         self.0.signal(if is_suspended { Signal::STOP } else { Signal::CONT });
@@ -158,6 +163,14 @@ impl Pipes {
     }
 }
 
+fn processor_time(process: u32) -> Duration {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("the process runs");
+    // The name of the program comes first, in parentheses.
+    let fields = stat.rsplit(')').next().expect("there is a rest").split_whitespace();
+    let ticks = fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().expect("a number"));
+    Duration::from_millis(ticks.sum::<u64>() * 1_000 / TICKS_PER_SECOND)
+}
+
 fn this_executable() -> PathBuf {
     std::env::current_exe().expect("this executable has a path")
 }
@@ -204,18 +217,7 @@ impl Nodes {
 
     /// Returns the processor time that all nodes have used.
     pub fn processor_time(&self) -> Duration {
-        let ticks = |node: &Node| {
-            let stat = fs::read_to_string(format!("/proc/{}/stat", node.process().0.id()));
-            let stat = stat.expect("the process runs");
-            // The name of the program comes first, in parentheses.
-            let fields = stat.rsplit(')').next().expect("there is a rest").split_whitespace();
-            fields
-                .skip(11)
-                .take(2)
-                .map(|ticks| ticks.parse::<u64>().expect("a number"))
-                .sum::<u64>()
-        };
-        Duration::from_millis(self.nodes.iter().map(ticks).sum::<u64>() * 1_000 / TICKS_PER_SECOND)
+        self.nodes.iter().map(|node| processor_time(node.process().0.id())).sum()
     }
 
     /// Returns the number of bytes that each node has written to the disk, and of its syncs.

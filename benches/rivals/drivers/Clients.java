@@ -35,7 +35,7 @@ import org.apache.kafka.common.serialization.StringSerializer;
  * Clients transactions PRODUCERS RECORDS SERVERS
  * Clients table KEYS UPDATES SERVERS
  * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
- * Clients flood PARTITIONS HAS_KEYS RECORD_BYTES SERVERS
+ * Clients flood PARTITIONS RECORD_BYTES SERVERS
  * Clients steady PARTITIONS RECORDS_PER_SECOND RECORD_BYTES SERVERS
  * </pre>
  *
@@ -66,7 +66,7 @@ public class Clients {
             case "transactions" -> transactions(numbers[0], numbers[1]);
             case "table" -> table(numbers[0], numbers[1]);
             case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
-            case "flood" -> flood(numbers[0], numbers[1] > 0, numbers[2]);
+            case "flood" -> flood(numbers[0], numbers[1]);
             case "steady" -> steady(numbers[0], numbers[1], numbers[2]);
             default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
         };
@@ -188,7 +188,7 @@ public class Clients {
      * One producer sends as fast as its buffer allows. The latency ends at the acknowledgement, and
      * most of it is the time in that buffer.
      */
-    static Lap flood(int partitions, boolean hasKeys, int recordBytes) throws Exception {
+    static Lap flood(int partitions, int recordBytes) throws Exception {
         createTopic(partitions, Map.of());
         byte[] value = randomBytes(recordBytes);
         var producer = defaultProducer(partitions);
@@ -200,7 +200,7 @@ public class Clients {
                     fail(error);
                     latencies.recordValue(System.nanoTime() - sent);
                 };
-                Long key = hasKeys ? count : null;
+                Long key = count;
                 producer.send(new ProducerRecord<>(topic, key, value), onAcknowledged);
             }
             producer.flush();
