@@ -42,7 +42,7 @@ impl Client {
         Ok(self.call(request).await?.topic.unwrap_or_default())
     }
 
-    /// Lists the topics whose names begin with `prefix`, by name.
+    /// Lists the topics whose names begin with `prefix`, sorted by name.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -114,7 +114,7 @@ impl Client {
         Ok(self.call(request).await?.log_start_offset)
     }
 
-    /// Deletes all records that a topic has. Returns their number.
+    /// Deletes all records in a topic and returns how many were deleted.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::OutcomeUnknown`], [`Error::Unavailable`].
@@ -146,7 +146,7 @@ impl Client {
         Ok(self.call(request).await?.offsets)
     }
 
-    /// Lists the users, by name.
+    /// Lists the users, sorted by name.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -163,7 +163,8 @@ impl Client {
         }
     }
 
-    /// Lists the transactions that are open, or whose outcome a partition does not have, by id.
+    /// Lists the transactions that are open or whose outcome has not reached every partition,
+    /// sorted by id.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -181,7 +182,7 @@ impl Client {
         }
     }
 
-    /// Describes the cluster and its nodes from the view of the node that answers.
+    /// Describes the cluster and its nodes as seen by the node that answers.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -215,7 +216,7 @@ impl Client {
         Ok(self.call(request).await?.node.unwrap_or_default())
     }
 
-    /// Starts to move the replicas of a partition to the nodes `replicas`. The first one is the
+    /// Starts moving the replicas of a partition to the nodes `replicas`. The first one is the
     /// preferred leader.
     ///
     /// # Errors
@@ -249,7 +250,7 @@ impl Client {
         Ok(self.call(request).await?.leader_epoch)
     }
 
-    /// Starts to move all replicas to other nodes and to remove the node from the cluster. Set
+    /// Starts removing a node from the cluster by moving all its replicas to other nodes. Set
     /// `is_dead` if the node will never return. Returns the number of replicas that have to be
     /// moved first.
     ///
@@ -260,8 +261,8 @@ impl Client {
         Ok(self.call(request).await?.replicas_remaining)
     }
 
-    /// Lets the cluster use what is new in the version of its nodes. No node can then return to the
-    /// earlier one.
+    /// Finalizes an upgrade, enabling the features of the new version. Nodes cannot be downgraded
+    /// afterwards.
     ///
     /// # Errors
     /// [`Error::FailedPrecondition`], [`Error::Unavailable`].

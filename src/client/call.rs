@@ -1,4 +1,8 @@
 //! Unary requests with their retries, and requests for the leaders of a topic.
+//!
+//! # Invariants
+//! * A call with an unknown outcome is retried only if its `.proto` file allows it, so that no
+//!   change is applied twice.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,16 +36,16 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 const SLOW_AFTER: Duration = Duration::from_millis(800);
 
 impl Client {
-    /// Makes a call, and repeats it until the time limit if that is safe.
+    /// Makes a call, retrying it until the timeout when it is safe to do so.
     ///
-    /// A call that changes nothing a second time is repeated if a node does not answer. Any other
-    /// call is repeated only if the server reports that it made no change. The `.proto` file of a
-    /// call says with `idempotency_level` which of them it is. If this method is cancelled, the
-    /// server may still make the change.
+    /// An idempotent call is retried if a node does not respond. Any other call is retried only if
+    /// the server reports that it made no change. The `idempotency_level` option in the `.proto`
+    /// file marks the idempotent calls. If this method is cancelled, the server may still apply the
+    /// change.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] if the change may have been made or not, [`Error::Unavailable`],
-    /// and the errors of the call.
+    /// [`Error::OutcomeUnknown`] if the change may or may not have been applied,
+    /// [`Error::Unavailable`], and the errors of the call.
     pub async fn call<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         self.call_at(Target::Any, Q::METHOD.idempotency(), request).await
     }

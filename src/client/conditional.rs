@@ -17,8 +17,8 @@ use crate::{Client, Error, ProducerRecord, ReadPosition};
 const EPOCH_MAX: u32 = i16::MAX as u32;
 
 impl Client {
-    /// Stores records of one key, all or none, unless a record with that key follows the position
-    /// of a reader. If the records have no key, no record at all may follow the position.
+    /// Atomically stores records that share a key, unless a record with that key follows the
+    /// position of a reader. If the records have no key, no record at all may follow the position.
     ///
     /// [`Replay::position`](crate::Replay::position) and
     /// [`Consumer::read_position`](crate::Consumer::read_position) return such a position.

@@ -3,6 +3,10 @@
 //! Topics can move to another cluster. The servers of the former one then name the new one. If a
 //! cluster is silent, another one that shares topics with it may have taken over, so the client
 //! tries them. [`next_step`] has all rules.
+//!
+//! # Invariants
+//! * A client leaves its cluster only if a server names another one, or after ten seconds of
+//!   silence. A broken connection alone must not cost members their partitions.
 
 use std::time::{Duration, Instant};
 

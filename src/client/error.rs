@@ -10,29 +10,29 @@ use quipu_protocol::proto::error::{Effect, detail_of, message_of, was_sent};
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use tonic::{Code, Status};
 
-/// The failure of a request, a record or a subscription. Each variant needs another reaction.
+/// The failure of a request, a record or a subscription. Each variant calls for different handling.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The request is invalid. It fails again unless it is changed.
+    /// The request is invalid. Retrying it unchanged will fail again.
     #[error("{0}")]
     InvalidRequest(Arc<ErrorDetail>),
     /// An object in the request does not exist.
     #[error("{0}")]
     NotFound(Arc<ErrorDetail>),
-    /// The object to create exists.
+    /// The object to create already exists.
     #[error("{0}")]
     AlreadyExists(Arc<ErrorDetail>),
     /// The state of the cluster, the topic, the group or the producer does not allow the request,
     /// or the user lacks a token or a permission.
     #[error("{0}")]
     FailedPrecondition(Arc<ErrorDetail>),
-    /// The key of a conditional append has changed, or may have. Read again, and decide again.
+    /// The key of a conditional append has changed, or may have. Reread it before retrying.
     #[error("{0}")]
     ConditionFailed(Arc<ErrorDetail>),
     /// Another member joined the group with the same instance id. Stop this one.
     #[error("{0}")]
     Fenced(Arc<ErrorDetail>),
-    /// The partition does not have the offset. Choose another one.
+    /// The offset is outside the partition's range. Choose another one.
     #[error("{0}")]
     OffsetOutOfRange(Arc<ErrorDetail>),
     /// The cluster did not answer or has no leader. Nothing was changed. Retry later.
@@ -41,13 +41,13 @@ pub enum Error {
     /// A limit is reached, or memory or disk space is exhausted. Nothing was changed.
     #[error("{0}")]
     ResourceExhausted(Arc<ErrorDetail>),
-    /// The change may have been made or not. A retry may make it twice.
+    /// The change may or may not have been applied. A retry may apply it twice.
     #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(Arc<ErrorDetail>),
     /// Records are corrupt on all available replicas.
     #[error("{0}")]
     DataLoss(Arc<ErrorDetail>),
-    /// The server has a fault.
+    /// The server encountered an internal error.
     #[error("{0}")]
     Internal(Arc<ErrorDetail>),
     /// The record exceeds a limit. It was not sent.
@@ -74,7 +74,7 @@ impl Error {
         self.failure().map_or(ErrorReason::Unspecified, |failure| failure.reason)
     }
 
-    /// Returns true if a retry may succeed and cannot make a change twice.
+    /// Returns true if a retry may succeed and cannot apply a change twice.
     pub fn is_retriable(&self) -> bool {
         match self {
             Self::Unavailable(_) => true,
@@ -175,9 +175,9 @@ pub struct ErrorDetail {
     pub reason: ErrorReason,
     /// The description for users.
     pub message: String,
-    /// The values that belong to the reason.
+    /// Additional values specific to the reason.
     pub metadata: HashMap<String, String>,
-    /// The time until a retry, if the server gave one.
+    /// How long to wait before retrying, if the server specified a delay.
     pub retry_after: Option<Duration>,
     /// The source of the failure.
     pub origin: FailureSource,

@@ -81,22 +81,22 @@ pub struct ClientConfig {
     /// Addresses of nodes, `HOST:PORT`. One is enough. With several, the client can start while a
     /// node is down.
     pub servers: Vec<String>,
-    /// The time limit of a call with all its retries. Default: 30 s.
+    /// The timeout for a call, including retries. Default: 30 s.
     pub timeout: Duration,
-    /// The time limit for opening a connection. Default: 3 s.
+    /// The timeout for opening a connection. Default: 3 s.
     pub connect_timeout: Duration,
-    /// The time after which a connection without any response, not even to HTTP/2 pings, is closed.
-    /// The client then uses other nodes. Set 10 s for networks with a high latency or a low
-    /// bandwidth: above 5 s, the client also receives smaller frames, and up to 32 MiB ahead
-    /// instead of 16. Default: 3 s.
+    /// How long a connection may stay silent, even to HTTP/2 pings, before it is closed. The client
+    /// then uses other nodes. Set 10 s for networks with a high latency or a low bandwidth: above 5
+    /// s, the client also receives smaller frames, and up to 32 MiB ahead instead of 16. Default: 3
+    /// s.
     pub silence_max: Duration,
-    /// The certificate authorities that the client trusts. With them, it uses TLS. Default: none.
+    /// The certificate authorities that the client trusts. Setting this enables TLS. Default: none.
     pub tls: Option<Tls>,
     /// The token of the user. Clusters with TLS need a token or a [client
     /// certificate](Tls::with_client_certificate). Default: none.
     pub token: Option<Token>,
-    /// The trace context that the client sends with each call. Records without a header
-    /// `traceparent` get one with this context. Default: none.
+    /// The trace context that the client sends with each call. It is also added to records that
+    /// have no `traceparent` header. Default: none.
     pub trace: Option<TraceContext>,
 }
 

@@ -26,7 +26,7 @@ impl Client {
         self.call(request).await
     }
 
-    /// Lists the links, by name.
+    /// Lists the links, sorted by name.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -84,8 +84,8 @@ impl Client {
         self.call(request).await
     }
 
-    /// Takes a step to hand over topics of the cluster to another one, or opens them again. Returns
-    /// false if the role of a topic has changed, so that the step has no effect.
+    /// Performs one step of handing topics over to another cluster, or reopens them. Returns false
+    /// if the role of a topic has changed, so that the step has no effect.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].
@@ -93,7 +93,7 @@ impl Client {
         Ok(self.call(request).await?.accepted)
     }
 
-    /// Lets the cluster keep the records that another one needs.
+    /// Asks the cluster to retain the records that another cluster needs.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`], [`Error::Unavailable`].

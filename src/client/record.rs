@@ -24,7 +24,7 @@ pub struct Record {
     pub key: Option<Bytes>,
     /// The value. An absent value is not the same as an empty one.
     pub value: Option<Bytes>,
-    /// The headers, in the order of the producer.
+    /// The headers, in the order that the producer set them.
     pub headers: Vec<Header>,
     /// The time of the event by the producer's clock, in milliseconds since the Unix epoch.
     pub event_time_ms: Option<i64>,
@@ -46,8 +46,8 @@ pub struct Header {
     pub value: Bytes,
 }
 
-/// Returns a header that makes queues deliver the record at this time. Other readers get it at
-/// once.
+/// Returns a header that makes queues deliver the record at this time. Other readers receive it
+/// immediately.
 ///
 /// ```
 /// # use quipu_client::{ProducerRecord, deliver_at};
@@ -80,7 +80,7 @@ pub struct Gap {
     /// The offset at which reading continues.
     pub to_offset: u64,
     /// True if the partition has skipped these offsets after a recovery, a forced move or a
-    /// restore. Records that had some of them may be lost.
+    /// restore. Records previously stored at these offsets may have been lost.
     pub is_skip: bool,
 }
 

@@ -43,9 +43,9 @@ struct Wait<'a> {
 }
 
 impl Client {
-    /// Creates a requester. It stores requests as `requests` says, and reads the replies from a
-    /// partition of another topic. Requesters can share this topic, because each one ignores
-    /// replies to others.
+    /// Creates a requester. It sends requests with the producer configuration `requests`, and reads
+    /// the replies from a partition of another topic. Requesters can share this topic, because each
+    /// one ignores replies to others.
     ///
     /// # Errors
     /// [`Error::NotFound`] if a topic does not exist, or [`Error::Unavailable`].
@@ -70,7 +70,7 @@ impl Client {
 }
 
 impl Requester {
-    /// Stores a request and waits for `count` replies. Returns fewer if the time is over.
+    /// Stores a request and waits for `count` replies. Returns fewer on timeout.
     ///
     /// # Errors
     /// Those of [`Producer::send`] and of [`Consumer::next`]. After the latter, create a new
@@ -147,7 +147,7 @@ async fn read(mut replies: Consumer, waiting: Waiting) {
     }
 }
 
-/// The place where a request expects its replies.
+/// The destination for replies to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplyTo {
     /// The topic.
@@ -158,7 +158,7 @@ pub struct ReplyTo {
 }
 
 impl ReplyTo {
-    /// Returns the place for the reply to a record, or `None` if the record expects none.
+    /// Returns the destination for the reply to a record, or `None` if the record expects none.
     pub fn of(request: &Record) -> Option<Self> {
         let reply_to = std::str::from_utf8(request.header(REPLY_TO)?).ok()?;
         let (topic, partition) = reply_to.rsplit_once('/')?;

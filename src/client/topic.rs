@@ -4,7 +4,8 @@ use quipu_protocol::proto::v1::CreateTopicRequest;
 
 /// A topic to [create](super::Client::create_topic).
 ///
-/// The default is one partition, with three replicas or as many as the cluster has nodes.
+/// The default is one partition with three replicas, or with one replica in a cluster of fewer than
+/// three nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewTopic(CreateTopicRequest);
 

@@ -100,7 +100,7 @@ pub struct ExactlyOncePipeline {
 }
 
 impl Client {
-    /// Creates a pipeline. If the output topic gets more partitions, only outputs with a key use
+    /// Creates a pipeline. If partitions are added to the output topic, only outputs with a key use
     /// the new partitions.
     ///
     /// # Errors
@@ -323,7 +323,7 @@ impl ExactlyOncePipeline {
     ///
     /// # Cancel safety
     /// Cancelling this method has the same effect as dropping the pipeline. Other members continue
-    /// its work without lost or repeated outputs.
+    /// its work without losing or duplicating outputs.
     pub async fn close(mut self) -> Result<(), Error> {
         let stored = self.store().await;
         self.consumer.close().await?;

@@ -6,7 +6,7 @@ use super::PAGE_SIZE;
 use crate::{Client, Error};
 
 impl Client {
-    /// Lists the exchanges whose names begin with `prefix`, by name.
+    /// Lists the exchanges whose names begin with `prefix`, sorted by name.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -26,7 +26,7 @@ impl Client {
     }
 
     /// Lists the bindings from the exchange `source` to the queue or exchange `destination`. An
-    /// empty name stands for all.
+    /// empty name matches all.
     ///
     /// # Errors
     /// [`Error::Unavailable`].

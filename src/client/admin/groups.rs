@@ -63,7 +63,7 @@ impl Client {
         }
     }
 
-    /// Lists the groups whose names begin with `prefix`, by name.
+    /// Lists the groups whose names begin with `prefix`, sorted by name.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -85,17 +85,18 @@ impl Client {
     /// Changes a queue.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is no queue,
+    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is not a queue,
     /// [`Error::InvalidRequest`], [`Error::Unavailable`].
     pub async fn alter_group(&self, request: api::AlterGroupRequest) -> Result<api::Group, Error> {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
-    /// Replaces the filter for a topic of a group, or adds a topic to a queue. Returns the group.
+    /// Replaces the filter for a topic of a group, or adds a topic to the group. Returns the group.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::InvalidRequest`] for an invalid filter,
-    /// [`Error::FailedPrecondition`] for a further topic of a stream, [`Error::Unavailable`].
+    /// [`Error::FailedPrecondition`] if the group's state does not allow the change,
+    /// [`Error::Unavailable`].
     pub async fn subscribe_group(
         &self,
         request: api::SubscribeRequest,
@@ -103,12 +104,12 @@ impl Client {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
-    /// Removes a topic from a queue, after the queue has finished the records that are stored now.
-    /// Returns the queue.
+    /// Removes a topic from a queue, after the queue has finished the records stored so far. A
+    /// consumer group drops the topic immediately. Returns the queue or group.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::InvalidRequest`] for the last topic,
-    /// [`Error::FailedPrecondition`] for a stream, [`Error::Unavailable`].
+    /// [`Error::FailedPrecondition`] if a member still reads the topic, [`Error::Unavailable`].
     pub async fn unsubscribe_group(
         &self,
         request: api::UnsubscribeRequest,
@@ -116,8 +117,8 @@ impl Client {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
-    /// Returns all events in the history of a record, and its present state in each group. The time
-    /// of the call grows with the length of the log after the record.
+    /// Returns all events in the history of a record, and its current state in each group. The
+    /// call's duration grows with the length of the log after the record.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::InvalidRequest`] if the offset is not stored,
@@ -253,7 +254,7 @@ impl Client {
     /// the committed offset or the error for each offset, in the order of the request.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if the group does not have the member,
+    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if the member is not in the group,
     /// [`Error::Unavailable`].
     pub async fn commit_offsets(
         &self,

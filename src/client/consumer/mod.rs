@@ -60,8 +60,8 @@ pub enum OffsetSpec {
 pub struct ConsumerConfig {
     /// The topic.
     pub topic: String,
-    /// The partitions with their start offsets. Empty means all partitions of the topic, also
-    /// those that it gets later.
+    /// The partitions with their start offsets. Empty means all partitions of the topic, including
+    /// those added later.
     pub partitions: Vec<(u32, OffsetSpec)>,
     /// The start offset if `partitions` is empty.
     pub start: OffsetSpec,
@@ -102,7 +102,7 @@ struct Position {
     end_offset: Option<u64>,
 }
 
-/// A reader of one topic. It connects at the first call.
+/// A reader of one topic. It connects on first use.
 ///
 /// * `positions` is empty until the first subscription has started. Then it has all partitions.
 /// * `message_bytes` is the credit that the message with the current `events` has used.
@@ -165,7 +165,7 @@ impl Consumer {
 
     /// Waits for the next record or gap.
     ///
-    /// After a lost connection, the consumer reconnects until the timeout of the client is over.
+    /// After a lost connection, the consumer reconnects until the client's timeout expires.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no attempt succeeds within this time, [`Error::NotFound`],

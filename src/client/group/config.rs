@@ -6,7 +6,7 @@ pub(super) const CREDIT_BYTES_MIN: u32 = 64 << 10;
 const CREDIT_BYTES_MAX: u32 = 64 << 20;
 const AUTO_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// The way in which offsets are committed.
+/// How offsets are committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commit {
     /// The consumer commits the offsets of processed records at this interval, before it releases
@@ -22,7 +22,7 @@ pub enum Commit {
 pub struct GroupConsumerConfig {
     /// The name of the group. The group must exist.
     pub group: String,
-    /// The topics that this member reads. Those that the group lacks are added to it, from their
+    /// The topics that this member reads. New topics are added to the group, starting from their
     /// earliest records. Default: empty, which means all topics of the group.
     pub topics: Vec<String>,
     /// An instance id, which survives restarts of the application. A member with an instance id
@@ -36,10 +36,10 @@ pub struct GroupConsumerConfig {
     pub rack: String,
     /// The number of bytes that the server may send ahead, 64 KiB to 64 MiB. Default: 8 MiB.
     pub credit_bytes: u32,
-    /// The way in which offsets are committed. Default: automatically, every second.
+    /// How offsets are committed. Default: automatically, every second.
     pub commit: Commit,
-    /// The time limit for processing a record. After it, the member leaves the group. It joins
-    /// again when the application calls [`GroupConsumer::next`](super::GroupConsumer::next).
+    /// The time limit for processing a record. If it is exceeded, the member leaves the group. It
+    /// rejoins when the application calls [`GroupConsumer::next`](super::GroupConsumer::next).
     /// Default: no limit.
     ///
     /// The consumer sends heartbeats in the background, so a slow application keeps its partitions.

@@ -52,8 +52,8 @@ pub struct Revoked {
     pub deadline: Instant,
 }
 
-/// Partitions that are not assigned to the member any more. Their new owners receive the
-/// uncommitted records again.
+/// Partitions that are no longer assigned to the member. Their new owners receive the uncommitted
+/// records again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lost {
     /// The partitions.
@@ -74,7 +74,7 @@ pub enum GroupEvent {
     /// Partitions move to other members. The member releases them after the application requests
     /// the next event and all commits before it have an outcome.
     Revoked(Revoked),
-    /// Partitions are not assigned to the member any more.
+    /// Partitions are no longer assigned to the member.
     Lost(Lost),
 }
 
@@ -86,7 +86,7 @@ pub enum Rebalance<'a> {
     Assigned(&'a [Assigned]),
     /// Partitions move to other members as soon as the callback returns.
     Revoked(RevokedPartitions<'a>),
-    /// Partitions are not assigned to the member any more.
+    /// Partitions are no longer assigned to the member.
     Lost(&'a Lost),
 }
 

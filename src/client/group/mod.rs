@@ -94,7 +94,7 @@ impl Shared {
 /// A member of a consumer group. It joins the group at the first call of [`GroupConsumer::next`].
 ///
 /// If it is dropped, the group removes the member after the session timeout. Use
-/// [`GroupConsumer::close`] to leave at once.
+/// [`GroupConsumer::close`] to leave immediately.
 pub struct GroupConsumer {
     client: Client,
     shared: Arc<Shared>,
@@ -141,7 +141,7 @@ impl GroupConsumer {
 
     /// Waits for the next event. Marks the previous event as processed.
     ///
-    /// After a lost connection, the consumer reconnects until the timeout of the client is over.
+    /// After a lost connection, the consumer reconnects until the client's timeout expires.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no attempt succeeds within this time, [`Error::NotFound`] if the
@@ -170,7 +170,7 @@ impl GroupConsumer {
     /// Waits for up to `records_max` records and gaps of any partitions, at least one. Marks the
     /// previous batch as processed. Rebalances are reported only to [`Self::on_rebalance`].
     ///
-    /// An incomplete batch waits for `wait_max`, or until it has half of
+    /// An incomplete batch is returned after `wait_max`, or once it reaches half of
     /// [`GroupConsumerConfig::credit_bytes`].
     ///
     /// # Errors
@@ -289,9 +289,9 @@ impl GroupConsumer {
     /// before it in the partition then count as processed.
     ///
     /// # Errors
-    /// [`Error::FailedPrecondition`] if the partition is not assigned to the member any more. Its
-    /// new owner then receives the record again. [`Error::OutcomeUnknown`] or
-    /// [`Error::Unavailable`] if the commit does not succeed within the timeout of the client.
+    /// [`Error::FailedPrecondition`] if the partition is no longer assigned to the member. Its new
+    /// owner then receives the record again. [`Error::OutcomeUnknown`] or [`Error::Unavailable`] if
+    /// the commit does not succeed within the client's timeout.
     ///
     /// # Cancel safety
     /// If this method is cancelled, the offset may be committed anyway.
@@ -319,7 +319,7 @@ impl GroupConsumer {
     }
 
     /// Commits like [`GroupConsumer::commit`], but returns a [`CommitFuture`] for the outcome.
-    /// Waits only if there are too many unanswered commits.
+    /// Waits only if too many commits are in flight.
     ///
     /// # Errors
     /// [`Error::FailedPrecondition`] if the partition is not assigned to the member. The
@@ -435,9 +435,9 @@ impl GroupConsumer {
     /// Closes the consumer. With automatic commits, commits the offsets of all processed records
     /// first.
     ///
-    /// A member without an instance id leaves the group, and other members get its partitions at
-    /// once. A member with an instance id keeps them for the session timeout, so that it can join
-    /// again.
+    /// A member without an instance id leaves the group, and other members take over its partitions
+    /// immediately. A member with an instance id keeps them for the session timeout, so that it can
+    /// rejoin.
     ///
     /// To commit the last returned event, call [`GroupConsumer::mark_processed`] first.
     ///
@@ -452,7 +452,7 @@ impl GroupConsumer {
     }
 
     /// Closes the consumer like [`GroupConsumer::close`], but always leaves the group. Other
-    /// members get the partitions at once, even if the member has an instance id.
+    /// members take over the partitions immediately, even if the member has an instance id.
     ///
     /// # Errors
     /// Like [`GroupConsumer::close`].

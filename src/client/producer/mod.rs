@@ -34,9 +34,9 @@ use self::stream::NodeStreams;
 use super::current_cluster::CurrentCluster;
 use super::{Acks, Client, Error, ErrorDetail};
 
-/// The maximum number of unanswered batches of a partition. A server remembers this many batches of
-/// a producer to detect duplicates. With more of them, it could reject a repeated batch as out of
-/// order, although the batch is stored.
+/// The maximum number of in-flight batches per partition. A server remembers this many batches of a
+/// producer to detect duplicates. With more in flight, it could reject a retried batch as out of
+/// order, even though it was stored.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// The maximum size of a batch in the default configuration of a topic.
 pub(super) const BATCH_BYTES_MAX: usize = 3_670_016;
@@ -61,16 +61,16 @@ pub struct ProducerConfig {
     pub batch_bytes: usize,
     /// The time that a batch waits for more records. Default: 2 ms.
     pub linger: Duration,
-    /// The maximum number of unanswered batches of a partition, 1 to [`BATCHES_IN_FLIGHT_MAX`].
+    /// The maximum number of in-flight batches per partition, 1 to [`BATCHES_IN_FLIGHT_MAX`].
     /// Default: 8.
     pub batches_in_flight: usize,
-    /// The buffer space for records without an outcome in bytes, at least 8 MiB. Default: 32 MiB.
+    /// The buffer space in bytes for pending records, at least 8 MiB. Default: 32 MiB.
     pub buffer_bytes: usize,
-    /// The time limit for sending a record, with all retries. It starts again whenever a quota
-    /// delays the producer. Default: 60 s.
+    /// The timeout for sending a record, including retries. It restarts whenever a quota delays the
+    /// producer. Default: 60 s.
     pub delivery_timeout: Duration,
-    /// Batches have sequence numbers, so that each is stored once even if it is sent again. Without
-    /// them, a partition has only one unanswered batch at a time. Default: true.
+    /// Whether batches carry sequence numbers, so that each is stored once even if it is retried.
+    /// Without them, only one batch per partition is in flight at a time. Default: true.
     pub is_idempotent: bool,
 }
 
@@ -168,7 +168,7 @@ struct Inner {
 }
 
 impl Client {
-    /// Creates a producer for a topic. It learns of added partitions after about ten seconds.
+    /// Creates a producer for a topic. It discovers added partitions after about ten seconds.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Unavailable`] if the cluster does not answer.
@@ -253,8 +253,8 @@ impl Producer {
         Ok(DeliveryFuture { outcome })
     }
 
-    /// Sends all open batches without the linger time, and waits until their records have an
-    /// outcome. The [`DeliveryFuture`] of each record returns it.
+    /// Sends all open batches without lingering, and waits until their records have an outcome. The
+    /// [`DeliveryFuture`] of each record returns it.
     ///
     /// # Cancel safety
     /// If this method is cancelled, the records are sent anyway.

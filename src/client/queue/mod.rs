@@ -11,6 +11,10 @@
 //! | `outbox` | collects the outcomes of jobs in batches |
 //! | `calls` | repeats calls, and follows the queue to another cluster |
 //! | `stream` | the Work stream to a node |
+//!
+//! # Invariants
+//! * Work does not resume if its lease expired while the process was suspended, because another
+//!   worker may hold the record by then.
 
 mod calls;
 mod outbox;
@@ -41,14 +45,15 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct WorkerConfig {
     /// The name of the queue.
     pub group: String,
-    /// The time after which another worker gets a record if this one has stopped. Default: 30 s.
+    /// The time after which a record is redelivered if this worker has stopped. Default: 30 s.
     pub lease: Duration,
     /// The maximum number of records that the worker leases before a task asks for them, at most
     /// 1,000. Default: 256.
     ///
     /// The worker leases only as many as it will process in about 0.2 s, and returns a record that
-    /// has waited for a second. If the process crashes, each waiting record counts a failure. Use 0
-    /// if that matters, for example in a queue that allows only one attempt.
+    /// has waited for a second. If the process crashes, a failed attempt is counted for each
+    /// prefetched record. Use 0 if that matters, for example in a queue that allows only one
+    /// attempt.
     pub prefetch: usize,
 }
 
@@ -64,13 +69,13 @@ impl WorkerConfig {
     }
 }
 
-/// A worker of a queue. To process several records at the same time, call its methods from several
+/// A worker of a queue. To process several records concurrently, call its methods from several
 /// tasks.
 ///
 /// When the topics of the queue move to another cluster, the worker continues there. It also looks
-/// for the queue in other clusters if its own one does not respond.
+/// for the queue in other clusters if its own cluster does not respond.
 ///
-/// Call [`Worker::close`] before the program ends. Otherwise, the last records may come again.
+/// Call [`Worker::close`] before the program ends. Otherwise, the last records may be redelivered.
 #[derive(Debug, Clone)]
 pub struct Worker(Arc<Handle>);
 
@@ -86,12 +91,12 @@ impl Drop for Handle {
     }
 }
 
-/// A record that was given to this worker.
+/// A record that was leased to this worker.
 #[derive(Debug, Clone)]
 pub struct Job {
     /// The record. Its leader epoch is unknown.
     pub record: Record,
-    /// The number of the delivery. 1 for the first one.
+    /// The delivery attempt, starting at 1.
     pub attempt: u32,
     receipt: String,
     /// The client of the cluster that has the topic.
@@ -102,18 +107,17 @@ pub struct Job {
     started: Instant,
 }
 
-/// The reason why a [`Job`] was not done. Any error that can be printed converts to
-/// [`Failure::Retry`].
+/// The reason why a [`Job`] failed. Any error that can be printed converts to [`Failure::Retry`].
 ///
 /// This type does not implement `Display`, which would conflict with that conversion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The attempt has failed with this error. The record comes again after a backoff.
+    /// The attempt has failed with this error. The record is redelivered after a backoff.
     Retry(String),
-    /// No retry can help. The record becomes a dead letter with this error at once.
+    /// Retrying cannot help. The record becomes a dead letter with this error immediately.
     DeadLetter(String),
     /// The cause is the worker and not the record, for example because the worker has to stop. The
-    /// record returns to the queue at once, and the attempt does not count.
+    /// record returns to the queue immediately, and the attempt does not count.
     Postpone,
 }
 
@@ -128,16 +132,16 @@ impl<E: std::fmt::Display> From<E> for Failure {
 pub enum JobOutcome {
     /// The record is finished.
     Done,
-    /// The work has failed. The record comes again later.
+    /// The work has failed. The record is redelivered later.
     Failed,
-    /// The lease has ended, and another worker may get the record.
+    /// The lease has expired, and the record may be redelivered to another worker.
     Lost,
 }
 
 /// Resolves when the cluster has stored the outcome of a job. If it is dropped, the worker still
 /// sends the outcome.
 ///
-/// After [`Error::Unavailable`], the record may come again.
+/// After [`Error::Unavailable`], the record may be redelivered.
 #[derive(Debug)]
 pub struct OutcomeFuture {
     /// `None` if the lease was lost during the work.
@@ -166,10 +170,10 @@ impl Client {
 impl Worker {
     /// Waits for a record.
     ///
-    /// Cancel safe: the next call gets the record, or the worker returns it to the queue.
+    /// Cancel safe: the next call receives the record, or the worker returns it to the queue.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if there is no such group, [`Error::FailedPrecondition`] if it is no
+    /// [`Error::NotFound`] if there is no such group, [`Error::FailedPrecondition`] if it is not a
     /// queue, [`Error::CorruptBatch`] or [`Error::Unavailable`] if a record cannot be read, and
     /// [`Error::Closed`] after [`Self::close`].
     pub async fn next(&self) -> Result<Job, Error> {
@@ -181,8 +185,8 @@ impl Worker {
     /// Runs `work` and acknowledges the record if it succeeds. If it fails, the [`Failure`] decides
     /// what happens to the record. If the lease is lost, `work` is dropped.
     ///
-    /// Returns as soon as the work has ended, so that the next job need not wait for the cluster.
-    /// To learn that the cluster has stored the outcome, await the result, too.
+    /// Returns as soon as the work completes, so that the next job need not wait for the cluster.
+    /// To confirm that the cluster has stored the outcome, await the result, too.
     pub async fn process<E: Into<Failure>>(
         &self,
         job: &Job,
@@ -196,14 +200,14 @@ impl Worker {
         OutcomeFuture { result: Some(self.0.shared.settle(job, done.map_err(Into::into))) }
     }
 
-    /// Stops this worker and its clones from getting records. Returns the records that were leased
-    /// ahead, which counts as no failure, and waits until the cluster has stored all outcomes so
-    /// far. If a node does not answer for 3 s, the records that it was about to deliver come again
-    /// after their lease.
+    /// Stops this worker and its clones from receiving records. Releases prefetched records without
+    /// counting a failed attempt, and waits until the cluster has stored all outcomes so far. If a
+    /// node does not answer for 3 s, the records that it was about to deliver are redelivered when
+    /// their leases expire.
     ///
     /// # Errors
-    /// The first error of an outcome whose [`OutcomeFuture`] was dropped. Its record may come
-    /// again.
+    /// The first error of an outcome whose [`OutcomeFuture`] was dropped. Its record may be
+    /// redelivered.
     pub async fn close(&self) -> Result<(), Error> {
         self.0.shared.enter(Stage::Closed);
         self.0.shared.emptied().await

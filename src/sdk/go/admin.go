@@ -12,13 +12,13 @@ import (
 
 // TopicConfig describes a new topic.
 type TopicConfig struct {
-	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	// Name consists of 1 to 249 of the characters A-Z a-z 0-9 . _ -
 	Name string
 	// Partitions is the number of partitions. 0 means the default of the node, usually 1.
 	Partitions int
 	// Replicas is the number of copies. 0 means 3, or 1 in a smaller cluster.
 	Replicas int
-	// Settings are further settings, for example "retention.ms": "7days".
+	// Settings are additional settings, for example "retention.ms": "7days".
 	Settings map[string]string
 	// ExistOK accepts an existing topic. That topic keeps its partitions and settings.
 	ExistOK bool
@@ -51,22 +51,22 @@ func (c *Client) CreateTopic(ctx context.Context, config TopicConfig) error {
 
 // GroupConfig describes a new consumer group.
 type GroupConfig struct {
-	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	// Name consists of 1 to 249 of the characters A-Z a-z 0-9 . _ -
 	Name string
 	// Topics are the topics that the group reads. A * in a name matches any text.
 	Topics []string
-	// Start is the place of the first record. The default is [Earliest].
+	// Start is where reading begins. The default is [Earliest].
 	Start Place
 	// Filter is a condition for the records of the group, for example "region = 'eu'". Optional.
 	Filter string
-	// SessionTimeout is the time after which a frozen member loses its partitions. 0 means 30
-	// seconds.
+	// SessionTimeout is the time after which an unresponsive member loses its partitions. 0 means
+	// 30 seconds.
 	SessionTimeout time.Duration
 	// ExistOK accepts an existing group. That group keeps its topics and settings.
 	ExistOK bool
 }
 
-// CreateGroup creates a consumer group. [Client.Consume] does that, too, with the default settings.
+// CreateGroup creates a consumer group. [Client.Consume] also creates one, with default settings.
 //
 // CreateGroup returns [ErrAlreadyExists] if the group exists, and [ErrNotFound] if a topic does
 // not. With ExistOK, it returns [ErrConflict] if the existing group is a queue.
@@ -86,15 +86,15 @@ func (c *Client) CreateGroup(ctx context.Context, config GroupConfig) error {
 
 // QueueConfig describes a new queue.
 type QueueConfig struct {
-	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	// Name consists of 1 to 249 of the characters A-Z a-z 0-9 . _ -
 	Name string
-	// Topics are the topics that the queue reads, the most urgent one first.
+	// Topics are the topics that the queue reads, highest priority first.
 	Topics []string
-	// Start is the place of the first record. The default is [Earliest].
+	// Start is where reading begins. The default is [Earliest].
 	Start Place
-	// Keyed delivers the records of each key one after the other, in their order.
+	// Keyed delivers records with the same key one at a time, in order.
 	Keyed bool
-	// MaxAttempts is the number of failures after which a job is a dead letter. 0 means 20.
+	// MaxAttempts is the number of failures after which a job becomes a dead letter. 0 means 20.
 	MaxAttempts int
 	// Filter is a condition for the records of the queue, for example "region = 'eu'". Optional.
 	Filter string
@@ -102,7 +102,7 @@ type QueueConfig struct {
 	ExistOK bool
 }
 
-// CreateQueue creates a queue, which gives each record of its topics to one worker: see
+// CreateQueue creates a queue, which delivers each record of its topics to one worker: see
 // [Client.Work]. It returns the errors of [Client.CreateGroup].
 func (c *Client) CreateQueue(ctx context.Context, config QueueConfig) error {
 	if !isUint32(int64(config.MaxAttempts)) {

@@ -37,13 +37,13 @@ const (
 
 // Client is a connection to a cluster. It is safe for concurrent use.
 //
-// Besides the errors that it names, each method can return [ErrInvalidArgument],
+// In addition to its documented errors, any method can return [ErrInvalidArgument],
 // [ErrPermissionDenied], [ErrUnavailable] and [ErrClosed]. A method that changes something can also
 // return [ErrOutcomeUnknown].
 //
 // A Client is a [grpc.ClientConnInterface], so the stubs of quipu/v1 can make any other call:
 //
-//	quipuv1.NewTopicServiceClient(client).DeleteTopic(ctx, request)
+// quipuv1.NewTopicServiceClient(client).DeleteTopic(ctx, request)
 type Client struct {
 	config *config
 	log    *slog.Logger
@@ -75,7 +75,8 @@ type Client struct {
 // Connect connects to a cluster.
 //
 // The servers are the addresses of some nodes, separated by commas. The client discovers the other
-// nodes. If servers is empty, the client uses the variable QUIPU_SERVER, or 127.0.0.1:7401.
+// nodes. If servers is empty, the client uses the QUIPU_SERVER environment variable, or
+// 127.0.0.1:7401.
 //
 // Connect returns [ErrUnavailable] if no node answers within 10 seconds, and [ErrPermissionDenied]
 // if the cluster does not accept the token. The context limits only the time for connecting.
@@ -181,7 +182,7 @@ func (c *Client) Close() error {
 	return errors.Join(failures...)
 }
 
-// Invoke makes a unary call of the API. It repeats the call after a failure, if that is safe.
+// Invoke makes a unary call of the API. It retries a failed call when it is safe to do so.
 func (c *Client) Invoke(
 	ctx context.Context, method string, request, response any, options ...grpc.CallOption,
 ) error {

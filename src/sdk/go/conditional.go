@@ -20,7 +20,7 @@ type ReadPosition struct {
 	includesLostRecords bool
 }
 
-// PositionAt returns the position with these offsets, for example stored ones.
+// PositionAt returns the position for the given offsets, such as ones that the application saved.
 func PositionAt(offsets map[int]int64) *ReadPosition {
 	return &ReadPosition{offsets: maps.Clone(offsets)}
 }

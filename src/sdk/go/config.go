@@ -27,16 +27,16 @@ type config struct {
 	logger  *slog.Logger
 }
 
-// WithCA lets the client use TLS, and trust the file ca.crt of the cluster. "system" stands for the
-// public authorities. The default is the variable QUIPU_CA.
+// WithCA enables TLS and trusts the given CA file, the cluster's ca.crt. Pass "system" to trust the
+// public CAs. The default is the QUIPU_CA environment variable.
 func WithCA(file string) Option { return func(c *config) { c.ca = file } }
 
-// WithTLS lets the client use TLS with this configuration, for example to log in with a
-// certificate. It replaces QUIPU_CA, QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY.
+// WithTLS enables TLS with this configuration, for example to log in with a certificate. It
+// overrides QUIPU_CA, QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY.
 func WithTLS(configuration *tls.Config) Option { return func(c *config) { c.tls = configuration } }
 
-// WithToken logs in with a token, or with a file that has a token. The file is read for each call,
-// so that it can be replaced. The default is the variable QUIPU_TOKEN. A token implies TLS.
+// WithToken logs in with a token, or with a file containing one. The file is read for each call, so
+// that it can be rotated. The default is the QUIPU_TOKEN environment variable. A token implies TLS.
 func WithToken(tokenOrFile string) Option {
 	return WithTokenFunc(func(context.Context) (string, error) { return readToken(tokenOrFile) })
 }
@@ -47,8 +47,8 @@ func WithTokenFunc(token func(context.Context) (string, error)) Option {
 	return func(c *config) { c.token = token }
 }
 
-// WithTimeout sets the time for which a call is repeated while the cluster is unavailable, unless
-// its context ends earlier. The default is 30 seconds.
+// WithTimeout sets how long a call is retried while the cluster is unavailable, unless its context
+// ends earlier. The default is 30 seconds.
 func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
 
 // WithLogger sets the logger for failures that the client handles itself. The default is

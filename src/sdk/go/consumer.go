@@ -19,7 +19,7 @@ type ConsumerConfig struct {
 	// MaxRecords is the maximum length of a batch in [Client.ConsumeBatches]. 0 means 500. A batch
 	// is also complete at about 32 MiB.
 	MaxRecords int
-	// MaxWait is the time for which an incomplete batch waits for further records.
+	// MaxWait is how long an incomplete batch waits for more records.
 	MaxWait time.Duration
 	// ManualCommit turns automatic commits off: only [Client.Commit] commits records.
 	ManualCommit bool
@@ -27,8 +27,8 @@ type ConsumerConfig struct {
 	// runs in the goroutine of the loop, and should finish and commit pending records. It requires
 	// ManualCommit.
 	OnRevoke func([]TopicPartition)
-	// ProcessingTimeout is the time that one record or batch may take. After it, other members get
-	// the partitions, and process the record again. 0 means 5 minutes.
+	// ProcessingTimeout is the time that one record or batch may take. If it is exceeded, other
+	// members take over the partitions and reprocess the record. 0 means 5 minutes.
 	ProcessingTimeout time.Duration
 	// OnGap is called if records were deleted before the group read them. By default, the client
 	// logs a warning.
@@ -36,10 +36,10 @@ type ConsumerConfig struct {
 }
 
 // Consume returns an iterator over records, as a member of a consumer group. The members of a group
-// share its partitions, and each member gets the records of a partition in order.
+// share its partitions, and each member receives the records of a partition in order.
 //
-// The next iteration commits the record of the previous one, so each record is processed at least
-// once. If the loop ends with break or return, its last record is not committed.
+// Each iteration commits the previous record, so each record is processed at least once. If the
+// loop ends with break or return, its last record is not committed.
 //
 // When the context ends or the client is closed, the loop ends without an error. The member then
 // waits for its last commits, and leaves the group. It waits while the cluster is unavailable, so
@@ -81,8 +81,8 @@ func yieldError[T any](c *Client, yield func(T, error) bool, err error) {
 // their partitions. It waits for the confirmation, for at most the client's timeout. Call it while
 // the loop runs, or in OnRevoke. It takes no context, because it must work during a shutdown.
 //
-// After [ErrConflict] (a partition has moved) or [ErrOutcomeUnknown], some records may be delivered
-// again. The others are committed, and the loop can continue.
+// After [ErrConflict] (a partition has moved) or [ErrOutcomeUnknown], some records may be
+// redelivered. The others are committed, and the loop can continue.
 func (c *Client) Commit(records ...Record) error {
 	offsets := map[*partition]uint64{}
 	for _, record := range records {

@@ -10,7 +10,7 @@
 //   - [Client.Transact] and [Client.Transform] make several changes together.
 //   - [Client.Request] and [Client.Reply] implement request and reply.
 //
-// The client repeats calls while a node is down, if that is safe. Test its errors with [errors.Is]
+// The client retries calls while a node is down, if that is safe. Test its errors with [errors.Is]
 // against values such as [ErrNotFound]. For all other calls of the API, pass the client to a
 // constructor of the package quipu/v1.
 package quipu

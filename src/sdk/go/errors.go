@@ -12,9 +12,9 @@ import (
 	pb "quipu/v1"
 )
 
-// The kinds of errors, with one for each reaction of a caller. Test for them with [errors.Is].
+// The kinds of errors, each of which calls for different handling. Test for them with [errors.Is].
 var (
-	// ErrInvalidArgument means that an argument is invalid. The call has changed nothing.
+	// ErrInvalidArgument means that an argument is invalid. The call had no effect.
 	ErrInvalidArgument = errors.New("quipu: invalid argument")
 	// ErrNotFound means that the topic, partition, group or offset does not exist.
 	ErrNotFound = errors.New("quipu: not found")
@@ -23,19 +23,19 @@ var (
 	// ErrPermissionDenied means that the token is missing or invalid, or that its user lacks a
 	// permission.
 	ErrPermissionDenied = errors.New("quipu: permission denied")
-	// ErrConflict means that the state of the cluster does not allow the call. The call has changed
-	// nothing.
+	// ErrConflict means that the state of the cluster does not allow the call. The call had no
+	// effect.
 	ErrConflict = errors.New("quipu: conflict")
 	// ErrConditionFailed means that the key of a conditional append has changed, or may have. The
-	// record is not stored: read again, and decide again.
+	// record was not stored. Reread the key before retrying.
 	ErrConditionFailed = errors.New("quipu: condition failed")
-	// ErrUnavailable means that the cluster could not serve the call in time. The call has changed
-	// nothing.
+	// ErrUnavailable means that the cluster could not serve the call in time. The call had no
+	// effect.
 	ErrUnavailable = errors.New("quipu: unavailable")
-	// ErrOutcomeUnknown means that the cluster did not confirm a change in time. The change may
-	// have been made or not.
+	// ErrOutcomeUnknown means that the cluster did not confirm a change in time. The change may or
+	// may not have been applied.
 	ErrOutcomeUnknown = errors.New("quipu: outcome unknown")
-	// ErrNoReply means that a request is stored, but no service has replied in time.
+	// ErrNoReply means that the request was stored, but no service replied in time.
 	ErrNoReply = errors.New("quipu: no reply")
 	// ErrClosed means that the client or the producer is closed.
 	ErrClosed = errors.New("quipu: closed")
@@ -45,10 +45,10 @@ var (
 type Error struct {
 	// Kind is one of the values such as [ErrNotFound], or nil for an unexpected error.
 	Kind error
-	// Reason is the reason that the node has given, for example "UNKNOWN_TOPIC". The manual lists
-	// all reasons. It is empty if the error does not come from a node.
+	// Reason is the reason reported by the node, for example "UNKNOWN_TOPIC". The manual lists all
+	// reasons. It is empty if the error does not come from a node.
 	Reason string
-	// Message describes the error for people.
+	// Message is a human-readable description of the error.
 	Message string
 
 	cause error
@@ -60,7 +60,7 @@ func (e *Error) Error() string { return "quipu: " + e.Message }
 // Is reports whether the error is of the kind target.
 func (e *Error) Is(target error) bool { return target == e.Kind }
 
-// Unwrap returns the error of the context, or the gRPC status, that has caused the error.
+// Unwrap returns the underlying context error or gRPC status.
 func (e *Error) Unwrap() error { return e.cause }
 
 func newError(kind error, format string, arguments ...any) *Error {

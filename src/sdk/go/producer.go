@@ -39,18 +39,17 @@ type ProducerConfig struct {
 	Topic string
 	// Compress compresses the batches with Zstandard.
 	Compress bool
-	// BufferBytes is the size of the records that may wait. Above it, Send blocks. 0 means 32 MiB.
+	// BufferBytes is the capacity of the send buffer. When it is full, Send blocks. 0 means 32 MiB.
 	BufferBytes int
-	// DeliveryTimeout is the time after which the producer gives up a record, at most 4 minutes.
+	// DeliveryTimeout is the time after which the producer gives up on a record, at most 4 minutes.
 	// 0 means 2 minutes.
 	DeliveryTimeout time.Duration
 }
 
 // Producer sends records to one topic in batches. It is safe for concurrent use.
 //
-// The producer stores each record once, and the records of a key in their order, also if it has to
-// repeat a batch. Check the error of [Producer.Flush] or [Producer.Close] to learn of failed
-// records.
+// The producer stores each record once, and preserves the order of records with the same key, even
+// across retries. Check the error of [Producer.Flush] or [Producer.Close] to detect failed records.
 type Producer struct {
 	// Each partition has at most one batch on its way. Records that are sent meanwhile form the
 	// next batch, so batches grow with the load, and no record waits for a timer.
@@ -171,7 +170,7 @@ func (c *Client) refreshCounts() {
 	}
 }
 
-// Send stores one record exactly once, waits for that, and returns the record's position. For many
+// Send stores one record exactly once and returns its position once it is acknowledged. For many
 // records from one goroutine, a [Producer] is much faster.
 //
 // Send returns [ErrNotFound] if the topic does not exist. If the context ends first, Send returns
@@ -220,8 +219,8 @@ func (c *Client) sharedProducer(ctx context.Context, topic string) (*Producer, e
 // byKey stands for the partition that the key of a record selects.
 const byKey = -1
 
-// Send begins to send a record, and copies its bytes. It blocks only while the buffer is full, and
-// the context limits only that wait. An error of Send means that the record is not stored.
+// Send copies a record and sends it asynchronously. It blocks only while the buffer is full, and
+// the context limits only that wait. An error from Send means that the record is not stored.
 //
 // The caller may ignore the [Delivery], because Flush and Close report the records that fail later.
 func (p *Producer) Send(ctx context.Context, record Record) (Delivery, error) {
@@ -319,12 +318,11 @@ func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
 	return b
 }
 
-// Flush waits until all records that were sent so far are stored or have failed.
+// Flush waits until all records sent so far are stored or have failed.
 //
 // Flush returns an error if any record of the producer has failed, unless [Delivery.Wait] has
-// returned the error of that record. So all later calls return an error, too, and goroutines that
-// share the producer cannot miss a failure. To continue without the failed records, create another
-// producer.
+// already returned that record's error. All later calls fail too, so that goroutines that share the
+// producer cannot miss a failure. To continue without the failed records, create another producer.
 func (p *Producer) Flush(ctx context.Context) error {
 	p.mu.Lock()
 	batches := slices.Collect(maps.Keys(p.unfinished))
@@ -350,7 +348,7 @@ func (p *Producer) Flush(ctx context.Context) error {
 	return &failure
 }
 
-// Close is like Flush, and accepts no further records. It waits for at most the delivery timeout.
+// Close is like Flush, but also stops accepting records. It waits for at most the delivery timeout.
 func (p *Producer) Close() error {
 	p.mu.Lock()
 	p.isClosed = true
@@ -591,7 +589,7 @@ type Delivery struct {
 // Done returns a channel that is closed when the record is stored or has failed.
 func (d Delivery) Done() <-chan struct{} { return d.batch.done }
 
-// Wait waits until a majority of the replicas has the record, and returns the record's position.
+// Wait waits until a majority of the replicas store the record, and returns the record's position.
 //
 // After [ErrOutcomeUnknown], the record may be stored: the producer has given up, or the context
 // has ended first. After any other error, the record is not stored.

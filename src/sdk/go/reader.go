@@ -19,13 +19,13 @@ type ReaderConfig struct {
 	// Start is the first record of each partition. The default is [Earliest] for Replay, and
 	// [Latest] for Follow.
 	Start Place
-	// Position is optional. The reader continues there, and advances it after each iteration. If it
-	// has offsets, the default of Start for the other partitions is [Earliest].
+	// Position is optional. The reader resumes from it and advances it after each iteration. If it
+	// contains offsets, Start defaults to [Earliest] for the other partitions.
 	Position *ReadPosition
 	// Key selects the records with this key. The node still scans all records. Nil means all.
 	Key []byte
-	// End is the place before which Replay ends. The default is [Latest], which includes all
-	// records that were stored before the loop began. It must be the zero value for Follow.
+	// End is where Replay stops, exclusive. The default is [Latest], which includes all records
+	// that were stored before the loop began. It must be the zero value for Follow.
 	End Place
 	// Partitions are the partitions to read. Empty means all.
 	Partitions []int
@@ -52,11 +52,11 @@ func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[*Rec
 	}
 }
 
-// Follow is like [Client.Replay], but waits for new records, also while the cluster is unavailable.
+// Follow is like [Client.Replay], but waits for new records, even while the cluster is unavailable.
 // When the context ends or the client is closed, the loop ends without an error.
 //
-// Follow asks the cluster for the start before it returns. So by default, the loop gets all records
-// that are sent after the call.
+// Follow resolves the start offsets before it returns, so by default the loop receives every record
+// sent after the call.
 func (c *Client) Follow(ctx context.Context, config ReaderConfig) iter.Seq2[*Record, error] {
 	r, startErr := c.subscribe(ctx, config)
 	return func(yield func(*Record, error) bool) {

@@ -24,10 +24,10 @@ type Record struct {
 	Headers Headers
 	// EventTime is the time of the event by the producer's clock. Optional.
 	EventTime time.Time
-	// Delay lets queues deliver the record later. Other readers get the record at once.
+	// Delay postpones delivery by queues. Other readers receive the record immediately.
 	Delay time.Duration
 
-	// Topic, Partition and Offset are the place of a record that was read. Sending ignores them.
+	// Topic, Partition and Offset identify a record that was read. Sending ignores them.
 	Topic     string
 	Partition int
 	Offset    int64
@@ -84,7 +84,7 @@ func (h Headers) Keys() []string {
 	return names
 }
 
-// Position is the place of a stored record in its topic.
+// Position is the location of a stored record in its topic.
 type Position struct {
 	Partition int
 	Offset    int64
@@ -97,18 +97,18 @@ type Gap struct {
 	// From is the first missing offset, and To is the offset at which reading continues.
 	From, To int64
 	// IsSkip is true if the partition has skipped these offsets after a recovery, a forced move or
-	// a restore. Records that had some of them may be lost.
+	// a restore. Records previously stored at these offsets may have been lost.
 	IsSkip bool
 }
 
-// FollowsLostRecords reports whether the reader has read records that are now lost, and so stood
-// inside the skip.
+// FollowsLostRecords reports whether the reader has read records that are now lost, so its position
+// was in the skip.
 func (g Gap) FollowsLostRecords() bool {
 	const skipOffsets = 1_000_000_000
 	return g.IsSkip && (g.To-g.From)%skipOffsets != 0
 }
 
-// String describes the gap for people.
+// String returns a human-readable description of the gap.
 func (g Gap) String() string {
 	if g.IsSkip {
 		return fmt.Sprintf("%s/%d may have lost records, and continues at offset %d",
@@ -118,8 +118,8 @@ func (g Gap) String() string {
 		g.Topic, g.Partition, g.From, g.To-1)
 }
 
-// Place is a place in a partition, at which reading begins or ends. The zero value selects the
-// default of the field that has it.
+// Place is a point in a partition at which reading begins or ends. The zero value selects the
+// default of the field in which it is used.
 type Place struct {
 	spec *pb.OffsetSpec
 	err  error

@@ -20,8 +20,8 @@ const (
 // Request stores a request in a topic, and returns the first reply. A service answers with
 // [Client.Reply]. The topic for the replies must exist, and clients can share it.
 //
-// Request returns [ErrNoReply] if no reply comes before the deadline of the context, or within the
-// client's timeout if the context has no deadline. A service can still get the request.
+// Request returns [ErrNoReply] if no reply arrives before the deadline of the context, or within
+// the client's timeout if the context has no deadline. A service may still receive the request.
 func (c *Client) Request(
 	ctx context.Context, topic, replyTopic string, request Record,
 ) (Record, error) {
@@ -36,8 +36,7 @@ func (c *Client) Request(
 	return replies[0], nil
 }
 
-// Gather is like [Client.Request], but waits for count replies. It returns fewer if the time is
-// over.
+// Gather is like [Client.Request], but waits for count replies. It returns fewer on timeout.
 func (c *Client) Gather(
 	ctx context.Context, topic, replyTopic string, request Record, count int,
 ) ([]Record, error) {
@@ -77,7 +76,8 @@ func (c *Client) Gather(
 	return pending.replies, err
 }
 
-// Reply stores the reply to a request. It returns [ErrInvalidArgument] if the record is no request.
+// Reply stores the reply to a request. It returns [ErrInvalidArgument] if the record is not a
+// request.
 func (c *Client) Reply(ctx context.Context, request, reply Record) error {
 	topic, number, _ := strings.Cut(request.Headers.Get(replyTo), "/")
 	partition, err := strconv.ParseUint(number, 10, 31)

@@ -16,7 +16,8 @@ import (
 const fullBytes = 4 << 20
 
 // Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
-// ends. A Tx is not safe for concurrent use, and accepts changes only in the function that gets it.
+// ends. A Tx is not safe for concurrent use, and accepts changes only within the function to which
+// it is passed.
 type Tx struct {
 	request pb.WriteRequest
 	// batches has the last batch for each topic, and sizes has its size.
@@ -30,8 +31,8 @@ type Tx struct {
 
 func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}} }
 
-// Send adds a record to the transaction, and copies its bytes. An invalid record lets the
-// transaction fail.
+// Send adds a record to the transaction, and copies its bytes. An invalid record fails the
+// transaction.
 func (tx *Tx) Send(topic string, record Record) {
 	if err := record.check(); err != nil {
 		tx.err = err
@@ -49,17 +50,17 @@ func (tx *Tx) Send(topic string, record Record) {
 	tx.sizes[topic] += size
 }
 
-// Ack finishes a job together with the other changes. If another worker has got the job meanwhile,
-// the transaction fails with [ErrConflict].
+// Ack acknowledges a job atomically with the other changes. If another worker has since leased the
+// job, the transaction fails with [ErrConflict].
 func (tx *Tx) Ack(job *Job) {
 	tx.request.Acks = append(tx.request.Acks, &pb.AckRequest{Receipts: []string{job.receipt}})
 	tx.jobs = append(tx.jobs, job)
 }
 
-// SetNumber lets a program repeat the transaction after a restart, as the relay of an outbox does.
-// The writer is a name that the program keeps, and the number increases with each transaction. A
-// transaction with the same number as the last one succeeds without an effect, and one with a lower
-// number fails with [ErrConflict].
+// SetNumber lets a program safely retry the transaction after a restart, as an outbox relay does.
+// The writer is a name that is stable across restarts, and the number increases with each
+// transaction. A transaction with the same number as the last one succeeds but has no effect, and
+// one with a lower number fails with [ErrConflict].
 func (tx *Tx) SetNumber(writer string, number uint64) {
 	if writer == "" {
 		tx.err = newError(ErrInvalidArgument, "the name of a writer must not be empty")
@@ -70,9 +71,8 @@ func (tx *Tx) SetNumber(writer string, number uint64) {
 // IsRepeated reports, after Transact has returned, whether the changes had been stored before.
 func (tx *Tx) IsRepeated() bool { return tx.isRepeated }
 
-// Transact calls a function once, and stores all changes that the function has added to the
-// transaction, or none. If the function returns an error, Transact stores nothing and returns that
-// error.
+// Transact calls a function once, and atomically stores the changes that it added to the
+// transaction. If the function returns an error, Transact stores nothing and returns that error.
 //
 // After [ErrOutcomeUnknown], the changes may be stored. After any other error, they are not.
 func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
@@ -87,7 +87,7 @@ func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
 // client is closed.
 //
 // The handler adds its results to a transaction, which also commits the offset of the record. Up to
-// 500 records share a transaction. After a failure or a stop, the handler can get these records
+// 500 records share a transaction. After a failure or a stop, the handler may receive these records
 // again, but its results are stored only once. Transform waits while the cluster is unavailable. It
 // returns the first error of the handler, and the other errors of [Client.Consume] and
 // [Client.Transact].

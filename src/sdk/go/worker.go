@@ -25,17 +25,17 @@ const receiveWait = 2 * time.Second
 type WorkerConfig struct {
 	// Queue is the name of the queue: see [Client.CreateQueue].
 	Queue string
-	// Concurrency is the number of jobs at a time, at most 1,000. 0 means 1.
+	// Concurrency is the number of concurrent jobs, at most 1,000. 0 means 1.
 	Concurrency int
-	// Lease is the time after which the jobs of a crashed worker come again. The worker extends the
-	// lease for as long as the handler runs. 0 means 30 seconds.
+	// Lease is the time after which the jobs of a crashed worker are redelivered. The worker
+	// extends the lease for as long as the handler runs. 0 means 30 seconds.
 	Lease time.Duration
 }
 
 // Job is a record that a queue has leased to a worker.
 type Job struct {
 	Record
-	// Attempt is the number of the delivery, from 1.
+	// Attempt is the delivery attempt, starting at 1.
 	Attempt int
 
 	receipt string
@@ -43,11 +43,12 @@ type Job struct {
 	isFinished atomic.Bool
 }
 
-// Reject wraps the error of a handler if no retry can help. The job becomes a dead letter at once.
+// Reject wraps the error of a handler if retrying cannot help. The job becomes a dead letter
+// immediately.
 func Reject(err error) error { return rejection{err} }
 
-// RetryAfter returns an error with which a handler gets its job again after a delay, of at most 12
-// hours. That does not count as a failure.
+// RetryAfter returns an error that a handler can return to have its job redelivered after a delay
+// of at most 12 hours. That does not count as a failure.
 func RetryAfter(delay time.Duration) error { return postponement(min(max(delay, 0), 12*time.Hour)) }
 
 type rejection struct{ cause error }
@@ -63,10 +64,11 @@ var errLeaseEnded = errors.New("quipu: the lease of the job has ended")
 
 // Work calls a handler for each job of a queue, until the context ends or the client is closed.
 //
-// If the handler returns nil, the job is finished. After an error or a panic, the job comes again
-// after a backoff: see also [Reject] and [RetryAfter]. The context of the handler ends if the lease
-// ends, so that another worker can get the job. It does not end with the context of Work: Work lets
-// the running handlers finish, and then returns nil.
+// If the handler returns nil, the job is finished. After an error or a panic, the job is
+// redelivered after a backoff: see also [Reject] and [RetryAfter]. The handler's context is
+// cancelled if the lease expires, because another worker may then receive the job. It is not
+// cancelled with the context passed to Work: Work lets the running handlers finish, and then
+// returns nil.
 //
 // The worker waits while the cluster is unavailable, so any error is final: for example
 // [ErrNotFound] if the queue does not exist, or [ErrConflict] if it is a consumer group.

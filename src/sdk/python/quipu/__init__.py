@@ -13,8 +13,8 @@ Example::
         for record in client.consume("orders", group="audit"):
             print(record.key, record.value)
 
-`quipu.aio` has the same API for asyncio, and `quipu.v1` has the messages of the gRPC API. The
-library logs to the logger "quipu". All times are in seconds.
+`quipu.aio` provides the same API for asyncio, and `quipu.v1` contains the messages of the gRPC API.
+The library logs to the logger "quipu". All times are in seconds.
 """
 
 from ._client import Client, Consumer, Producer, Reader, Transaction, connect

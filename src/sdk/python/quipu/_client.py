@@ -31,18 +31,18 @@ def connect(
     client_key: File | None = None,
     timeout: float = 30,
 ) -> Client:
-    """Connects to a cluster. The defaults are the variables that the `quipu` command reads.
+    """Connects to a cluster. Defaults come from the same environment variables as for the CLI.
 
     Args:
         servers: The addresses of some nodes, as a list or separated by commas. By default
             QUIPU_SERVER, or "127.0.0.1:7401". The client discovers the other nodes.
-        ca: The file `ca.crt` of the cluster, or "system" for public authorities. By default
-            QUIPU_CA. The client uses TLS if it has this, a token or a certificate.
-        token: A token, a file with a token, or a function that returns a token. The file and the
-            function are asked for each call. By default QUIPU_TOKEN.
+        ca: The cluster's `ca.crt` file, or "system" for public CAs. By default QUIPU_CA. Setting a
+            CA, a token or a certificate enables TLS.
+        token: A token, a file with a token, or a function that returns a token. The file is read,
+            or the function invoked, for each call. By default QUIPU_TOKEN.
         client_cert: A PEM file with a certificate to log in with. By default QUIPU_CLIENT_CERT.
         client_key: A PEM file with the key of that certificate. By default QUIPU_CLIENT_KEY.
-        timeout: The time in seconds for which a call is repeated while the cluster is unavailable.
+        timeout: How long, in seconds, to retry a call while the cluster is unavailable.
 
     Raises:
         InvalidArgumentError: An address is invalid, or a file cannot be read.
@@ -53,9 +53,9 @@ def connect(
 
 
 class Client:
-    """A connection to a cluster. Threads can share it, but a process that forks cannot.
+    """A connection to a cluster. It is thread-safe, but cannot be shared across a fork.
 
-    Besides the errors that it names, each method can raise `InvalidArgumentError`,
+    In addition to its documented errors, any method can raise `InvalidArgumentError`,
     `PermissionDeniedError`, `UnavailableError` and `ClosedError`. A method that changes something
     can also raise `OutcomeUnknownError`.
     """
@@ -70,7 +70,7 @@ class Client:
         self.close()
 
     def stop(self) -> None:
-        """Ends `consume`, `follow`, `work` and `transform` after their present records.
+        """Ends `consume`, `follow`, `work` and `transform` after their current records.
 
         The method does not wait, so a handler or a signal handler can call it. Producers and
         replays continue, because a handler may need them to finish its record.
@@ -80,7 +80,7 @@ class Client:
     def close(self) -> None:
         """Waits for running handlers, closes all producers and consumers, and disconnects.
 
-        Ctrl-C during the wait gives up unsent records. In a handler, this method is like `stop`.
+        Ctrl-C during the wait abandons unsent records. In a handler, this method is like `stop`.
 
         Raises:
             QuipuError: Records of a producer have failed: see `Producer.flush`.
@@ -100,7 +100,7 @@ class Client:
 
         Args:
             name: 1 to 249 of the characters A-Z a-z 0-9 . _ -
-            partitions: The number of partitions. By default that of the node, usually 1.
+            partitions: The number of partitions. By default the node's setting, usually 1.
             replicas: The number of copies. By default 3, or 1 in a smaller cluster.
             config: Settings of the topic, for example {"retention.ms": "7days"}.
             exist_ok: Accept an existing topic. It keeps its partitions and settings.
@@ -120,14 +120,14 @@ class Client:
         session_timeout: float = 30,
         exist_ok: bool = False,
     ) -> None:
-        """Creates a consumer group. `consume` does that, too, with the default settings.
+        """Creates a consumer group. `consume` also creates one, with default settings.
 
         Args:
             name: 1 to 249 of the characters A-Z a-z 0-9 . _ -
             topics: The topic or topics that the group reads. `*` matches any text.
             start: The first record: "earliest", "latest", an offset, a time, or an age.
             filter: A condition for the records of the group, for example "region = 'eu'".
-            session_timeout: The seconds after which a frozen member loses its partitions.
+            session_timeout: Seconds until an unresponsive member loses its partitions.
             exist_ok: Accept an existing group. It keeps its topics and settings.
 
         Raises:
@@ -151,14 +151,15 @@ class Client:
         filter: str = "",
         exist_ok: bool = False,
     ) -> None:
-        """Creates a queue, which gives each record of its topics to one worker: see `work`.
+        """Creates a queue, which delivers each record of its topics to one worker: see `work`.
 
         Args:
             name: 1 to 249 of the characters A-Z a-z 0-9 . _ -
-            topics: The topic or topics that the queue reads, the most urgent one first.
+            topics: The topic or topics that the queue reads, highest priority first.
             start: The first record: "earliest", "latest", an offset, a time, or an age.
-            keyed: Deliver the records of each key one after the other, in their order.
-            max_attempts: The number of failures after which a job is a dead letter. By default 20.
+            keyed: Deliver records with the same key one at a time, in order.
+            max_attempts: The number of failures after which a job becomes a dead letter. By default
+                20.
             filter: A condition for the records of the queue, for example "region = 'eu'".
             exist_ok: Accept an existing queue with the same topics. It keeps its settings.
 
@@ -182,7 +183,7 @@ class Client:
         event_time: datetime | None = None,
         unchanged_since: Mapping[int, int] | None = None,
     ) -> Position:
-        """Stores one record exactly once, waits for that, and returns the record's position.
+        """Stores one record exactly once, waits for acknowledgement, and returns its position.
 
         `Producer.send` describes the arguments. For many records, a `producer` is much faster.
 
@@ -215,8 +216,8 @@ class Client:
         Args:
             topic: The name of the topic.
             compression: "zstd" or None. Compression needs the package `zstandard`.
-            buffer_bytes: The size of the records that may wait. Above it, `send` blocks.
-            delivery_timeout: The seconds after which the producer gives up a record, at most 240.
+            buffer_bytes: The capacity of the send buffer. When it is full, `send` blocks.
+            delivery_timeout: Seconds until the producer gives up on a record, at most 240.
 
         Raises:
             NotFoundError: The topic does not exist.
@@ -244,8 +245,8 @@ class Client:
             auto_commit: If False, only `Consumer.commit` commits records.
             on_revoke: Called with partitions before they move to another member, and after `stop`.
                 It runs in the thread of the loop, and should finish and commit pending records.
-            processing_timeout: The seconds that one record or batch may take. After them, other
-                members take over the partitions, and process the records again.
+            processing_timeout: Time limit in seconds for one record or batch. If it is exceeded,
+                other members take over the partitions, and process the records again.
             on_gap: Called if records were deleted before the group read them. By default, the
                 consumer logs a warning.
 
@@ -271,8 +272,8 @@ class Client:
 
         Args:
             topic: The name of the topic.
-            start: The first record: "earliest", an offset, a time, or an age. A dict has an offset
-                for each partition, and partitions that it lacks begin at "earliest".
+            start: The first record: "earliest", an offset, a time, or an age. A dict gives an
+                offset for each partition, and omitted partitions begin at "earliest".
             end: The end, exclusive. "latest" includes all records that were stored before the call.
             partitions: The partitions to read. By default all.
             key: Read only the records with this key. The node still scans all records.
@@ -290,7 +291,7 @@ class Client:
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
     ) -> Reader:
-        """Like `replay`, but without an end. By default, it returns the records after this call."""
+        """Like `replay`, but waits for new records. By default, it starts at the current end."""
         return Reader(
             self._session.until_stop(
                 Cursor(self._session.connection, topic, start, None, partitions, key)
@@ -307,16 +308,16 @@ class Client:
     ) -> None:
         """Calls a function for each job of a queue, until Ctrl-C, `stop` or `close`.
 
-        If the handler returns, the job is finished. If it raises an exception, the job comes again
-        after a backoff: see also `Reject` and `Retry`. The worker waits while the cluster is
-        unavailable. When it stops, it first lets the running handlers finish.
+        If the handler returns, the job is finished. If it raises an exception, the job is
+        redelivered after a backoff: see also `Reject` and `Retry`. The worker waits while the
+        cluster is unavailable. When it stops, it first lets the running handlers finish.
 
         Args:
             queue: The name of the queue: see `create_queue`.
             handler: The function. It runs in other threads.
-            concurrency: The number of jobs at a time, at most 1,000.
-            lease: The seconds after which the jobs of a crashed worker come again. The worker
-                extends the lease for as long as the handler runs.
+            concurrency: The number of concurrent jobs, at most 1,000.
+            lease: Seconds until the jobs of a crashed worker are redelivered. The worker extends
+                the lease for as long as the handler runs.
 
         Raises:
             ConflictError: The name is that of a consumer group.
@@ -340,7 +341,7 @@ class Client:
         worker.check()
 
     def transaction(self, *, writer: str | None = None, number: int | None = None) -> Transaction:
-        """Returns a transaction for a `with` block, which stores all of its changes or none.
+        """Returns a transaction for a `with` block, which stores its changes atomically.
 
         Args:
             writer: A name that the program keeps across restarts. Only needed with `number`.
@@ -361,11 +362,11 @@ class Client:
         """Stores results for each record exactly once, until Ctrl-C, `stop` or `close`.
 
         The handler adds its results to a transaction, which also commits the offset of the record.
-        Up to 500 records share a transaction. After a failure, the handler can get these records
-        again, but its results are stored only once.
+        Up to 500 records share a transaction. After a failure, the handler may receive these
+        records again, but its results are stored only once.
 
-        An exception of the handler ends this method, which otherwise waits while the cluster is
-        unavailable. `consume` describes the other arguments.
+        An exception in the handler propagates from this method, which otherwise waits while the
+        cluster is unavailable. `consume` describes the other arguments.
         """
         _check_blocking(handler)
         member = self._session.member(topics, group, start, Options("transactional", on_gap))
@@ -399,11 +400,11 @@ class Client:
             value: The value of the request.
             reply_topic: An existing topic for the replies. Clients can share it.
             key: The key of the request.
-            headers: Further headers of the request.
-            timeout: The seconds to wait for the reply, after the request is stored.
+            headers: Additional headers for the request.
+            timeout: Seconds to wait for the reply, after the request is stored.
 
         Raises:
-            NoReplyError: No reply has come in time. A service can still get the request.
+            NoReplyError: No reply arrived in time. A service may still receive the request.
             NotFoundError: A topic does not exist.
         """
         replies = self.gather(
@@ -428,7 +429,7 @@ class Client:
         headers: Headers | None = None,
         timeout: float = 30,
     ) -> list[Record]:
-        """Like `request`, but waits for `count` replies. Returns fewer if the time is over."""
+        """Like `request`, but waits for `count` replies. Returns fewer on timeout."""
         inbox = self._session.inbox(reply_topic)
         with inbox.expect(count) as pending:
             self.send(topic, value, key=key, headers={**(headers or {}), **pending.headers})
@@ -446,7 +447,7 @@ class Client:
         """Stores the reply to a request.
 
         Raises:
-            InvalidArgumentError: The record is no request.
+            InvalidArgumentError: The record is not a request.
         """
         topic, partition, own = reply_address(request)
         self.send(topic, value, key=key, headers={**(headers or {}), **own}, partition=partition)
@@ -455,17 +456,17 @@ class Client:
         """Makes any unary call of the gRPC API, and returns its response.
 
         The type of the request selects the call, for example
-        `client.call(quipu.v1.topic_pb2.DeleteTopicRequest(name="orders"))`. The client repeats the
-        call after a failure, if that is safe.
+        `client.call(quipu.v1.topic_pb2.DeleteTopicRequest(name="orders"))`. The client retries a
+        failed call when it is safe to do so.
         """
         return self._session.connection.call(request)
 
 
 class Producer:
-    """Sends records to one topic in batches. Threads can share it.
+    """Sends records to one topic in batches. It is thread-safe.
 
-    The producer stores each record once, and the records of a key in their order, also if it has
-    to repeat a batch. Use it in a `with` block, or call `close`, to learn of failed records.
+    The producer stores each record once, and preserves the order of records with the same key, even
+    across retries. Use it in a `with` block, or call `close`, to detect failed records.
     """
 
     def __init__(self, session: Session, sender: Sender) -> None:
@@ -488,14 +489,14 @@ class Producer:
         delay: float | None = None,
         event_time: datetime | None = None,
     ) -> Delivery:
-        """Begins to send a record. Blocks only while the buffer is full.
+        """Sends a record asynchronously. Blocks only while the buffer is full.
 
         Args:
-            value: Bytes, or text for UTF-8. None deletes the key in a compacted topic.
+            value: Bytes, or text to encode as UTF-8. None deletes the key in a compacted topic.
             key: Records with the same key go to the same partition, and keep their order.
             headers: Named values, for example {"traceparent": ...}.
-            partition: The partition. By default the key decides.
-            delay: The seconds after which queues deliver the record. Other readers get it at once.
+            partition: The partition. By default it is chosen by key.
+            delay: Seconds until queues deliver the record. Other readers receive it immediately.
             event_time: The time of the event that the record describes.
 
         Returns:
@@ -513,7 +514,7 @@ class Producer:
         return delivery
 
     def flush(self) -> None:
-        """Waits until all records that were sent so far are stored or have failed.
+        """Waits until all records sent so far are stored or have failed.
 
         Raises:
             QuipuError: A record of the producer has failed, and its `Delivery.result` has not
@@ -524,7 +525,7 @@ class Producer:
         self._sender.end_flush()
 
     def close(self) -> None:
-        """Like `flush`, and accepts no further records."""
+        """Like `flush`, but also stops accepting records."""
         self._session.close_sender(self._sender)
 
 
@@ -560,7 +561,7 @@ class Consumer:
 
         Args:
             max_records: The maximum length of a list. A list is also complete at about 32 MiB.
-            max_wait: The seconds for which an incomplete list waits for further records.
+            max_wait: How long, in seconds, an incomplete list waits for more records.
         """
         check_batch(max_records, max_wait)
         self._member.check_open()
@@ -581,11 +582,11 @@ class Consumer:
 
         Args:
             record: Commit this record and *all earlier records of its partition*. By default, all
-                records that the consumer has returned, including the present one.
+                records that the consumer has returned, including the current one.
 
         Returns:
-            False if records may be delivered again, because their partition has moved or the
-            cluster has not responded. The consumer logs a warning, and can continue.
+            False if records may be redelivered, because their partition has moved or the cluster
+            has not responded. The consumer logs a warning, and can continue.
         """
         return self._member.begin_commit(record)()
 
@@ -595,11 +596,11 @@ class Consumer:
         return self._member.is_running()
 
     def stop(self) -> None:
-        """Ends the loop after the present record, which is committed. Safe in a signal handler."""
+        """Ends the loop after the current record, which is committed. Safe in a signal handler."""
         self._member.stop()
 
     def close(self) -> None:
-        """Waits for the last commits, and leaves the group. Other members take over at once."""
+        """Waits for the last commits, and leaves the group. Other members take over immediately."""
         self._member.close()
 
     def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
@@ -653,7 +654,7 @@ class Reader:
         return record
 
     def close(self) -> None:
-        """Ends the iteration, also from another thread."""
+        """Ends the iteration. May be called from another thread."""
         self._cursor.close()
 
     def __del__(self) -> None:

@@ -331,7 +331,7 @@ class Retries:
         return self.began + self._timeout - time.monotonic()
 
     def wait(self, error: QuipuError) -> bool:
-        """Pauses after a failed attempt. Returns False if the time is over."""
+        """Pauses after a failed attempt. Returns False on timeout."""
         now = time.monotonic()
         # A change of leaders is routine. A failure that lasts is reported every 10 seconds.
         if now >= self._warn_at:

@@ -10,8 +10,8 @@ class QuipuError(Exception):
     """The base class of all errors of this library.
 
     Attributes:
-        reason: The reason that the node has given, for example "UNKNOWN_TOPIC". The manual lists
-            all reasons. Empty if the error does not come from a node.
+        reason: The reason reported by the node, for example "UNKNOWN_TOPIC". The manual lists all
+            reasons. Empty if the error does not come from a node.
     """
 
     # True if the node has verified that no earlier attempt of the call has stored its records.
@@ -25,7 +25,7 @@ class QuipuError(Exception):
 
 
 class InvalidArgumentError(QuipuError, ValueError):
-    """An argument is invalid. The call has changed nothing."""
+    """An argument is invalid. The call had no effect."""
 
 
 class NotFoundError(QuipuError):
@@ -41,23 +41,23 @@ class PermissionDeniedError(QuipuError):
 
 
 class ConflictError(QuipuError):
-    """The state of the cluster does not allow the call. The call has changed nothing."""
+    """The state of the cluster does not allow the call. The call had no effect."""
 
 
 class ConditionFailedError(ConflictError):
-    """The key has changed since `unchanged_since`, or may have. Read again, and decide again."""
+    """The key may have changed since `unchanged_since`. Reread it before retrying."""
 
 
 class UnavailableError(QuipuError):
-    """The cluster could not serve the call in time. The call has changed nothing."""
+    """The cluster could not serve the call in time. The call had no effect."""
 
 
 class OutcomeUnknownError(QuipuError):
-    """The cluster did not confirm a change in time. The change may have been made or not."""
+    """The cluster did not confirm a change in time. It may or may not have been applied."""
 
 
 class NoReplyError(QuipuError, TimeoutError):
-    """A request is stored, but no service has replied in time."""
+    """The request was stored, but no service replied in time."""
 
 
 class ClosedError(QuipuError):
@@ -65,11 +65,11 @@ class ClosedError(QuipuError):
 
 
 class Reject(Exception):
-    """Raise this in a handler if no retry can help. The job becomes a dead letter at once."""
+    """Raise this in a handler to dead-letter the job immediately, when retrying cannot help."""
 
 
 class Retry(Exception):
-    """Raise this in a handler to get the job again later. That does not count as a failure.
+    """Raise this in a handler to have the job redelivered later, without counting a failure.
 
     Attributes:
         after: The time until the next delivery in seconds, at most 12 hours.

@@ -96,13 +96,13 @@ class Delivery:
         return self._batch.outcomes is not None
 
     def result(self, timeout: float | None = None) -> Position:
-        """Waits until a majority of the replicas has the record, and returns its position.
+        """Waits until a majority of the replicas store the record, and returns its position.
 
         Args:
-            timeout: The longest wait in seconds. By default, the producer's `delivery_timeout`.
+            timeout: The maximum wait in seconds. By default, the producer's `delivery_timeout`.
 
         Raises:
-            TimeoutError: The wait is over. The producer continues to send the record.
+            TimeoutError: The wait timed out. The producer continues to send the record.
             OutcomeUnknownError: The producer has given up, and the record may be stored.
             QuipuError: The record is not stored. `flush` and `close` do not raise this error again.
         """
@@ -221,7 +221,7 @@ class Sender:
         return batch
 
     def begin_flush(self, closes: bool) -> Callable[[], bool]:
-        """Returns a function that says whether all records that were sent so far are finished."""
+        """Returns a function that says whether all records sent so far are finished."""
         with self.monitor.lock:
             self._is_closed |= closes
             self.monitor.notify()

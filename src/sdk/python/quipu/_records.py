@@ -38,9 +38,9 @@ class Record:
         key: The key, or None if the record has no key.
         value: The value. Empty for a tombstone.
         is_tombstone: True if the record has no value, which marks its key as deleted.
-        headers: The headers. Of several headers with one name, this has the last one.
+        headers: The headers. If a name occurs several times, the last value wins.
         time_ms: The time at which the cluster stored the record, in milliseconds since 1970.
-        event_time_ms: The time that the producer has given, in milliseconds since 1970, or None.
+        event_time_ms: The time set by the producer, in milliseconds since 1970, or None.
         generation: Identifies the assignment in which a member received the record. Otherwise 0.
     """
 
@@ -66,10 +66,10 @@ class Job(Record):
     """A record that a queue has leased to a worker.
 
     Attributes:
-        attempt: The number of the delivery, from 1.
+        attempt: The delivery attempt, starting at 1.
         receipt: Identifies the delivery in the calls of the gRPC API.
-        is_lost: Becomes True if the lease has ended, so that another worker can get the job. A
-            handler that runs for long should check this attribute from time to time, and return.
+        is_lost: Becomes True if the lease has expired and another worker may receive the job. A
+            long-running handler should check this attribute periodically, and return if it is set.
     """
 
     attempt: int = 1
@@ -78,7 +78,7 @@ class Job(Record):
 
 
 class Position(NamedTuple):
-    """The place of a stored record."""
+    """The location of a stored record."""
 
     partition: int
     offset: int
@@ -113,7 +113,7 @@ class Gap(NamedTuple):
     """Records that were deleted before they were read. `to_offset` is exclusive.
 
     With `is_skip`, the partition has skipped these offsets after a recovery, a forced move or a
-    restore. Records that had some of them may be lost.
+    restore. Records previously stored at these offsets may have been lost.
     """
 
     topic: str
@@ -124,7 +124,7 @@ class Gap(NamedTuple):
 
     @property
     def follows_lost_records(self) -> bool:
-        """True if the reader has read records that are now lost, and so stood inside the skip."""
+        """True if the reader was in the skipped range, having read records that are now lost."""
         return self.is_skip and (self.to_offset - self.from_offset) % _SKIP_OFFSETS != 0
 
     def __str__(self) -> str:

@@ -68,9 +68,9 @@ class Changes:
         self._bytes += record_bytes
 
     def ack(self, job: Job) -> None:
-        """Finishes a job together with the other changes.
+        """Acknowledges a job atomically with the other changes.
 
-        If another worker has got the job meanwhile, the transaction fails with `ConflictError`.
+        If another worker has since leased the job, the transaction fails with `ConflictError`.
         """
         self._check_open()
         if not isinstance(job, Job):

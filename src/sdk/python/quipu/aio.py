@@ -11,9 +11,9 @@ Example::
         async for record in client.consume("orders", group="audit"):
             print(record.key, record.value)
 
-The classes and methods have the arguments and errors of their namesakes in `quipu`, and share its
-records and exceptions. No method blocks the event loop. Use the results of `connect`, `producer`,
-`consume`, `replay` and `follow` with `async with`, or await them.
+The classes and methods take the same arguments and raise the same errors as their counterparts in
+`quipu`, and share its records and exceptions. No method blocks the event loop. Use the results of
+`connect`, `producer`, `consume`, `replay` and `follow` with `async with`, or await them.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Client:
         self._session = session
 
     def stop(self) -> None:
-        """Ends all loops after their present records: see `quipu.Client.stop`."""
+        """Ends all loops after their current records: see `quipu.Client.stop`."""
         self._session.stop()
 
     async def close(self) -> None:
@@ -365,7 +365,7 @@ class Client:
         headers: Headers | None = None,
         timeout: float = 30,
     ) -> list[Record]:
-        """Like `request`, but waits for `count` replies. Returns fewer if the time is over."""
+        """Like `request`, but waits for `count` replies. Returns fewer on timeout."""
         inbox = await _in_thread(self._session.inbox, reply_topic)
         with inbox.expect(count) as pending:
             await self.send(topic, value, key=key, headers={**(headers or {}), **pending.headers})
@@ -407,7 +407,7 @@ class Producer:
         delay: float | None = None,
         event_time: datetime | None = None,
     ) -> Delivery:
-        """Begins to send a record, and waits only while the buffer is full.
+        """Sends a record in the background. Waits only while the buffer is full.
 
         Await the returned delivery to wait until the record is stored.
         """
@@ -419,12 +419,12 @@ class Producer:
         return delivery
 
     async def flush(self) -> None:
-        """Waits for all records that were sent so far: see `quipu.Producer.flush`."""
+        """Waits for all records sent so far: see `quipu.Producer.flush`."""
         await self._sender.monitor.wait_async(self._sender.begin_flush(closes=False))
         self._sender.end_flush()
 
     async def close(self) -> None:
-        """Like `flush`, and accepts no further records."""
+        """Like `flush`, but also stops accepting records."""
         await self._sender.monitor.wait_async(self._sender.begin_flush(closes=True))
         self._session.close_sender(self._sender)
 
@@ -475,7 +475,7 @@ class Consumer:
         return self._member.is_running()
 
     def stop(self) -> None:
-        """Ends the loop after the present record, which is committed."""
+        """Ends the loop after the current record, which is committed."""
         self._member.stop()
 
     async def close(self) -> None:
