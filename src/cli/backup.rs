@@ -38,13 +38,13 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Subcommand {
-    /// Back up the cluster to a bucket from now on, or change the settings of the backup
+    /// Start continuous backup to a bucket, or change the backup settings
     Set(SetArgs),
-    /// Show the bucket, the times to which you can restore, and the problems of the backup
+    /// Show the bucket, the times you can restore to, and any backup problems
     Status,
     /// Read the whole backup, and check that it can be restored
     Verify {
-        /// The bucket [default: that of the cluster]
+        /// The bucket [default: the cluster's bucket]
         url: Option<String>,
     },
     /// Restore the cluster or some topics to any recent time
@@ -57,7 +57,7 @@ struct SetArgs {
     /// The bucket: s3://BUCKET/PREFIX, gs://…, az://… or file:///DIRECTORY
     #[arg(required_unless_present_any = ["history", "off"])]
     url: Option<String>,
-    /// How far back restores reach; deleted records stay in the bucket so long [default: 3days]
+    /// How far back you can restore; deleted records stay in the bucket this long [default: 3days]
     #[arg(
         long,
         value_name = "DURATION",
@@ -65,10 +65,10 @@ struct SetArgs {
         conflicts_with = "off"
     )]
     history: Option<Duration>,
-    /// End the uploads. The records in the bucket stay readable. Name the URL again to continue
+    /// Stop uploading. Records in the bucket remain readable. Set the URL again to resume
     #[arg(long, conflicts_with = "url")]
     off: bool,
-    /// Move to another bucket, or take the bucket back from another cluster that is gone
+    /// Switch to another bucket, or reclaim the bucket from a cluster that no longer exists
     #[arg(long, requires = "url")]
     force: bool,
     #[command(flatten)]
@@ -78,13 +78,13 @@ struct SetArgs {
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = RESTORE_HELP)]
 struct RestoreArgs {
-    /// The bucket [default: that of the cluster]
+    /// The bucket [default: the cluster's bucket]
     url: Option<String>,
     /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and
     /// users]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
-    /// Leave these topics out, as names or patterns
+    /// Exclude these topics, as names or patterns
     #[arg(
         long,
         value_name = "TOPIC",
@@ -92,22 +92,23 @@ struct RestoreArgs {
         conflicts_with_all = ["wait", "cancel"]
     )]
     exclude: Vec<String>,
-    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that
-    /// all topics have]
+    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time
+    /// available for all topics]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     time: Option<i64>,
-    /// Give the topics other names, like 'old.*'; `*` stands for the old name. Such topics get no
-    /// groups, and no time limit
+    /// Rename the restored topics, like 'old.*', where `*` is the original name. Renamed topics are
+    /// restored without groups or a retention time
     #[arg(long, value_name = "NAME", requires = "topics")]
     rename: Option<String>,
-    /// Only read the bucket of another cluster, for a drill. Webhooks get no URLs
+    /// Restore from another cluster's bucket without writing to it, for a drill. Webhook URLs are
+    /// not restored
     #[arg(long, requires = "url")]
     copy: bool,
-    /// Accept losses: restore what the bucket has, and name the rest. Transactions can then be
-    /// incomplete
+    /// Accept data loss: restore what the bucket contains and report what is missing. Transactions
+    /// may be incomplete
     #[arg(long)]
     partial: bool,
-    /// Take the bucket over although its last write has a time in the future
+    /// Take over the bucket even if its last write is dated in the future
     #[arg(long, requires = "url", conflicts_with = "copy")]
     force: bool,
     /// Only show what would be restored
@@ -116,7 +117,7 @@ struct RestoreArgs {
     /// Show the progress of the running restore
     #[arg(long, conflicts_with_all = ["url", "topics", "time", "partial", "dry_run"])]
     wait: bool,
-    /// End the running restore, and delete its incomplete topics
+    /// Cancel the running restore, and delete its incomplete topics
     #[arg(long, conflicts_with_all = ["url", "topics", "time", "partial", "dry_run", "wait"])]
     cancel: bool,
     #[command(flatten)]
@@ -140,21 +141,22 @@ JSON: DescribeBucketResponse for set and status, and VerifyBucketResponse for ve
 messages of the API: see proto/quipu/v1/bucket.proto.";
 
 const SET_HELP: &str = "\
-Each node takes its credentials from its environment, for S3 from AWS_ACCESS_KEY_ID,
-AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT, or from its role. For file://, all nodes must
-share the directory, and it must exist.
+Each node reads credentials from its environment. For S3, it uses AWS_ACCESS_KEY_ID,
+AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT, or its role. A file:// directory must
+already exist and be shared by all nodes.
 
 Examples:
   quipu backup set s3://acme/prod
   quipu backup set --history 14days";
 
 const RESTORE_HELP: &str = "\
-Restores topics with their groups and queues as they were at a time, with whole transactions.
-A restore overwrites nothing, and continues if you interrupt the command. Restart the clients
-of restored topics. New records get offsets that are at least a billion higher.
+Restores topics, with their groups and queues, to a point in time without splitting
+transactions. A restore never overwrites data, and continues if you interrupt the command.
+Restart the clients of restored topics afterwards. Offsets of new records jump ahead by at least
+a billion.
 
-If the restore cannot bring something back, it names the loss and stops. Put the objects back,
-choose another --time, or accept the losses with --partial.
+If something cannot be restored, the command reports it and stops. Put the missing objects back,
+choose another --time, or accept the loss with --partial.
 
 Examples:
   quipu backup restore s3://acme/prod                      in a new cluster, \

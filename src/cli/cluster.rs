@@ -28,15 +28,15 @@ pub(super) struct Args {
 enum Subcommand {
     /// Show the state of the cluster
     Status,
-    /// List the connections of clients
+    /// List client connections
     Clients {
         /// Only the clients of this node
         #[arg(long, value_name = "ID", default_value_t = 0, hide_default_value = true)]
         node: u64,
     },
-    /// Print metrics of a node, as Prometheus reads them
+    /// Print a node's metrics in Prometheus format
     Metrics {
-        /// Beginnings of names, for example `quipu_group_`. Without any, print all metrics
+        /// Metric name prefixes, for example `quipu_group_`. By default, all metrics are printed
         names: Vec<String>,
         /// The node's id. Without it, any node answers
         #[arg(long, value_name = "ID", default_value_t = 0, hide_default_value = true)]
@@ -46,9 +46,9 @@ enum Subcommand {
     Move(Move),
     /// Move replicas to nodes that have fewer of them
     Rebalance(rebalance::Args),
-    /// Make the nodes 1 to COUNT the nodes of the cluster, and wait until the replicas have moved
+    /// Resize the cluster to nodes 1 to COUNT, and wait for the replicas to move
     Resize(resize::Args),
-    /// Use what is new in the version of the nodes. They can then not return to the earlier version
+    /// Finalize an upgrade to enable its new features. The nodes can no longer be downgraded
     Finalize,
 }
 
@@ -61,7 +61,7 @@ struct Move {
     topic: String,
     /// The partition
     partition: u32,
-    /// The nodes that will have a replica, the preferred leader first
+    /// The nodes that will hold a replica, the preferred leader first
     #[arg(long, value_name = "NODE,…", value_delimiter = ',', group = "what")]
     replicas: Vec<u64>,
     /// The node that will lead the partition. It must have a replica
@@ -86,7 +86,7 @@ JSON:
   move       {topic, partition, replicas} or {topic, partition, leader, leader_epoch}
   resize     {removed, moves}
   finalize   {finalized}
-Capitals stand for messages of the API: see proto/quipu/v1/cluster.proto.";
+Capitalized names are API messages: see proto/quipu/v1/cluster.proto.";
 
 pub(super) async fn run(
     args: &Args,

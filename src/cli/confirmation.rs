@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal as _};
 /// The option of all commands that destroy data.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Confirmation {
-    /// Do not ask for a confirmation; required without a terminal
+    /// Skip the confirmation prompt; required without a terminal
     #[arg(short, long)]
     yes: bool,
 }

@@ -48,8 +48,8 @@ const DEFAULT_SERVER: &str = "127.0.0.1:7401";
     long_about = None
 )]
 pub(super) struct Args {
-    /// Addresses of the cluster's nodes; with several, one of them may be down
-    /// [default: 127.0.0.1:7401] [env: QUIPU_SERVER]
+    /// Node addresses; list several in case one is down [default: 127.0.0.1:7401] [env:
+    /// QUIPU_SERVER]
     #[arg(
         long,
         global = true, hide = true,
@@ -62,21 +62,21 @@ pub(super) struct Args {
     #[arg(long, global = true, hide = true, value_name = "NAME", conflicts_with = "server",
         add = completions::contexts())]
     context: Option<String>,
-    /// File with the certificates that the servers' ones must come from: the `ca.crt` of the
-    /// cluster. `system` for those of the operating system [env: QUIPU_CA]
+    /// CA certificates for verifying the servers: the cluster's `ca.crt`, or `system` for the
+    /// operating system's trust store [env: QUIPU_CA]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     ca: Option<String>,
-    /// File with the token of your user, or with a token of OpenID Connect [env: QUIPU_TOKEN, which
-    /// can also be the token itself]
+    /// File containing your token or an OpenID Connect token [env: QUIPU_TOKEN, which can also be
+    /// the token itself]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     token: Option<String>,
-    /// File with a client certificate, to log in without a token [env: QUIPU_CLIENT_CERT]
+    /// Client certificate file, to log in without a token [env: QUIPU_CLIENT_CERT]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     client_cert: Option<String>,
-    /// File with the key of the client certificate [default: the same file] [env: QUIPU_CLIENT_KEY]
+    /// Private key file for the client certificate [default: the same file] [env: QUIPU_CLIENT_KEY]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     client_key: Option<String>,
-    /// Time limit of each request, with all retries
+    /// Timeout for each request, including retries
     #[arg(
         long,
         global = true, hide = true,

@@ -37,10 +37,10 @@ enum Subcommand {
         #[arg(value_name = "HOST:PORT[,…]", value_delimiter = ',', required = true,
             value_parser = parse_server)]
         servers: Vec<String>,
-        /// File with the certificates for TLS: the `ca.crt` of the cluster, or `system`
+        /// CA certificates for TLS: the cluster's `ca.crt`, or `system`
         #[arg(long, value_name = "FILE")]
         ca: Option<String>,
-        /// File with the token of your user
+        /// File containing your token
         #[arg(long, value_name = "FILE")]
         token: Option<String>,
     },

@@ -35,12 +35,11 @@ pub(super) struct Args {
     /// Keep the data in this directory instead of a temporary one
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Port for clients of the first node; the other nodes use the next ports; 0 for free ports
+    /// Client port of the first node; the other nodes use the next ports; 0 for free ports
     #[arg(long, value_name = "PORT", default_value_t = 7401)]
     #[arg(value_parser = value_parser!(u16).range(0..=65_000))]
     port: u16,
-    /// Begin with the newest backup in this bucket, like s3://acme/prod. Changes nothing in the
-    /// bucket
+    /// Start from the newest backup in this bucket, like s3://acme/prod. The bucket is not modified
     #[arg(long, value_name = "URL")]
     restore: Option<String>,
 }
@@ -49,7 +48,7 @@ const AFTER_HELP: &str = "\
 All nodes run in one process and accept connections from this machine only. No
 other server can join the cluster. For production use `quipu serve`.
 
-Kafka clients can use the same ports. Topics are created when they name them.
+Kafka clients can use the same ports. Topics are created on first use.
 
 Ctrl-C stops the cluster. Without --data-dir it also deletes the data.
 

@@ -40,13 +40,13 @@ enum Subcommand {
         #[arg(add = completions::exchanges())]
         name: String,
     },
-    /// Let an exchange pass records to a queue, or to another exchange
+    /// Bind a queue or another exchange to an exchange
     Bind(BindingArgs),
-    /// Remove a binding; its queue keeps the records that it has
+    /// Remove a binding; records already in the queue are kept
     Unbind(BindingArgs),
     /// Send one record to an exchange
     Publish(Publish),
-    /// Delete an exchange; its queues stay
+    /// Delete an exchange; its queues are kept
     Delete(Delete),
 }
 
@@ -55,13 +55,13 @@ enum Subcommand {
 struct Create {
     /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
     name: String,
-    /// The way in which the exchange compares a record with its bindings
+    /// How the exchange matches records against its bindings
     #[arg(long = "type", value_name = "TYPE", value_enum, default_value_t = TypeChoice::Direct)]
     kind: TypeChoice,
-    /// Pass the records that match no binding to this exchange [default: store them nowhere]
+    /// Route records that match no binding to this exchange [default: discard them]
     #[arg(long, value_name = "EXCHANGE", add = completions::exchanges())]
     alternate: Option<String>,
-    /// Deliver each record only after the milliseconds in its header x-delay
+    /// Delay each record by the number of milliseconds in its x-delay header
     #[arg(long)]
     delayed: bool,
     /// Accept records only from other exchanges
@@ -71,13 +71,13 @@ struct Create {
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum TypeChoice {
-    /// The key of the record is the key of the binding
+    /// The record's key equals the binding key
     Direct,
-    /// Each binding matches
+    /// Every binding matches
     Fanout,
     /// The key of the binding is a pattern: * stands for one word, and # for any number of words
     Topic,
-    /// The record has the headers of the binding
+    /// The record's headers match those of the binding
     Headers,
 }
 
@@ -85,20 +85,20 @@ enum TypeChoice {
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("destination").required(true))]
 struct BindingArgs {
-    /// The exchange that passes the records on
+    /// The source exchange
     #[arg(value_name = "NAME", add = completions::exchanges())]
     source: String,
-    /// The queue that gets the records
+    /// The destination queue
     #[arg(long, group = "destination", add = completions::groups())]
     queue: Option<String>,
-    /// The exchange that gets the records
+    /// The destination exchange
     #[arg(long, group = "destination", add = completions::exchanges())]
     exchange: Option<String>,
-    /// The key of the records, or a pattern like 'order.*.paid' for the type topic
+    /// The routing key to match, or a pattern like 'order.*.paid' for a topic exchange
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
-    /// A header of the records, for the type headers; can be repeated. With x-match=any, one of
-    /// them is enough
+    /// A header to match, for a headers exchange; can be repeated. With x-match=any, one match is
+    /// enough
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
     headers: Vec<(String, String)>,
 }
@@ -111,7 +111,7 @@ struct Publish {
     name: String,
     /// The value of the record
     value: String,
-    /// The key of the record, by which the exchange routes it
+    /// The record's key, which is used for routing
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
     /// Add a header; can be repeated
@@ -133,9 +133,10 @@ struct Delete {
 }
 
 const AFTER_HELP: &str = "\
-An exchange stores no records. Its bindings select records by their key or their headers, and each
-queue that a record reaches gets its own copy. RabbitMQ's clients use the same exchanges. To store
-a record once for all queues, and to replay it, use `quipu queue create --topic` instead.
+An exchange stores no records. Its bindings select records by their key or their headers, and
+each queue that a record reaches receives its own copy. RabbitMQ clients use the same exchanges.
+To store a record once for all queues, and to replay it, use `quipu queue create --topic`
+instead.
 
 Examples:
   quipu exchange create events --type topic
@@ -151,7 +152,7 @@ JSON:
   bind, unbind    Binding
   publish         {exchange, queues}
   delete          {exchange}
-Capitals stand for messages of the API: see proto/quipu/v1/exchange.proto.";
+Capitalized names are API messages: see proto/quipu/v1/exchange.proto.";
 
 #[derive(Serialize)]
 struct Described {

@@ -31,7 +31,7 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Subcommand {
-    /// Create a group with its first offsets
+    /// Create a group and set its starting offsets
     Create(Create),
     /// List groups with their members and their lag: the number of records not yet committed
     List(List),
@@ -39,7 +39,7 @@ enum Subcommand {
     Describe(Describe),
     /// Change the filter of a group
     Alter(Alter),
-    /// Replay or skip records: set the offsets of a group. Active members continue there
+    /// Reset a group's offsets to replay or skip records. Active members resume from there
     Reset(Reset),
     /// Add a topic to a group, or change the filter for a topic
     Subscribe(subscribe::Subscribe),
@@ -73,7 +73,7 @@ struct Create {
     /// Delete the group after this time without a member [default: never]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     idle_expiry: Option<Duration>,
-    /// Check the request only
+    /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
 }
@@ -84,7 +84,7 @@ pub(super) struct List {
     /// List only names with this prefix
     #[arg(default_value = "")]
     prefix: String,
-    /// Order of the list. `lag` begins with the largest lag
+    /// Sort order; `lag` puts the largest lag first
     #[arg(long, value_enum, default_value = "name")]
     sort: Order,
 }
@@ -98,7 +98,7 @@ enum Order {
 /// The options of `describe`, for groups and queues.
 #[derive(Debug, clap::Args)]
 pub(super) struct Describe {
-    /// Its name
+    /// The group or queue
     #[arg(add = completions::groups())]
     pub(super) name: String,
     /// Only this topic, or these partitions of it; can be repeated
@@ -125,7 +125,7 @@ struct Alter {
 /// The options of `reset`, for groups and queues.
 #[derive(Debug, clap::Args)]
 pub(super) struct Reset {
-    /// Its name
+    /// The group or queue
     #[arg(add = completions::groups())]
     pub(super) name: String,
     /// The next record to deliver: earliest, latest, an offset, a time, an age like 2h, or
@@ -148,7 +148,7 @@ pub(super) struct Reset {
 /// The options of `delete`, for groups and queues.
 #[derive(Debug, clap::Args)]
 pub(super) struct Delete {
-    /// Its name
+    /// The group or queue
     #[arg(add = completions::groups())]
     pub(super) name: String,
     /// Delete it even if it has members or unfinished records
@@ -160,13 +160,13 @@ pub(super) struct Delete {
 
 const AFTER_HELP: &str = "\
 The members of a consumer group share the partitions of its topics, and read each partition in
-order. The group stores an offset for each partition, at which the members continue after a restart.
-For jobs with retries and dead letters, see `quipu queue`.
+order. The group stores an offset for each partition, from which the members resume after a
+restart. For jobs with retries and dead letters, see `quipu queue`.
 
 Examples:
   quipu group create billing --topic orders --from earliest
   quipu consume --group billing
-  quipu group list --sort lag             the group that is behind most first
+  quipu group list --sort lag             largest lag first
   quipu group describe billing            its slowest member first
   quipu -o json group describe billing | jq '[.offsets[].lag] | add'
   quipu group reset billing --from 500 --topic orders:0    replay partition 0 from offset 500
@@ -179,7 +179,7 @@ JSON:
   create, alter    Group
   reset            {group, dry_run, partitions: [OffsetReset]}
   delete           {group, id}
-Capitals stand for messages of the API: see proto/quipu/v1/group.proto.";
+Capitalized names are API messages: see proto/quipu/v1/group.proto.";
 
 pub(super) async fn run(
     args: &Args,

@@ -19,9 +19,9 @@ pub(super) struct Args {
 const AFTER_HELP: &str = "\
 Creates three files, and keeps existing ones:
   cluster.key  the key of the cluster. All nodes need it, and nobody else
-  admin.token  a token that may do everything, for the first administrator. To withdraw
+  admin.token  a token with full permissions, for the first administrator. To revoke
                it, delete the file from all nodes
-  ca.crt       the certificate of the cluster, for all clients. It is no secret
+  ca.crt       the cluster's CA certificate, for all clients. It is not secret
 
 Copy the directory to all nodes, and set tls.dir there.
 

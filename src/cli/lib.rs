@@ -73,7 +73,7 @@ const EXIT_PRECONDITION: u8 = 5;
 #[derive(Debug, Parser)]
 #[command(name = "quipu", version, arg_required_else_help = true, after_help = after_help())]
 struct Cli {
-    /// Output format: table or json; `consume` also has raw and templates
+    /// Output format: table or json; `consume` also supports raw and templates
     #[arg(short, long, global = true, value_name = "FORMAT", value_parser = Printing::parse)]
     output: Option<Printing>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ enum Command {
     Topic(topic::Args),
     /// Send records, one per line
     Produce(produce::Args),
-    /// Read records, also from an offset or a time, or work on a queue
+    /// Read records from any offset or time, or process a queue
     Consume(consume::Args),
     /// Manage consumer groups, which read partitions in order and keep their offsets
     Group(group::Args),
@@ -108,19 +108,19 @@ enum Command {
     Cluster(cluster::Args),
     /// List, drain and remove nodes
     Node(node::Args),
-    /// Find faults of a cluster or a data directory
+    /// Diagnose problems in a cluster or a data directory
     Doctor(doctor::Args),
     /// Set up, verify and restore the backup in a bucket
     Backup(backup::Args),
-    /// Continue after most replicas, or another cluster, are lost
+    /// Recover from the loss of a majority of replicas, or of another cluster
     Recover(recover::Args),
-    /// Copy topics of other clusters
+    /// Copy topics from other clusters
     Link(link::Args),
     /// Create users and tokens, and change permissions and quotas
     User(user::Args),
-    /// Create the files with which a cluster uses TLS and has users
+    /// Generate the files that a cluster needs for TLS and authentication
     Keygen(keygen::Args),
-    /// Name clusters and select one
+    /// Save connection settings for clusters, and switch between them
     Context(context::Args),
     /// Check and print the configuration of a server
     Config(config::Args),

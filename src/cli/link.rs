@@ -48,14 +48,14 @@ enum Subcommand {
         #[command(flatten)]
         selection: Selection,
     },
-    /// Move copied topics to this cluster: it accepts records, and the other one no longer does
+    /// Move copied topics to this cluster: it starts accepting writes, and the other one stops
     Promote(Promote),
-    /// Delete a link; its topics stay, read-only
+    /// Delete a link; its topics are kept and remain read-only
     Delete {
         /// The link, or the id of a cluster to forget
         #[arg(add = completions::links())]
         name: String,
-        /// The other cluster is gone for good: keep no records for it, and do not ask it for its
+        /// The other cluster is permanently gone: stop retaining records for it and querying its
         /// topics
         #[arg(long)]
         forget: bool,
@@ -74,16 +74,16 @@ struct Create {
     /// Topics to copy, as names or patterns like 'orders*'
     #[arg(long, value_name = "TOPIC", required = true, value_delimiter = ',')]
     topics: Vec<String>,
-    /// Topics that are not copied
+    /// Topics to exclude
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     except: Vec<String>,
-    /// Give the copies another name: 'east.*' for east.orders, which always stays a copy
+    /// Rename the copies: 'east.*' turns orders into east.orders. Renamed copies cannot be promoted
     #[arg(long, value_name = "NAME")]
     rename: Option<String>,
     /// Also copy the URLs and secrets of webhooks; needs the token of an administrator
     #[arg(long, conflicts_with = "rename")]
     with_webhooks: bool,
-    /// Maximum data per second of the whole cluster, like 20MiB
+    /// Maximum data per second for the whole cluster, like 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
     /// Check the request and show what it would copy
@@ -97,8 +97,8 @@ struct Access {
     /// The ca.crt of the other cluster, if it uses TLS
     #[arg(long, value_name = "FILE", requires = "from_token")]
     from_ca: Option<PathBuf>,
-    /// File with the token of a user there, who needs --read for the topics, --group 'link.*', and
-    /// --manage to move the topics
+    /// File containing a token for the other cluster. Its user needs --read for the topics, --group
+    /// 'link.*', and --manage to move the topics
     #[arg(long, value_name = "FILE", requires = "from_ca")]
     from_token: Option<String>,
 }
@@ -120,7 +120,7 @@ struct Promote {
     /// Topics to move; all topics of the link by default
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
-    /// Continue without the other cluster; records that are not copied yet are then missing
+    /// Promote without the other cluster; records that have not been copied yet will be missing
     #[arg(long)]
     force: bool,
     /// Show what would happen, and change nothing
@@ -139,13 +139,13 @@ struct Selection {
     /// New list of topics to copy
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
-    /// New list of topics that are not copied; '' for an empty list
+    /// New list of topics to exclude; '' for an empty list
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     except: Vec<String>,
-    /// Copy topics from their first record whose copies were deleted here
+    /// Recopy these topics from their first record, after their local copies were deleted
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     copy_again: Vec<String>,
-    /// New maximum data per second, like 20MiB; 0 for none
+    /// New maximum data per second, like 20MiB; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
     /// Stop copying until --resume
@@ -159,8 +159,8 @@ struct Selection {
 }
 
 const AFTER_HELP: &str = "\
-Run all commands in the cluster that gets the copies. The other cluster needs no
-configuration. Copies have the same offsets, times and settings, and are read-only.
+Run all commands against the cluster that receives the copies. The other cluster needs no
+configuration. Copies have the same offsets, timestamps and settings, and are read-only.
 
 Examples:
   quipu link create hq --from hq-1:7401,hq-2:7401 --topics 'orders*' --except '*.tmp'
@@ -171,16 +171,16 @@ Examples:
   quipu link promote hq                   accept records here, without loss
   quipu link promote hq --force           the other cluster is down
   quipu link delete hq
-  quipu link delete hq --forget           the other cluster never returns
+  quipu link delete hq --forget           the other cluster is permanently gone
 
 States:
-  LIVE          has all records
-  COPYING       catches up
-  CONNECTING    connects to the other cluster
+  LIVE          up to date
+  COPYING       catching up
+  CONNECTING    connecting to the other cluster
   PAUSED        stopped by `quipu link alter --pause`
   STALLED       the other cluster has not answered for 30 s
   TARGET_FULL   the disk of this cluster is full
-  NO_TOPICS     copies nothing: no topic matches, or this cluster has taken over all
+  NO_TOPICS     copies nothing: no topic matches, or this cluster has taken over all of them
   ORIGIN_DELETED, INCOMPATIBLE, DAMAGED, DIVERGED
                 the message says what to do; nothing is changed or deleted
 
@@ -191,7 +191,7 @@ JSON:
   alter      Link
   promote    PromoteLinkResponse
   delete     DeleteLinkResponse
-Capitals stand for messages of the API: see proto/quipu/v1/link.proto.";
+Capitalized names are API messages: see proto/quipu/v1/link.proto.";
 
 fn parse_rate(text: &str) -> Result<u64, &'static str> {
     Unit::Bytes.parse(text).ok_or("expected a size like 20MiB")

@@ -26,7 +26,7 @@ pub(super) struct Args {
 enum Subcommand {
     /// List the nodes
     List,
-    /// Move all leaders off a node, before you stop it for a while
+    /// Move all leaders off a node before stopping it temporarily
     Drain {
         /// The node's id
         node: u64,
@@ -36,7 +36,7 @@ enum Subcommand {
         /// The node's id
         node: u64,
     },
-    /// Move all replicas off a node, and remove the node from the cluster for good
+    /// Move all replicas off a node and permanently remove it from the cluster
     Remove {
         /// The node's id
         node: u64,

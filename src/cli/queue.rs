@@ -48,13 +48,13 @@ enum Subcommand {
     Unsubscribe(subscribe::Unsubscribe),
     /// Show the dead letters: the records that have failed too often
     DeadLetters(dead_letters::List),
-    /// Deliver dead letters again
+    /// Redeliver dead letters
     Redrive(dead_letters::Change),
-    /// Finish dead letters without processing them
+    /// Discard dead letters without processing them
     Drop(dead_letters::Discard),
-    /// Skip all waiting records; the dead letters stay
+    /// Skip all waiting records; dead letters are kept
     Purge(Purge),
-    /// Replay or skip records: deliver all records from an offset or a time on
+    /// Replay or skip records by restarting delivery from an offset or a time
     Reset(group::Reset),
     /// Delete a queue, and the topic that was created with it
     Delete(group::Delete),
@@ -84,7 +84,7 @@ struct Create {
     #[arg(long, value_name = "LIMIT", value_parser = Keep::parse,
         conflicts_with_all = ["topics", "from"])]
     keep: Vec<Keep>,
-    /// Deliver the records of a key one after the other, in their order
+    /// Deliver records with the same key one at a time, in order
     #[arg(long)]
     keyed: bool,
     /// Deliver only the records that meet this condition: see `quipu consume --help`
@@ -92,7 +92,7 @@ struct Create {
     filter: Option<String>,
     #[command(flatten)]
     settings: QueueSettings,
-    /// Check the request only
+    /// Validate the request without applying it
     #[arg(long, requires = "topics")]
     dry_run: bool,
 }
@@ -108,10 +108,10 @@ struct Alter {
     name: String,
     #[command(flatten)]
     settings: QueueSettings,
-    /// Deliver no records until --resume. Workers can finish the records that they have
+    /// Pause delivery until --resume. Workers can finish the records they already hold
     #[arg(long)]
     pause: bool,
-    /// Deliver records again
+    /// Resume delivery
     #[arg(long, conflicts_with = "pause")]
     resume: bool,
     #[command(flatten)]
@@ -129,9 +129,9 @@ struct Purge {
 }
 
 const AFTER_HELP: &str = "\
-A queue gives each record of its topics to one worker, and delivers the record again until a worker
-acknowledges it. A record that has failed 20 times, or that a worker has rejected, is a dead letter
-and waits for you. To read partitions in order instead, see `quipu group`.
+A queue delivers each record of its topics to one worker, and redelivers it until a worker
+acknowledges it. A record that fails 20 times, or that a worker rejects, becomes a dead letter
+and is kept for you to inspect. To read partitions in order instead, see `quipu group`.
 
 Examples:
   quipu queue create jobs                      with a new topic of the same name
@@ -152,15 +152,15 @@ JSON:
   drop             {queue, dry_run, records}
   purge            {queue, records}
   reset, delete    as in `quipu group`
-Capitals stand for messages of the API: see the files in proto/quipu/v1.";
+Capitalized names are API messages: see the files in proto/quipu/v1.";
 
 const CREATE_HELP: &str = "\
-Without --topic, the queue gets a topic of the same name. That topic deletes a record after all
-its queues and groups have finished the record. With --keep forever, you can replay such records.
-The queue owns that topic: they are deleted together.
+Without --topic, a topic of the same name is created with the queue. It deletes each record once
+all its queues and groups have finished it; use --keep forever to allow replay. The queue owns
+that topic, so they are deleted together.
 
 --max-length, --returned-first and --dead-letter-exchange require a closed queue: one without
---topic, --from, --keyed, --filter, --breaker and further partitions.
+--topic, --from, --keyed, --filter, --breaker or additional partitions.
 
 Examples:
   quipu queue create jobs --max-attempts 5

@@ -20,22 +20,22 @@ pub(super) struct Args {
     /// The topic, for --partition and --reopen
     #[arg(add = completions::topics(), conflicts_with_all = ["all", "metadata"])]
     topic: Option<String>,
-    /// Continue this partition of the topic from one replica
+    /// Recover this partition of the topic from one replica
     #[arg(long, value_name = "N", group = "case", requires = "topic")]
     partition: Option<u32>,
-    /// Continue all partitions that have no leader
+    /// Recover all partitions that have no leader
     #[arg(long, group = "case")]
     all: bool,
-    /// Continue the cluster with the metadata of --node
+    /// Recover the cluster from the metadata on --node
     #[arg(long, group = "case", requires = "node")]
     metadata: bool,
-    /// Accept the records of a topic that belongs to a lost cluster
+    /// Accept writes to a topic that belongs to a lost cluster
     #[arg(long, group = "case", requires = "topic")]
     reopen: bool,
     /// The node with the data to use [default for a partition: the node with the newest replica]
     #[arg(long, value_name = "NODE", conflicts_with = "reopen")]
     node: Option<u64>,
-    /// Continue a partition without its records if no copy is left
+    /// Recover a partition as empty if no copy remains
     #[arg(long, conflicts_with_all = ["metadata", "reopen"])]
     allow_empty: bool,
     #[command(flatten)]
@@ -46,15 +46,16 @@ const AFTER_HELP: &str = "\
 A recovery can lose records. If the missing nodes or disks can come back, bring them back instead.
 `quipu doctor` tells you which of these cases applies:
 
-Most nodes have lost their disks, or one node was restored from its snapshot, and the
-metadata has no leader. The node starts again, and the other nodes copy its topics, groups and
-users. Changes that only other nodes have are lost. Then recover the partitions.
+Most nodes have lost their disks, or one node was restored from its snapshot, and the metadata
+has no leader. The node restarts, and the other nodes copy its topics, groups and users. Changes
+that exist only on other nodes are lost. Then recover the partitions.
   quipu recover --metadata --node 1
 
 A partition has no leader, because most of its replicas are gone or damaged. The newest replica
-becomes the only one, and the cluster copies it to other nodes. Records that only other replicas
-have are lost to readers, and these replicas go to the directory `quarantine` of their nodes.
-Damaged records stay errors, and block the copying until `quipu topic delete-records` deletes them.
+becomes the only one, and the cluster copies it to other nodes. Records that exist only on other
+replicas are lost to readers, and these replicas are moved to the `quarantine` directory on
+their nodes. Damaged records remain unreadable and block replication until
+`quipu topic delete-records` deletes them.
   quipu recover --all
   quipu recover orders --partition 3 --node 2
 
@@ -64,14 +65,14 @@ A partition has lost all of its copies, and you have no backup. It continues wit
 A topic is read-only, because it belongs to another cluster that is gone for good.
   quipu recover orders --reopen
 
-To get deleted topics or a lost cluster back from a bucket, see `quipu backup restore --help`.
+To restore deleted topics or a lost cluster from a bucket, see `quipu backup restore --help`.
 
 JSON:
   --metadata     {node, recovered, and the fields of RecoverMetadataResponse}
   --partition    {name, partition, node, recovered, and the fields of RecoverPartitionResponse}
   --all          [{name, partition, node, log_end_offset, silent_nodes, recovered, error}]
   --reopen       {name, id}
-Capitals stand for messages of the API: see cluster.proto and topic.proto in proto/quipu/v1.";
+Capitalized names are API messages: see cluster.proto and topic.proto in proto/quipu/v1.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match (&args.topic, args.partition, args.node) {

@@ -38,8 +38,8 @@ Examples:
 
 To try Quipu, use `quipu dev`.
 
-SIGTERM, SIGHUP and Ctrl-C transfer the node's leaderships and stop it. A second
-signal stops it at once.
+SIGTERM, SIGHUP and Ctrl-C transfer the node's leaderships and stop it. A second signal stops it
+immediately.
 
 Exit codes: 0 stopped by a signal, 1 failure, 2 invalid configuration";
 

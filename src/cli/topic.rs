@@ -38,7 +38,7 @@ enum Subcommand {
         /// List only topics with this prefix
         #[arg(default_value = "")]
         prefix: String,
-        /// Order of the topics. `size` begins with the largest one
+        /// Sort order; `size` puts the largest topic first
         #[arg(long, value_enum, default_value = "name")]
         sort: Order,
     },
@@ -58,7 +58,7 @@ enum Subcommand {
         #[arg(long)]
         diverged: bool,
     },
-    /// Store the records of a file in a topic
+    /// Append records from a file to a topic
     Import(transfer::Args),
     /// Delete a topic and all its records
     Delete {
@@ -102,7 +102,7 @@ struct Create {
     /// Succeed if the topic exists, and leave it unchanged
     #[arg(long)]
     if_not_exists: bool,
-    /// Check the request only
+    /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
 }
@@ -116,7 +116,7 @@ struct Alter {
     #[arg(add = completions::topics())]
     name: String,
     /// How long to keep records: a time like 7d, a size for each partition like 10GiB,
-    /// until-consumed or forever; can be repeated, and replaces all present limits
+    /// until-consumed or forever; can be repeated, and replaces all existing limits
     #[arg(long, value_name = "LIMIT", value_parser = Keep::parse, group = "change")]
     keep: Vec<Keep>,
     /// Add partitions up to this number; keys may then move to other partitions
@@ -184,7 +184,7 @@ JSON:
   export, import    {topic, file, records}
   delete            {name, id}
   delete-records    {name, records} with --all, otherwise {name, partition, log_start_offset}
-Capitals stand for messages of the API: see proto/quipu/v1/topic.proto.";
+Capitalized names are API messages: see proto/quipu/v1/topic.proto.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match &args.command {

@@ -22,9 +22,9 @@ pub(super) struct Args {
 }
 
 const AFTER_HELP: &str = "\
-The first rows are the history of the record. The rows with the time `now` are its
-present state in each group. If the number of a delivery is missing, its worker did
-not answer before the lease ended. A postponed delivery does not count as an attempt.
+The first rows are the history of the record. The rows with the time `now` are its current state
+in each group. If a delivery number is missing, its worker did not respond before the lease
+expired. A postponed delivery does not count as an attempt.
 
 Examples:
   quipu consume orders --until-end --filter \"value.id = 7\" -o table

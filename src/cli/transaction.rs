@@ -15,7 +15,7 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Subcommand {
-    /// Show the transactions that are open, or whose outcome a partition does not have
+    /// List transactions that are open, or whose outcome has not reached every partition
     List,
     /// Abort the open transaction of a client
     Abort {
@@ -25,11 +25,12 @@ enum Subcommand {
 }
 
 const AFTER_HELP: &str = "\
-Readers get the records of a transaction when it is committed. Until then, they wait at its first
-record, also for the records of others after it. The server aborts a transaction after its timeout,
-which the client sets: transaction.timeout.ms in Kafka's clients, at most an hour.
+A transaction's records become visible when it commits. Until then, readers wait at its first
+record, which also holds back later records from other producers. The server aborts a
+transaction after a timeout set by the client (transaction.timeout.ms in Kafka clients, at most
+an hour).
 
-The client of an aborted transaction gets an error, and has to start again.
+The client of an aborted transaction receives an error and must start over.
 
 Examples:
   quipu transaction list

@@ -27,7 +27,7 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Subcommand {
-    /// Create a user, and print its token. A user with --identity gets no token
+    /// Create a user and print its token. With --identity, no token is issued
     Create {
         /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
         name: String,
@@ -38,7 +38,7 @@ enum Subcommand {
     },
     /// List users with their permissions, logins and quotas
     List,
-    /// Give permissions or identities to a user
+    /// Grant permissions or identities to a user
     Grant {
         /// The user
         #[arg(add = completions::users())]
@@ -46,7 +46,7 @@ enum Subcommand {
         #[command(flatten)]
         permissions: Permissions,
     },
-    /// Take permissions, identities or tokens from a user
+    /// Revoke permissions, identities or tokens from a user
     Revoke {
         /// The user
         #[arg(add = completions::users())]
@@ -59,7 +59,7 @@ enum Subcommand {
         #[command(flatten)]
         routes: RouteArgs,
     },
-    /// Print another token for a user
+    /// Issue and print an additional token for a user
     Token {
         /// The user
         #[arg(add = completions::users())]
@@ -76,7 +76,7 @@ enum Subcommand {
         #[command(flatten)]
         limits: Limits,
     },
-    /// Delete a user with all tokens
+    /// Delete a user and all its tokens
     Delete {
         /// The user
         #[arg(add = completions::users())]
@@ -90,8 +90,9 @@ enum Subcommand {
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct RouteArgs {
-    /// Also remove the bindings, alternate exchanges and dead-letter routes that need the lost
-    /// permissions. Without this option or the next, the command lists them and changes nothing
+    /// Also remove the bindings, alternate exchanges and dead-letter routes that depend on the
+    /// revoked permissions. Without this option or --keep-routes, the command lists them and
+    /// changes nothing
     #[arg(long)]
     unbind: bool,
     /// Let these routes keep delivering records
@@ -129,17 +130,17 @@ struct Permissions {
     /// Only create these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', hide_short_help = true)]
     create: Vec<String>,
-    /// Use these transactional ids of Kafka; --write includes the ids with the names of its topics
+    /// Use these Kafka transactional ids; --write already covers ids named after its topics
     #[arg(long, value_name = "ID", value_delimiter = ',', hide_short_help = true)]
     transactional_id: Vec<String>,
     /// See all topics, groups, users and links in lists and metrics, but no records
     #[arg(long)]
     monitor: bool,
-    /// Do everything, also change users
+    /// Do everything, including managing users
     #[arg(long)]
     admin: bool,
-    /// Log in as this user: oidc:SUBJECT with a token of the OpenID Connect issuer, or
-    /// certificate:NAME with a client certificate. `*` matches any text
+    /// Identities that log in as this user: oidc:SUBJECT for an OpenID Connect token, or
+    /// certificate:NAME for a client certificate. `*` matches any text
     #[arg(long = "identity", value_name = "KIND:NAME")]
     identities: Vec<String>,
 }
@@ -156,33 +157,34 @@ struct Limits {
     /// Number of connections
     #[arg(long, value_name = "COUNT")]
     connections: Option<u32>,
-    /// Number of calls and streams at a time
+    /// Number of concurrent calls and streams
     #[arg(long, value_name = "COUNT")]
     calls: Option<u32>,
-    /// Number of partitions of the topics that the user may manage
+    /// Total number of partitions in the topics that the user may manage
     #[arg(long, value_name = "COUNT")]
     partitions: Option<u32>,
     /// Number of groups that the user may use
     #[arg(long, value_name = "COUNT")]
     groups: Option<u32>,
-    /// Size at which the topics that the user may manage refuse records, like 100GiB
+    /// Size at which the topics that the user may manage reject writes, like 100GiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     stored_bytes: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
 struct TokenArgs {
-    /// Time after which the token is not valid, like 90d [default: never]
+    /// Token lifetime, like 90d [default: never expires]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     expires: Option<Duration>,
-    /// Use the token in this file, and print none: for a second cluster
+    /// Register the token in this file instead of printing a new one, for use in a second cluster
     #[arg(long, value_name = "FILE")]
     existing: Option<String>,
 }
 
 const QUOTA_HELP: &str = "\
-Each limit counts all protocols together. Partitions and groups are counted in the cluster, and
-all else on each node. The value 0 removes a limit, and a limit that you do not name stays as it is.
+Each limit applies to all protocols combined. Partitions and groups are counted across the
+cluster, and everything else per node. A value of 0 removes a limit. Limits that you omit are
+unchanged.
 
 Examples:
   quipu user quota shop --write-rate 10MiB --connections 100

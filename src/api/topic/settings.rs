@@ -88,7 +88,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention.ms",
         is_in_kafka: true,
-        help: "Time for which records are kept. With retention=consumed, the minimum time",
+        help: "How long records are kept. With retention=consumed, the minimum time",
         allowed: "milliseconds, at least 1, or a time like 12h or 7days, or unlimited",
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_ms, Unit::Milliseconds, value),
@@ -99,7 +99,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention.bytes",
         is_in_kafka: true,
-        help: "Size above which a partition deletes its oldest records, also unread ones",
+        help: "Size above which a partition deletes its oldest records, even unread ones",
         allowed: "bytes, at least 1, or KiB, MiB or GiB like 512MiB, or unlimited",
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_bytes, Unit::Bytes, value),
@@ -145,7 +145,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: CompactionRules::DIRTY_RATIO,
         is_in_kafka: true,
-        help: "Compaction begins when this share of a partition is not compacted",
+        help: "Compaction begins when this fraction of a partition is uncompacted",
         allowed: "a share from 0 to 1, like 0.5",
         storage: Storage::Text {
             parse: |value| {
@@ -160,10 +160,10 @@ pub const SETTINGS: &[Setting] = &[
         "Minimum age of a record before compaction removes it",
         || CompactionRules::DEFAULT.lag_min_ms.to_string(),
     ),
-    Setting::time(CompactionRules::LAG_MAX, "Compaction begins when a record has this age", || {
+    Setting::time(CompactionRules::LAG_MAX, "Age at which a record will trigger compaction", || {
         CompactionRules::DEFAULT.lag_max_ms.to_string()
     }),
-    Setting::time(CompactionRules::DELETE_RETENTION, "Time for which a tombstone is kept", || {
+    Setting::time(CompactionRules::DELETE_RETENTION, "How long tombstones are retained", || {
         CompactionRules::DEFAULT.delete_retention_ms.to_string()
     }),
     Setting {
@@ -179,7 +179,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: LOCAL_RETENTION_MS,
         is_in_kafka: true,
-        help: "Time after which uploaded records leave the disks",
+        help: "Time after which uploaded records are evicted from disk",
         allowed: "milliseconds, a time like 12h, or -2 while the disks have space",
         storage: Storage::Text {
             parse: |value| local_limit(Unit::Milliseconds, value),
@@ -189,7 +189,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: LOCAL_RETENTION_BYTES,
         is_in_kafka: true,
-        help: "Size of a replica above which uploaded records leave its disk",
+        help: "Size of a replica above which uploaded records are evicted from disk",
         allowed: "bytes, a size like 10GiB, or -2 while the disks have space",
         storage: Storage::Text {
             parse: |value| local_limit(Unit::Bytes, value),
@@ -199,7 +199,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: COMPRESSION_TYPE,
         is_in_kafka: true,
-        help: "Codec in which Kafka consumers get the records",
+        help: "Compression codec for records sent to Kafka consumers",
         allowed: "producer, uncompressed, gzip, snappy, lz4 or zstd",
         storage: Storage::Text {
             parse: |value| {
@@ -212,7 +212,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: TIMESTAMP_TYPE,
         is_in_kafka: true,
-        help: "Keep the timestamps of Kafka producers, or replace them by the time of storing",
+        help: "Keep the timestamps of Kafka producers, or replace them with the append time",
         allowed: "CreateTime or LogAppendTime",
         storage: Storage::Text {
             parse: |value| {

@@ -27,7 +27,7 @@ pub(super) struct Args {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 enum Subcommand {
-    /// Measure the throughput of producers and the latency of acknowledgments
+    /// Measure producer throughput and acknowledgement latency
     Produce(Plan),
     /// Measure the throughput of a consumer
     Consume(Reading),
@@ -65,11 +65,11 @@ struct Plan {
     #[arg(long, value_name = "DURATION", default_value = "2ms",
         value_parser = humantime::parse_duration)]
     linger: Duration,
-    /// Records of a producer without an acknowledgment, at most
+    /// Maximum number of unacknowledged records per producer
     #[arg(long, value_name = "N", default_value_t = 2000,
         value_parser = clap::value_parser!(u32).range(1..))]
     in_flight: u32,
-    /// Records per second of all producers [default: unlimited]
+    /// Records per second across all producers [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Duration in seconds
@@ -90,9 +90,9 @@ struct Plan {
 }
 
 const AFTER_HELP: &str = "\
-With --rate, a latency begins at the time when the record was due, so it includes
-delays of earlier records (no coordinated omission). Its resolution is about 1 ms.
-Without --rate, it begins when the producer gets the record.
+With --rate, latency is measured from the time a record was due, so it includes delays caused by
+earlier records (no coordinated omission). The resolution is about 1 ms. Without --rate, latency
+is measured from the time the record is passed to the producer.
 
 Examples:
   quipu bench produce --record-bytes 1024 --in-flight 2000

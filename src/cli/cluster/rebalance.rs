@@ -23,15 +23,16 @@ pub(super) struct Args {
     /// Maximum data per second that each node sends to new replicas; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_rate, default_value = "32MiB")]
     rate: u64,
-    /// Begin no more moves
+    /// Stop starting new moves
     #[arg(long)]
     stop: bool,
 }
 
 const AFTER_HELP: &str = "\
-For a cluster with a new node, which gets replicas of new partitions only. Clients continue
-during the moves. The cluster makes them itself, a few partitions at a time, so this command can
-be interrupted and repeated. While a node is down, no move begins.
+Run this after adding a node, which otherwise receives replicas of new partitions only. Clients
+keep working during the rebalance. The cluster moves a few partitions at a time in the
+background, so you can interrupt and rerun this command. No new move starts while a node is
+down.
 
 Examples:
   quipu cluster rebalance --dry-run

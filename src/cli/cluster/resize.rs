@@ -33,8 +33,8 @@ pub(super) struct Args {
 
 const AFTER_HELP: &str = "\
 First removes the nodes with ids above COUNT, which must keep running until the command
-has ended. Then waits until the nodes 1 to COUNT run, and rebalances if one of them has no
-replicas. The Helm chart runs this command. You can interrupt and repeat it.
+finishes. Then waits until nodes 1 to COUNT are running, and rebalances if one of them has no
+replicas. The Helm chart runs this command. You can interrupt and rerun it.
 
 Examples:
   quipu cluster resize 5          after the nodes 4 and 5 were started

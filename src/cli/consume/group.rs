@@ -26,11 +26,11 @@ pub(super) struct Membership {
     /// Static name of this member, which keeps its partitions during a restart
     #[arg(long, value_name = "NAME", requires = "group")]
     instance_id: Option<String>,
-    /// Time between two offset commits [default: 1s]
+    /// Interval between offset commits [default: 1s]
     #[arg(long, value_name = "DURATION", requires = "group",
         value_parser = humantime::parse_duration)]
     auto_commit: Option<Duration>,
-    /// Commit no offsets, so that the records are read again
+    /// Do not commit offsets, so that the records are read again
     #[arg(long, requires = "group", conflicts_with = "auto_commit")]
     no_commit: bool,
     /// Rack of this member; it prefers partitions with a replica there

@@ -25,7 +25,7 @@ mod template;
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Args {
-    /// The topic; with --group optional
+    /// The topic; optional with --group
     #[arg(add = completions::topics())]
     topics: Vec<String>,
     /// Read only this partition; can be repeated
@@ -36,7 +36,7 @@ pub(super) struct Args {
     from: Option<OffsetSpec>,
     #[command(flatten)]
     consent: Consent,
-    /// Stop at the end that the partitions have when the command starts, or when the queue is empty
+    /// Stop at the end offsets as of the start of the command, or when the queue is empty
     #[arg(long, alias = "to-end")]
     until_end: bool,
     /// Stop before this offset, time or age
@@ -106,17 +106,17 @@ With --group, reading continues at the group's committed offsets until Ctrl-C.
 Offsets are committed after their records are written, every second and at the
 end. After a crash some records are read again.
 
-With --queue, each record goes to one consumer. With --exec, a command
-processes the records. If it fails, the record comes again after a delay. With
-exit status 65, it becomes a dead letter: see `quipu queue`. The command gets
-QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a
-record is finished as soon as it is written. --until-end stops when each record
-is finished, is a dead letter, or is delayed by its producer.
+With --queue, each record goes to one consumer. With --exec, a command processes the records. If
+it fails, the record is redelivered after a delay. With exit status 65, it becomes a dead
+letter: see `quipu queue`. The command's environment contains QUIPU_TOPIC, QUIPU_PARTITION,
+QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a record is finished as soon as it is written.
+--until-end stops when every record is finished, is a dead letter, or is delayed by its
+producer.
 
-A condition of --filter is like WHERE in SQL. `key` is the key, `value.a.b` is a field
-of a JSON value, and other names are headers. Text is in single quotes. The tests are
-=, <>, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, MATCHES and IS NULL, joined by AND, OR
-and NOT. Groups and queues have filters of their own.
+A --filter condition resembles an SQL WHERE clause. `key` is the key, `value.a.b` is a field of
+a JSON value, and other names are headers. Strings use single quotes. The operators are =, <>,
+<, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, MATCHES and IS NULL, joined by AND, OR and NOT. Groups
+and queues have filters of their own.
 
 Output, -o:
   raw       the value and a newline; the default
@@ -138,10 +138,9 @@ Examples:
   quipu consume orders --group billing --until-end -o json
   quipu consume --queue payments --exec ./charge.sh --concurrency 8
 
-JSON: {topic, partition, offset, append_time, event_time_ms, key, value,
-headers: [{name, value}]}. Keys and values are null, text, or {hex} if they are
-not UTF-8. JSON behind the id of a schema is printed without that id, which
-is in the field schema_id.";
+JSON: {topic, partition, offset, append_time, event_time_ms, key, value, headers: [{name,
+value}]}. Keys and values are null, text, or {hex} if they are not UTF-8. If JSON is prefixed
+with a schema id, the id is printed separately as schema_id.";
 
 /// Time between two checks for the end of the partitions.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -45,11 +45,11 @@ pub(super) struct Work {
     #[arg(long, value_name = "COMMAND", requires = "group",
         value_parser = NonEmptyStringValueParser::new())]
     exec: Option<String>,
-    /// Number of commands that run at the same time
+    /// Number of commands to run concurrently
     #[arg(long, value_name = "N", default_value_t = 1, requires = "exec",
         value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
-    /// Lease at most this many records of a queue ahead, from 0 (off) to 1000 [default: 256]
+    /// Prefetch at most this many records from a queue, from 0 (off) to 1000 [default: 256]
     #[arg(long, value_name = "N", requires = "group", allow_negative_numbers = true,
         value_parser = clap::value_parser!(u16).range(..=1_000))]
     prefetch: Option<u16>,

@@ -45,21 +45,21 @@ pub(super) struct Args {
     /// Start two clusters, and move the topic between them
     #[arg(long, conflicts_with = "leader_kills")]
     federation: bool,
-    /// Process the records as a queue, with workers and a service that fail
+    /// Process the records through a queue while workers and a service fail
     #[arg(long, conflicts_with_all = ["leader_kills", "federation"])]
     queue: bool,
-    /// Lose all nodes with their disks, and restore the cluster from its bucket
+    /// Destroy all nodes and their disks, and restore the cluster from its bucket
     #[arg(long, conflicts_with_all = ["leader_kills", "federation", "queue"])]
     restore: bool,
 }
 
 const AFTER_HELP: &str = "\
-Starts three nodes on this machine, in a temporary directory that is deleted at
-the end. With --federation, starts two clusters with three nodes each: a link copies
-the topic, which then moves to the second cluster and back while producers run. At
-last, the first cluster fails, and the second one takes over by force. With --queue,
-ten workers process 2,000 orders. One order makes its worker crash, the service that
-they call is down for ten seconds, and a leader is killed.
+Starts three nodes on this machine, in a temporary directory that is deleted at the end. With
+--federation, starts two clusters with three nodes each: a link copies the topic, which then
+moves to the second cluster and back while producers run. Finally, the first cluster fails, and
+the second one takes over by force. With --queue, ten workers process 2,000 orders. One order
+makes its worker crash, the service that they call is down for ten seconds, and a leader is
+killed.
 
 Examples:
   quipu demo

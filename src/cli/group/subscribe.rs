@@ -15,7 +15,7 @@ pub(crate) struct Subscribe {
     /// The group or queue
     #[arg(add = completions::groups())]
     name: String,
-    /// A further topic, or a topic whose filter you change
+    /// The topic to add, or whose filter to change
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
     /// Deliver only the records that meet this condition; '' removes the filter
@@ -44,7 +44,7 @@ pub(crate) struct Unsubscribe {
     /// The topic
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
-    /// Remove the topic at once, and never deliver its unfinished records and dead letters
+    /// Remove the topic immediately, and never deliver its unfinished records and dead letters
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -39,11 +39,11 @@ pub(super) struct Args {
 }
 
 const AFTER_HELP: &str = "\
-A compacted entry has records that are left after compaction by key. It counts the
-offsets of its records, with gaps.
+A compacted entry contains the records that survived compaction by key. Its count covers their
+offsets, including gaps.
 
-Entries are printed in order, log by log. Damaged ones are left out; standard
-error says where they are, and the exit code is then 1.
+Entries are printed in order, log by log. Damaged ones are skipped; standard error reports their
+positions, and the exit code is then 1.
 
 Examples:
   quipu log dump /var/lib/quipu --max-entries 10

@@ -47,12 +47,11 @@ pub(super) struct Args {
     /// Queues deliver the records after this time; consumer groups ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
-    /// Queues drop the records that they have not delivered within this time; consumer groups
-    /// ignore it
+    /// Queues drop the records that are not delivered within this time; consumer groups ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
-    /// Store all lines together, unless their key has a record at or after this position, such as
-    /// 0:42,1:7; without a key, no record may follow the position
+    /// Store all lines atomically, unless a record with their key exists at or after this position,
+    /// such as 0:42,1:7; without a key, any record there fails the condition
     #[arg(long, value_name = "POSITION")]
     #[arg(conflicts_with_all = ["partition", "delay", "ttl", "acks", "codec"])]
     unchanged_since: Option<ReadPosition>,
@@ -83,7 +82,7 @@ pub(super) struct Sending {
 enum AcksChoice {
     /// A majority of the replicas
     Quorum,
-    /// None; records are lost with the next fault
+    /// None; any failure can lose records
     None,
 }
 
@@ -111,10 +110,9 @@ impl Sending {
 }
 
 const AFTER_HELP: &str = "\
-Each line becomes one record, without its newline. Records of one partition keep
-the order of their lines. An invalid line stops the command; the lines before it
-are stored. If the cluster refuses a line, later lines can have been sent
-already; the command lists those that are stored.
+Each line becomes one record, without its newline. Records of one partition keep the order of
+their lines. An invalid line stops the command; the lines before it are stored. If the cluster
+rejects a line, later lines may already have been sent; the command lists those that are stored.
 
 With --input json a line is a record as `quipu consume -o json` prints it. Only
 `value` is required; null is a tombstone. `topic`, `partition`, `offset` and

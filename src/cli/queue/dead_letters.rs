@@ -60,7 +60,7 @@ struct Filter {
     /// --error
     #[arg(long, requires = "error")]
     exact: bool,
-    /// Also records that wait for a retry
+    /// Include records that are waiting for a retry
     #[arg(long)]
     retrying: bool,
     /// Only records of this topic

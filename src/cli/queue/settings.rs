@@ -17,7 +17,7 @@ pub(super) struct QueueSettings {
     /// Failures after which a record becomes a dead letter [default: 20]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) max_attempts: Option<u32>,
-    /// Drop records of this age instead of delivering them; 0 for never [default: 0]
+    /// Drop records older than this instead of delivering them; 0 for never [default: 0]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) ttl: Option<Duration>,
     /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with
@@ -27,16 +27,16 @@ pub(super) struct QueueSettings {
     /// Drop the oldest records while more than N wait in a partition; 0 for no limit [default: 0]
     #[arg(long, value_name = "N")]
     max_length: Option<u64>,
-    /// With --max-length: refuse new records instead of dropping old ones
+    /// With --max-length: reject new records instead of dropping old ones
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true", requires = "max_length")]
     reject_new: Option<bool>,
-    /// Deliver the records that come again before all new ones [default: they take turns]
+    /// Redeliver returned records before any new ones [default: alternate between the two]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true")]
     pub(super) returned_first: Option<bool>,
-    /// Publish dead letters, expired and dropped records to this exchange; '' keeps dead letters in
-    /// the queue again
+    /// Publish dead letters and expired or dropped records to this exchange; '' reverts to keeping
+    /// dead letters in the queue
     #[arg(long, value_name = "EXCHANGE", add = completions::exchanges())]
     dead_letter_exchange: Option<String>,
     /// Routing key for --dead-letter-exchange [default: the key of each record]
@@ -45,14 +45,14 @@ pub(super) struct QueueSettings {
     /// Send each record to this webhook; '' removes the webhook
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
-    /// File with the secret that signs the requests; give two during a rotation [default for a new
-    /// webhook: a random secret]
+    /// File containing the signing secret; give two during a rotation [default for a new webhook: a
+    /// random secret]
     #[arg(long = "secret", value_name = "FILE")]
     secrets: Vec<PathBuf>,
-    /// Maximum number of requests to the webhook at a time [default: 8]
+    /// Maximum number of concurrent webhook requests [default: 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     webhook_concurrency: Option<u32>,
-    /// Time limit of a request to the webhook, 1s to 5m [default: 15s]
+    /// Timeout for a webhook request, 1s to 5m [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     webhook_timeout: Option<Duration>,
 }

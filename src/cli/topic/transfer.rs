@@ -31,10 +31,10 @@ pub(super) struct Args {
 }
 
 const AFTER_HELP: &str = "\
-The file has the records with their partitions, keys, headers and event times.
-Offsets and append times are new after an import. An import appends to an existing
-topic, which needs as many partitions as the exported one. To choose partitions by
-key instead, use `quipu produce TOPIC --input json --file FILE`.
+The file contains the records with their partitions, keys, headers and event times. An import
+assigns new offsets and append times. It appends to an existing topic, which needs as many
+partitions as the exported one. To choose partitions by key instead, use
+`quipu produce TOPIC --input json --file FILE`.
 
 Examples:
   quipu topic export orders orders.jsonl

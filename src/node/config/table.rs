@@ -26,7 +26,7 @@ pub static KEYS: &[Key] = &[
         "node_id",
         Required("1"),
         count(1, NodeId::MAX, |c, v| c.node_id = NodeId(v)),
-        "Id of this node, unique in the cluster. Never give it to another node",
+        "Id of this node, unique in the cluster. Never reuse it for another node",
     ),
     key(
         "data_dir",
@@ -38,21 +38,21 @@ pub static KEYS: &[Key] = &[
         "seeds",
         Required("1@127.0.0.1:7501"),
         Kind::Seeds(|c, v| c.seeds = v),
-        "Nodes that create the cluster; the same list on each of them. A node that is not in the \
-         list joins the cluster of these nodes",
+        "Nodes that bootstrap the cluster. Use the same list on each of them. A node that is not \
+         listed joins their cluster",
     ),
     key(
         "join",
         Text("false"),
         Kind::Switch(|c, v| c.join = v),
-        "Never create a cluster, although this node is one of the seeds",
+        "Never create a cluster, even if this node is one of the seeds",
     ),
     key(
         "rejoin",
         Text("false"),
         Kind::Switch(|c, v| c.rejoin = v),
-        "If this node starts after it was removed, join the cluster again as a new node. For \
-         Kubernetes, where a pod gets its old volume when a cluster grows again",
+        "If this node starts after being removed, rejoin the cluster as a new node. Intended for \
+         Kubernetes, where a pod reuses its old volume when the cluster is scaled up again",
     ),
     key(
         "rack",
@@ -102,24 +102,25 @@ pub static KEYS: &[Key] = &[
         "append_buffer_size",
         Text("256MiB"),
         size(8 * MIB, 3 * GIB, |c, v| c.append_buffer_bytes = v as u32),
-        "Memory for appends that are not committed yet; at most an eighth of the machine's or the \
-         container's memory. Further ones fail with OVERLOADED. Links use up to half as much in \
+        "Memory for uncommitted appends, capped at an eighth of the machine's or container's \
+         memory. Appends beyond this limit fail with OVERLOADED. Links use up to half as much in \
          addition",
     ),
     key(
         "client_memory_size",
         Text("1GiB"),
         size(32 * MIB, 6 * GIB, |c, v| c.limits.client_memory_bytes = v as usize),
-        "Memory for all else that the node holds for clients: requests that arrive, and responses \
-         that they have not read; at most an eighth of the machine's or the container's memory. \
-         If clients need more, the node closes the connections that have held the most for longest",
+        "Memory for other client data (incoming requests and unread responses), capped at an \
+         eighth of the machine's or the container's memory. If clients need more, the node closes \
+         the connections that have held the most for longest",
     ),
     key(
         "drain_timeout",
         Text("30s"),
         time(0, HOUR, |c, v| c.drain_timeout = v),
-        "Maximum time for which a node that stops waits for replicas on other nodes, transfers its \
-         leaderships and lets its clients go. A second signal stops it at once",
+        "Maximum time that a stopping node spends waiting for replicas on other nodes, \
+         transferring its leaderships and draining its clients. A second signal stops it \
+         immediately",
     ),
     key(
         "log.level",
@@ -137,8 +138,9 @@ pub static KEYS: &[Key] = &[
         "tls.dir",
         Derived("no TLS", "/etc/quipu/tls"),
         Kind::Directory(|c, v| c.tls.dir = Some(v)),
-        "Directory with cluster.key, which `quipu keygen tls` creates and all nodes need. The \
-         node then accepts only TLS on `listen`, and on `peer_listen` only nodes with the same key",
+        "Directory containing cluster.key, which `quipu keygen tls` creates and all nodes need. \
+         The node then accepts only TLS on `listen`, and on `peer_listen` only nodes with the same \
+         key",
     ),
     key(
         "tls.mode",
@@ -147,10 +149,10 @@ pub static KEYS: &[Key] = &[
             allowed: &["required", "optional", "off"],
             set: |c, v| c.tls.mode = tls_mode(&v),
         },
-        "With required, a node without tls.dir listens only for its own machine. With optional, \
-         it also accepts and opens connections without TLS, while a running cluster changes to \
-         TLS. With off, every client that reaches a port can do everything: only for networks \
-         that you trust",
+        "With required, a node without tls.dir accepts only local connections. With optional, it \
+         also accepts and opens plaintext connections, for migrating a running cluster to TLS. \
+         With off, every client that reaches a port has full access, so use it only on trusted \
+         networks",
     ),
     key(
         "tls.min_version",
@@ -163,36 +165,35 @@ pub static KEYS: &[Key] = &[
         "bucket.tail_interval",
         Text("30s"),
         time(100, HOUR, |c, v| c.limits.bucket.tail_interval = v),
-        "Time between two uploads of the newest records. A lost cluster loses this time and 15 \
-         seconds. Use the same value on all nodes",
+        "Interval between uploads of the newest records. Losing the cluster loses the records of \
+         this interval plus 15 seconds. Use the same value on all nodes",
     ),
     key(
         "bucket.object_interval",
         Text("1h"),
         time(100, 24 * HOUR, |c, v| c.limits.bucket.object_interval = v),
-        "Longest time until a slow partition uploads an object. Only records in objects can leave \
-         the disk",
+        "Maximum time before a low-traffic partition uploads an object. Only records in objects \
+         can be evicted from disk",
     ),
     key(
         "bucket.disk_used_max",
         Text("80"),
         count(1, 99, |c, v| c.limits.bucket.disk_used_max = v),
-        "Use of the disk in percent above which the oldest records that the bucket has leave the \
-         disk",
+        "Disk usage, in percent, above which the oldest uploaded records are evicted from disk",
     ),
     // OpenID Connect.
     key(
         "oidc.issuer",
         Derived("no OpenID Connect", "https://login.example.org"),
         Kind::Text(|c, v| c.oidc.issuer = Some(v)),
-        "Issuer whose JSON Web Tokens the node accepts, exactly as in their claim `iss`. Set all \
+        "Issuer whose JSON Web Tokens the node accepts, exactly as in their `iss` claim. Set all \
          oidc keys to the same values on all nodes",
     ),
     key(
         "oidc.audience",
         Text("quipu"),
         Kind::Text(|c, v| c.oidc.audience = v),
-        "Value that the claim `aud` of a token must contain",
+        "Value that a token's `aud` claim must contain",
     ),
     key(
         "oidc.claim",
@@ -211,7 +212,7 @@ pub static KEYS: &[Key] = &[
         "oidc.ca",
         Derived("only those of the operating system", "/etc/quipu/issuer.crt"),
         Kind::File(|c, v| c.oidc.ca = Some(v)),
-        "Further certificate authorities that the issuer may use, in PEM form",
+        "Additional CA certificates for verifying the issuer, in PEM format",
     ),
     key(
         "oidc.token_file",
@@ -224,8 +225,7 @@ pub static KEYS: &[Key] = &[
         "amqp.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.is_amqp_enabled = v),
-        "Also serve the clients of RabbitMQ on `listen`, in AMQP 0-9-1. With TLS, their password \
-         is a token",
+        "Also serve RabbitMQ clients (AMQP 0-9-1) on `listen`. With TLS, their password is a token",
     ),
     key(
         "kafka.enabled",
@@ -238,26 +238,25 @@ pub static KEYS: &[Key] = &[
         "kafka.auto_create_topics",
         Text("false"),
         Kind::Switch(|c, v| c.kafka.creates_topics = v),
-        "Create the topics that Kafka clients name, with the defaults",
+        "Create topics with default settings when Kafka clients first use them",
     ),
     key(
         "kafka.share_lease",
         Text("30s"),
         time(1_000, 12 * 60 * 60 * 1_000, |c, v| c.kafka.share_lease = v),
-        "Time for which a share consumer has its records, unless its group has another time",
+        "Lease duration for records delivered to a share consumer, unless its group overrides it",
     ),
     key(
         "web.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.is_web_enabled = v),
-        "Also serve HTTP on `listen`: the console, calls as JSON, and records",
+        "Also serve HTTP on `listen`: the console, the JSON API, and records",
     ),
     key(
         "topics.partitions",
         Text("1"),
         count(1, 10_000, |c, v| c.limits.topic_partitions = v as u32),
-        "Number of partitions of new topics that are created without one. Set it to the same value \
-         on all nodes",
+        "Default number of partitions for new topics. Set it to the same value on all nodes",
     ),
     key(
         "topics.retention_time",
@@ -265,8 +264,8 @@ pub static KEYS: &[Key] = &[
         time(0, 100 * YEAR, |c, v| {
             c.limits.topic_defaults.retention_ms = Some(v.as_millis() as u64).filter(|ms| *ms > 0);
         }),
-        "Retention time of new topics that are created without one; 0 for no limit. Set it to the \
-         same value on all nodes",
+        "Default retention time for new topics; 0 for no limit. Set it to the same value on all \
+         nodes",
     ),
     key(
         "topics.retention_size",
@@ -274,8 +273,8 @@ pub static KEYS: &[Key] = &[
         size(0, TIB, |c, v| {
             c.limits.topic_defaults.retention_bytes = Some(v).filter(|bytes| *bytes > 0);
         }),
-        "Maximum size of a partition in new topics that are created without one; 0 for no limit. \
-         Set it to the same value on all nodes",
+        "Default maximum partition size for new topics; 0 for no limit. Set it to the same value \
+         on all nodes",
     ),
     key(
         "storage.segment_size",
@@ -289,14 +288,14 @@ pub static KEYS: &[Key] = &[
         Text("32MiB"),
         size(MIB / 16, GIB, |c, v| c.storage.redo_file_bytes = v / 2),
         "Maximum size of the redo log, through which the small appends of all partitions share one \
-         sync. A larger one saves disk writes with thousands of busy partitions. A start after a \
-         crash reads all of it into memory",
+         sync. A larger one saves disk writes with thousands of busy partitions. Crash recovery \
+         reads all of it into memory",
     ),
     key(
         "storage.open_segments_max",
         Text("4096"),
         count(16, 60_000, |c, v| c.storage.open_segments_max = v as usize),
-        "Maximum number of open segment files. A low limit of open files reduces it",
+        "Maximum number of open segment files. A low open-file limit reduces it",
     ),
     key(
         "storage.disk_free_limit",
@@ -314,22 +313,22 @@ pub static KEYS: &[Key] = &[
         "storage.scrub_interval",
         Text("14days"),
         time(SECOND, 365 * 24 * HOUR, |c, v| c.scrub_interval = v),
-        "Time in which every segment is read once to find damage while other replicas can repair \
-         it",
+        "Period over which every segment is read once, to detect corruption while other replicas \
+         can still repair it",
     ),
     key(
         "storage.compaction_delay",
         Text("5m"),
         time(100, 24 * HOUR, |c, v| c.compaction.delay = v),
-        "Time for which topics with cleanup.policy=compact keep all records. Nodes that are away \
-         for longer get the latest records of all keys again",
+        "How long topics with cleanup.policy=compact keep all records. Nodes that are offline for \
+         longer must fetch the latest records of all keys again",
     ),
     key(
         "storage.compaction_memory",
         Text("64MiB"),
         size(4 * MIB, TIB, |c, v| c.compaction.memory_bytes = v as usize),
-        "Memory for compaction: 20 bytes for each key of a partition that has changed. With more \
-         keys, compaction takes longer",
+        "Memory for compaction: 20 bytes for each changed key in a partition. With more keys, \
+         compaction takes longer",
     ),
     key(
         "storage.compaction_rate",
@@ -348,7 +347,7 @@ pub static KEYS: &[Key] = &[
         "raft.heartbeat_interval",
         Text("200ms"),
         time(20, MINUTE, |c, v| c.raft.heartbeat_interval = v),
-        "Time between two heartbeats of a leader. Set it to the same value on all nodes",
+        "Interval between a leader's heartbeats. Set it to the same value on all nodes",
     ),
     key(
         "raft.slow_disk_timeout",
@@ -360,8 +359,8 @@ pub static KEYS: &[Key] = &[
         "limits.connections_max",
         Text("8192"),
         count(1, 1 << 20, |c, v| c.limits.connections_max = v as usize),
-        "Maximum number of client connections; at most three eighths of the limit of open files. \
-         One IP address gets at most half of the connections that others leave free",
+        "Maximum number of client connections; at most three eighths of the open-file limit. One \
+         IP address may use at most half of the connections that others leave free",
     ),
     key(
         "limits.http_connections_max",
@@ -379,7 +378,7 @@ pub static KEYS: &[Key] = &[
         "limits.requests_in_flight_max",
         Text("20000"),
         count(1, 1 << 20, |c, v| c.limits.requests_in_flight_max = v as usize),
-        "Maximum number of concurrent requests and streams. Further ones fail with OVERLOADED",
+        "Maximum number of concurrent requests and streams. Any more fail with OVERLOADED",
     ),
     key(
         "limits.handshake_timeout",
@@ -392,7 +391,7 @@ pub static KEYS: &[Key] = &[
         Text("5m"),
         time(SECOND, 24 * HOUR, |c, v| c.limits.processing_timeout = v),
         "Maximum time that a group member may process records without committing offsets or \
-         reading on. After that it loses its partitions. Clients can choose another value",
+         reading more. After that it loses its partitions. Clients can override this value",
     ),
     key(
         "limits.connection_age_max",
@@ -405,14 +404,14 @@ pub static KEYS: &[Key] = &[
         "webhook.allow",
         Derived("no webhooks", "public,10.1.0.0/16"),
         Kind::Networks(|c, v| c.limits.webhook_allow = v),
-        "Addresses that webhooks may have; the same list on each node. Link-local addresses, where \
-         clouds serve credentials, need an entry of their own",
+        "Addresses that webhooks may connect to. Use the same list on every node. Link-local \
+         addresses, where cloud providers serve credentials, must be listed explicitly",
     ),
     key(
         "webhook.ca",
         Derived("only those of the operating system", "/etc/quipu/webhooks.crt"),
         Kind::File(|c, v| c.webhook_ca = Some(v)),
-        "Further certificate authorities that webhooks may use, in PEM form",
+        "Additional CA certificates for verifying webhooks, in PEM format",
     ),
 ];
 
