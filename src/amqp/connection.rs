@@ -2,6 +2,10 @@
 //!
 //! A publisher does not wait for responses, so it can send faster than the cluster stores. The node
 //! then stops reading, and tells the client with `connection.blocked`.
+//!
+//! # Invariants
+//! * The response to `connection.close` waits until the connection's messages are stored, so that a
+//!   publisher without confirms does not lose its last messages.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,10 @@
 //! `basic.publish`: checks and routes a message, stores its copies, and confirms it.
+//!
+//! # Invariants
+//! * A message is routed with metadata that was read after the message arrived. Otherwise, it could
+//!   miss a binding that another node has already confirmed.
+//! * A message is confirmed only after all its copies are committed, because the publisher will not
+//!   send it again.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,10 @@
 //!
 //! Applications declare their queues at each start, and some do so before each message. So a
 //! declaration of an existing queue only reads the metadata.
+//!
+//! # Invariants
+//! * The owner of an exclusive queue is a member of that queue, so that the queue does not outlive
+//!   a failed node.
 
 use quipu_api::exchange::names::RESERVED_PREFIX;
 use quipu_api::gate::{Authorized, Caller, to};

@@ -1,5 +1,12 @@
 //! Applies commands in the logs of partitions, through their leaders. Groups, queues, transactions
 //! and links change the state of a partition in this way.
+//!
+//! # Invariants
+//! * Every command to a group is idempotent, because it is retried when its outcome is unknown.
+//! * The leader of a transaction coordinator chooses a new producer id separately for each attempt,
+//!   so that a delayed request cannot bring back a used id.
+//! * The next commit or fence completes an interrupted offset reset. Otherwise, members would
+//!   continue at their old offsets, or be unable to commit.
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -1,4 +1,8 @@
 //! The state that all services of a node share.
+//!
+//! # Invariants
+//! * Expensive decompression and reads that may wait for the disk run on separate threads, so that
+//!   they do not delay other calls.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;

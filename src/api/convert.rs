@@ -1,4 +1,8 @@
 //! Converts between values of the API and of the server.
+//!
+//! # Invariants
+//! * Names are validated before they are stored, and text from a client never becomes part of a
+//!   file name, so clients cannot reach files outside the data directory.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,6 +1,9 @@
 //! The errors of calls, with one variant for each different reaction of a caller.
 //!
 //! `error_detail` converts them for clients.
+//!
+//! # Invariants
+//! * Unreadable records cause an error. With an empty response, consumers would silently skip them.
 
 use quipu_engine::cluster::{PlacementError, Rejection as MetadataRejection};
 use quipu_engine::partition::{FetchError, Rejection, RequestError};

@@ -1,5 +1,9 @@
 //! Converts errors to messages for clients. No match in this file has a wildcard arm, so a new
 //! error needs a row of its own.
+//!
+//! # Invariants
+//! * Text that is kept long after its request is copied, so that a short excerpt does not pin the
+//!   memory of a large request.
 
 use std::collections::HashMap;
 

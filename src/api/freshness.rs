@@ -11,6 +11,11 @@
 //! * [`Freshness::Recent`]: [`METADATA_LEASE`] ago. It costs one request in that time.
 //! * [`Freshness::Since`]: the given time. It costs one request for all callers with such a time.
 //! * [`Freshness::Linearizable`]: the call. It costs one request, which concurrent callers share.
+//!
+//! # Invariants
+//! * A node maps keys to partitions with metadata that a quorum has confirmed within
+//!   [`METADATA_LEASE`], and `AddPartitions` waits for that time. Otherwise, two records of a key
+//!   could reach different partitions in no defined order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};

@@ -1,4 +1,8 @@
 //! Sends requests to the leaders of partitions, and repeats them until the leaders have answered.
+//!
+//! # Invariants
+//! * If the outcome of any attempt is unknown, a failed call reports an unknown outcome. After a
+//!   rejection, the client would resend data that may be stored.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,12 @@
 //!
 //! A client can create a topic through one node and use it through another node a moment later.
 //! So a node says that a topic does not exist only after it has applied the newest metadata.
+//!
+//! # Invariants
+//! * Reporting a topic as a mirror, or a link as unknown, also requires the latest metadata.
+//!   Otherwise, a client would give up although another node could serve it.
+//! * Writes are rejected until this node has asked the other clusters who owns the topic, so that a
+//!   former owner acknowledges no records that the new owner never receives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

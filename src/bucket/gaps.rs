@@ -12,6 +12,10 @@
 //!      \
 //!       3' - 4' - 5'       the fork
 //! ```
+//!
+//! # Invariants
+//! * A repair never shortens the archive or hides a gap that it cannot fill, because lost records
+//!   would then appear to have expired.
 
 use std::ops::Range;
 

@@ -4,6 +4,10 @@
 //! cluster returns after its restore, or when an operator starts a copy from disk snapshots as a
 //! drill. So a node compares the object `owner` with the [`Lease`] in the metadata at each
 //! interval, and writes or deletes only while the two match.
+//!
+//! # Invariants
+//! * An upload counts only if it reached the bucket that contains `owner`. Otherwise, records could
+//!   be deleted from the disks after an upload to an empty mount point.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

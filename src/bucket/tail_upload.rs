@@ -1,5 +1,9 @@
 //! Uploads a tail at each interval, and checks that the bucket still has the earlier tails that
 //! this tail builds on.
+//!
+//! # Invariants
+//! * Entries count as uploaded only after the store has confirmed their tail. Otherwise, a restore
+//!   could find a gap.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;

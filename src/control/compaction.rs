@@ -1,5 +1,11 @@
 //! Compaction by key: decides what the partitions that this node leads remove, and removes it from
 //! the replicas of this node. `partition/compaction` has the rules.
+//!
+//! # Invariants
+//! * A leader delays its next pass for up to 30 seconds while a running follower needs a snapshot.
+//!   Otherwise, frequent passes would keep the follower from catching up.
+//! * A tombstone remains until all replicas have removed the earlier records of its key, so that
+//!   the key cannot reappear after a failover.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -5,6 +5,12 @@
 //!   groups.
 //! * The leader of the metadata is the coordinator of all groups. It assigns the partitions,
 //!   removes the members of failed nodes, and deletes groups after their idle timeout.
+//!
+//! # Invariants
+//! * A group receives at most one assignment per second as members join and leave, so that clients
+//!   cannot flood the metadata log.
+//! * A queue expires only after its dead letters and expired records are published, so that an
+//!   outage loses no delayed jobs.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

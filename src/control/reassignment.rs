@@ -7,6 +7,14 @@
 //!
 //! It also transfers leaderships: to the preferred leader, and away from a node that drains, has a
 //! wrong clock, or whose disk hangs.
+//!
+//! # Invariants
+//! * A leader changes replicas only after it has read the latest metadata in its own term.
+//!   Otherwise, it could remove replicas for an obsolete target.
+//! * Voters in a later term do not confirm the end of a reassignment, so that a former leader
+//!   cannot cause the current voters to be deleted.
+//! * A leader whose own replica is to be removed transfers the leadership first, so that the
+//!   partition is not left without a leader.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;

@@ -1,4 +1,10 @@
 //! Creates and deletes the node's replicas as the metadata specifies, and registers the node.
+//!
+//! # Invariants
+//! * Replicas are created and deleted only with current metadata, because stale metadata could
+//!   delete valid data.
+//! * A lost replica is replaced only while its partition has a leader. Otherwise, the last copy
+//!   could disappear.
 
 use std::sync::Arc;
 use std::time::Duration;

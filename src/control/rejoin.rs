@@ -1,4 +1,8 @@
 //! Lets a node join its cluster again after the others have rejected its data.
+//!
+//! # Invariants
+//! * Nodes that still form a majority keep their metadata even if an operator has recovered it on
+//!   another node, so that this mistake deletes no topics.
 
 use std::collections::BTreeSet;
 use std::mem;

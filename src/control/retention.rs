@@ -3,6 +3,10 @@
 //! A leader deletes records by age with a log entry that advances the log start. So all replicas
 //! delete the same records, and no follower uses its own clock. Each replica applies retention by
 //! size itself.
+//!
+//! # Invariants
+//! * To delete consumed records, a leader reads the committed offsets first and the latest groups
+//!   second. The reverse order could delete records that a new group needs.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! Until then, each node can return to the earlier version. So the cluster first has to run for a
 //! day in which all nodes have the new version and all replicas are healthy.
+//!
+//! # Invariants
+//! * The day starts over whenever a node fails, so that a version that crashes can still be rolled
+//!   back.
 
 use std::time::Duration;
 

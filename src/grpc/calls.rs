@@ -4,6 +4,16 @@
 //!
 //! A new call needs its entry in `proto/`, with the permissions for it, and its function in
 //! [`dispatch`].
+//!
+//! # Invariants
+//! * Every call takes a permit, so that no kind of call can flood the node or keep it from
+//!   stopping.
+//! * A request must arrive within a timeout, so that incomplete requests cannot hold on to memory
+//!   and permits.
+//! * Users cannot be created without TLS. Otherwise, any client could make itself an administrator
+//!   before TLS is enabled.
+//! * A call that waits for records or holds them is terminated when its user loses the permission,
+//!   so that it delivers no further records.
 
 use std::borrow::Cow;
 use std::fmt;

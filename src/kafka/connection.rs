@@ -8,6 +8,11 @@
 //! Each request has two steps. The first one decodes it and submits its batches; then the next
 //! request is read. The second one waits for the result. So several produce requests run at the
 //! same time, and responses have the order of the requests.
+//!
+//! # Invariants
+//! * Batches are submitted in request order, so that records are not reordered.
+//! * Results are awaited one at a time. Otherwise, an earlier batch that is still in flight could
+//!   be rejected as too old and lost.
 
 use std::fmt::Display;
 use std::io::{self, Cursor};

@@ -3,6 +3,10 @@
 //!
 //! The response has whole batches. The first partition with records returns at least one record,
 //! whatever the limits of the client, so that it can always continue.
+//!
+//! # Invariants
+//! * Only the leader reports an offset as out of range, because a lagging follower would make
+//!   consumers skip or reread records.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Metadata: the nodes, the topics, and the leaders of partitions.
+//!
+//! # Invariants
+//! * Nodes that share an address appear as one broker, with the same id whichever node responds,
+//!   because some clients lose records for brokers that share an address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;

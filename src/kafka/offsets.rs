@@ -1,4 +1,8 @@
 //! ListOffsets and OffsetForLeaderEpoch: the start and the end of partitions, and offsets by time.
+//!
+//! # Invariants
+//! * With `read_uncommitted`, the end of a partition includes open transactions. Otherwise, Kafka
+//!   Streams and Connect would miss committed records when they restore their state.
 
 use quipu_api::Error;
 use quipu_api::convert::OffsetSpec;

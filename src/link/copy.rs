@@ -2,6 +2,12 @@
 //!
 //! Each copy reads the log of the origin from its leader there, and appends the entries to its own
 //! log.
+//!
+//! # Invariants
+//! * Records that the origin deleted before they were copied are recorded as a gap, so that the
+//!   loss does not go unnoticed.
+//! * If the origin has deleted the end of a transaction but still serves one of its records, the
+//!   copy commits the transaction. Otherwise, it would hide committed records.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

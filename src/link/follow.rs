@@ -1,5 +1,9 @@
 //! Follows the other clusters: gives up topics that they have taken over, and creates and changes
 //! the copies of their topics.
+//!
+//! # Invariants
+//! * A starting node asks the other clusters before it accepts records for shared topics, because a
+//!   new owner would never receive those records.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;

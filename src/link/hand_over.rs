@@ -13,6 +13,12 @@
 //! the two always sends the last message without knowing whether it arrives.
 //!
 //! The leader of the metadata takes the steps, so a hand-over continues if a node fails.
+//!
+//! # Invariants
+//! * A planned move requires the copy to contain every record that a group still needs and the
+//!   origin still stores, so that no group skips records.
+//! * A planned move adopts the settings of the sealed topics, because an outdated retention setting
+//!   could delete records.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

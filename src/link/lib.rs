@@ -18,6 +18,10 @@
 //! The background tasks compare the desired state with the actual one at intervals, so a missed
 //! change is corrected soon. The leader of the metadata follows the other clusters and takes the
 //! steps of moves. Each node copies the partitions that it leads.
+//!
+//! # Invariants
+//! * A cluster that rejects a link is still running, and cannot be forgotten. Otherwise, a topic
+//!   could have two owners without either noticing.
 
 #![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
 // Nothing fails in silence: a result is handled, or ignored with a stated reason.

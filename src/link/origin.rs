@@ -1,4 +1,7 @@
 //! The origin's side of links: lists its topics, and sends the logs of its partitions.
+//!
+//! # Invariants
+//! * Only committed entries are sent, so that a copy never keeps records that the origin loses.
 
 use std::collections::VecDeque;
 

@@ -2,6 +2,10 @@
 //!
 //! Each of them is a consumer group of the mode [`Mode::Link`]. So topics with `retention=consumed`
 //! keep the records that it needs, and operators see its progress like that of any other group.
+//!
+//! # Invariants
+//! * The first offset that another cluster needs is stored in the log, so that the origin still
+//!   keeps those records after a restart.
 
 use quipu_api::commands::execute;
 use quipu_api::group::admin::hold_records;

@@ -1,5 +1,11 @@
 //! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and
 //! waits for its end. [`super::hand_over`] takes the steps.
+//!
+//! # Invariants
+//! * A planned move includes all topics of a consumer group or none. Otherwise, members in both
+//!   clusters would receive the same records.
+//! * A topic with `retention=subscribed` moves only together with its subscribers, because the new
+//!   owner would otherwise delete unfinished records.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

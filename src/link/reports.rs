@@ -6,6 +6,10 @@
 //! A report also names the first record that this cluster still needs, because it is not copied or
 //! a group here has not read it. The origin keeps the records of topics with `retention=consumed`
 //! from there on.
+//!
+//! # Invariants
+//! * While the offsets of the groups are unknown, a report omits the needed offset, so that the
+//!   origin does not delete records prematurely.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

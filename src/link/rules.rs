@@ -1,5 +1,14 @@
 //! The decisions of links and hand-overs. They do no I/O, so the simulation runs the same code as
 //! the nodes.
+//!
+//! # Invariants
+//! * A planned move completes only after all partitions have copied the seal and the origin has
+//!   confirmed the new owner. Otherwise, records could be lost, or accepted by both clusters.
+//! * When two owners can reach each other, the earlier one yields, so that only one accepts
+//!   records.
+//! * A topic that becomes a copy rejects records even before its first copied entry, because they
+//!   would exist in only one cluster.
+//! * A link never copies a copy, so links cannot form endless loops.
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,8 @@
 //! Makes gRPC calls in the same process, for clients that use other protocols.
+//!
+//! # Invariants
+//! * HTTP requests are served only through gRPC calls, so that the same permissions and limits
+//!   apply.
 
 use std::convert::Infallible;
 use std::future::{Future, ready};

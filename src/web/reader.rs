@@ -1,5 +1,9 @@
 //! Reads the records of partitions through `Consume`, and writes them as lines or as events for
 //! browsers.
+//!
+//! # Invariants
+//! * A position is written after the records that it covers, so that a reader that resumes there
+//!   misses none.
 
 use std::collections::BTreeMap;
 use std::fmt;

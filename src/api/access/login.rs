@@ -3,6 +3,10 @@
 //! Each login mechanism creates a [`Principal`], and [`Access::user`] finds the principal's user
 //! in the metadata. A node repeats that step for each request, so a credential that was revoked or
 //! has expired stops working at once. No other module knows what a credential is.
+//!
+//! # Invariants
+//! * An open stream resolves its user as a new login would, so that a person who is locked out of a
+//!   login pattern cannot keep reading.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! This module has the issuer's public keys in memory, and does no I/O. `control::issuer` fetches
 //! the keys. So logins do not depend on the issuer while its keys stay the same.
+//!
+//! # Invariants
+//! * A JWT is verified only with a public key of the issuer, and only with that key's algorithm.
+//!   Otherwise, anybody could forge tokens.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

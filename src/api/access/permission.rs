@@ -1,4 +1,10 @@
 //! Decides whether a user may do what a request needs. Knows nothing of how the user has logged in.
+//!
+//! # Invariants
+//! * Reading through a group requires permission to read its topics. Otherwise, a team could keep
+//!   reading through its own queue after a revocation.
+//! * If a request identifies a topic or queue by an id or a receipt, the permission is checked
+//!   against its name, so that ids give no access to other users' data.
 
 use std::borrow::Cow;
 

@@ -5,6 +5,10 @@
 //! *catalog* of the partition, which is the chain of its objects; the summary of one object; and
 //! one block of that object. So all functions here are cancel safe, and a caller that must not wait
 //! asks again later.
+//!
+//! # Invariants
+//! * Batches that a restored log has inherited carry the lowest leader epoch. Otherwise, Kafka
+//!   consumers would ignore the leaders of the restored partition.
 
 pub mod flush;
 mod loads;

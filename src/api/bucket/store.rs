@@ -5,6 +5,10 @@
 //! logs/<directory>/<name> the objects of partitions
 //! tails/<name>            the newest entries, and the metadata
 //! ```
+//!
+//! # Invariants
+//! * An unreachable bucket is never reported as a missing object or an offset out of range, which
+//!   would reset consumers and turn jobs into dead letters.
 
 use std::fs::Permissions;
 use std::future::poll_fn;

@@ -2,6 +2,10 @@
 //!
 //! The fence comes first. All earlier commits are then in the response, and the former owner can
 //! commit nothing more. So the offset that is read cannot change any more.
+//!
+//! # Invariants
+//! * The new owner waits until no transaction holds an offset of its group, so that it does not
+//!   process the records of that transaction again.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,10 @@
 //! It reads from the local replica or through another node, as far as the credit allows. A
 //! partition that is unreadable or remote delays no other partition. The credit is used when the
 //! records are sent.
+//!
+//! # Invariants
+//! * A filter skips records only if metadata obtained after reading them still contains that
+//!   filter. Otherwise, a replaced filter could skip wanted records.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -13,6 +13,10 @@
 //! they look as slow as a member that has this cost for each record. So a message may take a few
 //! times as long as a single record has taken. If the cost is fixed, each message is then larger
 //! than the one before.
+//!
+//! # Invariants
+//! * A revoked partition is released only after its last delivered record is committed, so that two
+//!   members do not process the same records.
 
 use std::collections::VecDeque;
 use std::time::Duration;

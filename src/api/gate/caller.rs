@@ -1,4 +1,8 @@
 //! An admitted client. All permission checks, quotas and audit entries of requests begin here.
+//!
+//! # Invariants
+//! * A Kafka request or AMQP method requires the permissions of the equivalent gRPC call, so that
+//!   no protocol grants extra access. Only a Kafka request for a producer id requires none.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,8 @@
 //! Consumer groups and share groups, and their offsets.
+//!
+//! # Invariants
+//! * A Kafka client may add only topics that it can read to a group. Otherwise, it could take away
+//!   the other members' permission to commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

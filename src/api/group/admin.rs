@@ -1,4 +1,8 @@
 //! Creates, describes, lists and deletes groups.
+//!
+//! # Invariants
+//! * A group can be changed only in the cluster that owns its topics. A change elsewhere would be
+//!   lost when the topics move.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Deletes offsets: those of deleted groups, and those that a tool removes from a group.
+//!
+//! # Invariants
+//! * The search for orphaned offsets reads the offsets first and the latest metadata second. The
+//!   reverse order could delete the offsets of a new group.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! Reads the offsets and the lag of groups from the leaders of partitions.
+//!
+//! # Invariants
+//! * A new member sees every transaction of its predecessor, as either a held or a committed
+//!   offset. Otherwise, it would store the same results again.
 
 use quipu_engine::partition::{GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::group_offset_outcome::Outcome;

@@ -1,4 +1,8 @@
 //! Commits, fetches and resets the offsets of groups.
+//!
+//! # Invariants
+//! * A reset starts a generation above that of every Kafka member, so that a member that has not
+//!   committed yet cannot undo the reset.
 
 use std::sync::Arc;
 

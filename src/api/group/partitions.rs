@@ -1,4 +1,10 @@
 //! Resolves the partitions of a group and positions in them.
+//!
+//! # Invariants
+//! * The start of a group is resolved to offsets when the group is created. Otherwise, `latest`
+//!   would skip records after a restart.
+//! * A commit writes only to topics that the group reads, so that the group's users cannot fill
+//!   other logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,10 @@
 //!
 //! Each call reads the group, and proposes a change for the generation that it has read. If the
 //! group has changed in the meantime, the call begins again.
+//!
+//! # Invariants
+//! * A queue leaves a topic only after it has finished the earlier records, so that unsubscribing
+//!   loses no SNS messages.
 
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::cluster::{Rejection, State};

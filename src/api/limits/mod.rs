@@ -19,6 +19,10 @@
 //! | requests to webhooks | [`Limits::webhook_requests_max`] | `webhook` |
 //! | bytes, connections and calls of one user | the quota of the user | `quota`, `rate` |
 //! | bytes per second of one link | the rate of the link | `rate` |
+//!
+//! # Invariants
+//! * A request names at most [`NAMED_PARTITIONS_MAX`] partitions, so that a single request cannot
+//!   monopolize a node.
 
 pub mod calls;
 pub mod compute;

@@ -5,6 +5,10 @@
 //! the client gets an error.
 //!
 //! Records from another node take memory in the [read buffer](crate::read_buffer).
+//!
+//! # Invariants
+//! * A leader reports an offset as out of range only after a majority has confirmed its leadership,
+//!   because readers react by giving up or restarting elsewhere.
 
 use std::ops::Range;
 use std::time::Duration;

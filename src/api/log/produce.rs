@@ -3,6 +3,12 @@
 //!
 //! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
 //! producer or message id can be retried until its deadline, because it is stored only once.
+//!
+//! # Invariants
+//! * A forwarded Kafka batch keeps the retry rules of Kafka producers. Otherwise, the leader could
+//!   mistake it for a retry, or reject a batch that it would accept directly.
+//! * A forwarded request carries the topic id, so that its records cannot reach a recreated topic
+//!   of the same name.
 
 use std::future::ready;
 use std::time::Duration;

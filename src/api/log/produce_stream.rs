@@ -12,6 +12,8 @@
 //!   effect.
 //! * Batches leave in the order in which they arrived. While one waits for space or for a long
 //!   check, no later one is read.
+//! * A forwarded batch without a response is reported as possibly stored, so that the client does
+//!   not store it twice.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

@@ -1,6 +1,10 @@
 //! Stores batches of Kafka clients. A client that can reach each node sends its batches to the
 //! leaders. Otherwise the batches of a connection take the same streams to other nodes as those of
 //! a gRPC client.
+//!
+//! # Invariants
+//! * A transaction cannot continue after a gap in its sequence numbers, because it would commit
+//!   without one of its batches.
 
 use std::sync::{Mutex, MutexGuard};
 

@@ -1,5 +1,9 @@
 //! The HTTP/1.1 connections to webhooks and to the issuer of tokens. They follow no redirect and
 //! use no proxy, because both would lead to addresses that were not checked.
+//!
+//! # Invariants
+//! * A node connects to exactly the address that it has checked, so that a webhook cannot reach
+//!   internal services.
 
 use std::io;
 use std::path::Path;

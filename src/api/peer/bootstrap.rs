@@ -5,7 +5,8 @@
 //! that cluster. If all seeds answer and none belongs to a cluster, the node with the lowest id
 //! creates one. It writes a bootstrap record into its own directory first, and then sends it to the
 //! others. Each of them keeps the first record that it receives.
-//! ¶ A node that lost its directory finds the others in a cluster, so it never creates a second
+//!
+//! A node that lost its directory finds the others in a cluster, so it never creates a second
 //! one. While a seed does not answer, no node creates a cluster, because that seed may belong to
 //! one. Before a node creates a cluster, it waits for a moment, in which the nodes of a former
 //! cluster open streams to it.

@@ -1,5 +1,8 @@
 //! The context of a call: its deadline, its trace, and whether it may be forwarded. Nodes pass it
 //! on with the calls that they forward.
+//!
+//! # Invariants
+//! * A forwarded call is never forwarded again, so calls cannot loop between nodes.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! The peer service: serves the requests of other nodes.
+//!
+//! # Invariants
+//! * While TLS is optional, unencrypted messages are accepted only from nodes that are registered
+//!   without TLS. Otherwise, anybody could vote in the name of any node.
 
 use std::sync::Arc;
 

@@ -3,6 +3,10 @@
 //! A topic with `retention=consumed` keeps its log from the first record on that a group still
 //! needs. So that one dead letter does not keep the whole log, the queue keeps the content of such
 //! records in its state.
+//!
+//! # Invariants
+//! * A record counts as deleted only if the partition's leader says so. Replicas delete files at
+//!   different times, so trusting a follower could finish records that no worker has seen.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

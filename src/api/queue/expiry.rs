@@ -1,8 +1,11 @@
 //! Decides which records of a queue are too old to deliver.
 //!
 //! A queue drops an expired record when the record is next in line: when a worker leases it, or
-//! when `control::upkeep` finds it. In a queue with a route for dead letters, the record becomes a
+//! when `tasks::upkeep` finds it. In a queue with a route for dead letters, the record becomes a
 //! dead letter instead.
+//!
+//! # Invariants
+//! * A redrive skips expired dead letters, because redelivering them would drop them.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};

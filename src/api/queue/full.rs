@@ -1,4 +1,8 @@
 //! Explains why a worker gets no records from a full queue.
+//!
+//! # Invariants
+//! * Workers receive the reason with their empty response, and `quipu doctor` reports the full
+//!   queue, so that delivery never stops unexplained.
 
 use std::time::Duration;
 

@@ -3,6 +3,10 @@
 //! The log of the partition chooses the offsets of a lease without reading their records: see
 //! `engine/partition/queue`. So this node reads the records afterwards, and [`super::verdict`]
 //! decides which of them the worker gets.
+//!
+//! # Invariants
+//! * A keyed queue admits new keys even while it is busy with redeliveries, so that one failing
+//!   record cannot block all later keys.
 
 use std::ops::Range;
 use std::sync::Arc;

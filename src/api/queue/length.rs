@@ -60,7 +60,7 @@ pub async fn measure(
                 retrying: found.retrying,
                 ..QueueCounts::default()
             };
-            // If one read does not cover the queue, `control::upkeep` drops the rest in a moment.
+            // If one read does not cover the queue, `tasks::upkeep` drops the rest in a moment.
             let mut newest = Newest::default();
             newest.read(context, partition, counts, records, found.high_watermark, call).await?;
             if let Some(new) = newest.countable(counts, records) {

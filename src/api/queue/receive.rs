@@ -2,6 +2,10 @@
 //!
 //! This file waits until a partition of the queue has a record to deliver. [`super::lease`] then
 //! leases and reads the records.
+//!
+//! # Invariants
+//! * A retried request on a stream searches all partitions for its records, even during one
+//!   partition's turn. Otherwise, they would wait for an unused lease to expire.
 
 use std::sync::Arc;
 use std::time::Duration;

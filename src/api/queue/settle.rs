@@ -1,4 +1,9 @@
 //! Ack, Nack and Extend: end or extend the leases of records.
+//!
+//! # Invariants
+//! * A call that extends a lease returns immediately, and the worker relies only on confirmed
+//!   extensions. Otherwise, a hung node could go unnoticed while another worker receives the
+//!   record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -12,6 +12,10 @@
 //!
 //! The coordinators of transactions are not restored. A client that has survived could otherwise
 //! commit half a transaction.
+//!
+//! # Invariants
+//! * A loss is recorded in the metadata before the restore continues past it, so that it is still
+//!   reported after a failover.
 
 pub mod calls;
 mod copy;

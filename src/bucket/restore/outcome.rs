@@ -6,6 +6,10 @@
 //! * A *loss* is something that the bucket should have, or that this cluster has no place for. The
 //!   restore stops until the operator accepts losses.
 //! * A *note* follows from the request or from the settings. For example, a drill calls no webhook.
+//!
+//! # Invariants
+//! * A restore skips past the offsets of all earlier restores, so that two restores to the same
+//!   time never assign the same offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,9 @@
 //! Chooses the objects and tails from which a restore reads each log, and says what is missing in
 //! them.
+//!
+//! # Invariants
+//! * Compacted records come from an archive that precedes the restore time. A later archive can
+//!   lack the keys that have changed since then.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,4 +1,8 @@
 //! Errors of metadata commands.
+//!
+//! # Invariants
+//! * A command names the state that it expects, and is rejected as stale if that state has changed.
+//!   This keeps concurrent changes from undoing each other.
 
 use prost::Message;
 

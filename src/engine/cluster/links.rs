@@ -1,4 +1,10 @@
 //! The effect of commands for links and hand-overs on the state of the cluster.
+//!
+//! # Invariants
+//! * A command that opens copies or deletes their link also creates their groups, whose offsets
+//!   would otherwise be deleted as orphans.
+//! * Reopening a topic lowers the start offsets of its groups and restarts their idle time.
+//!   Otherwise, the groups would skip new records or expire immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,6 +3,10 @@
 //! Nodes announce themselves to each other every second. An announcement proves that the sender
 //! runs, not that it can be reached. Only a successful call to it proves that. A node does not call
 //! itself, and is never silent to itself.
+//!
+//! # Invariants
+//! * Only this process may use this node's id, so that a second server with the same id cannot
+//!   displace it.
 
 use std::collections::HashMap;
 use std::sync::{RwLock, RwLockWriteGuard};

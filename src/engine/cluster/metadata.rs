@@ -1,4 +1,8 @@
 //! The metadata as the state machine of a Raft group.
+//!
+//! # Invariants
+//! * Heartbeats and offset commits are not metadata commands, and a command is limited to 3 MiB, so
+//!   that the metadata log does not become the cluster's bottleneck.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! A node: its replicas, its view of the cluster, and its access to the metadata.
+//!
+//! # Invariants
+//! * A node with a wrong clock or a full disk leads only partitions that no other node can lead,
+//!   because it would spread wrong times or block writes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;

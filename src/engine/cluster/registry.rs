@@ -16,6 +16,15 @@
 //!   node may include a replica that the node has already deleted. If it were created again, it
 //!   would have forgotten its votes.
 //! * **One thread at a time.** Only [`Registry::reconcile`] opens, creates and deletes logs.
+//! * **A replica whose log contradicts the group's is replaced, and its log is quarantined.** The
+//!   group needs a working replica, but the old log may contain records that exist nowhere else.
+//! * **A replica that is lost during its reassignment is quarantined**, because it may hold the
+//!   last copy of some records.
+//! * **The log of a missing topic is deleted only if this metadata created the replica and deleted
+//!   the topic.** Any other log belongs to a different history.
+//! * **A deletion removes the replica's id last**, so that a crash cannot leave a replica that
+//!   votes again without its earlier votes.
+//! * **Size limits come from current metadata**, because a stale limit could delete records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;

@@ -6,6 +6,10 @@
 //!
 //! [`TopicRole::next`] has all transitions. `docs/internals/walkthrough-move.md` prints them as a
 //! table, and a test compares the two.
+//!
+//! # Invariants
+//! * Role versions and owner epochs only increase, so that stale metadata cannot make two clusters
+//!   accept records.
 
 use prost::Message;
 

@@ -1,5 +1,21 @@
 //! The replicated state of the cluster, and the effect of each command on it. Depends only on the
 //! log.
+//!
+//! # Invariants
+//! * Replica ids are never reused. A replica that has lost its data receives a new id, because it
+//!   could otherwise vote twice.
+//! * Topic ids are never reused, and their low 32 bits are 0, so that an old log cannot appear in a
+//!   new topic.
+//! * Replicas that a lost part of the metadata may have created are quarantined, because they may
+//!   hold the only copy of a partition.
+//! * A command completes only the reassignment of its own partition epoch. Otherwise, a delayed
+//!   command could delete the voters after a move was reversed twice.
+//! * When one reassignment replaces another, the replicas of the earlier one remain until the end,
+//!   because they may already be voters and hold the last copy.
+//! * An upgrade is finalized only when all nodes run the new version. Until then, any node can be
+//!   rolled back if that version turns out to be faulty.
+//! * Partitions cannot be added to a sealed topic, because the other cluster would never receive
+//!   their records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

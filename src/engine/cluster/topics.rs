@@ -3,6 +3,10 @@
 //! Each command creates a new state, and many tasks look at each state. If any of them copied or
 //! visited all topics, a new topic would cost more with each topic that exists. So the maps are
 //! persistent, the totals are kept up to date, and a state knows which topics have changed last.
+//!
+//! # Invariants
+//! * Deleted topics leave nothing behind, so that the metadata does not grow forever. Topic numbers
+//!   only increase, so a missing topic with a low number is known to be deleted.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,10 @@
 //! Users: their permissions, their logins and their quotas.
+//!
+//! # Invariants
+//! * Quotas for partitions and groups are checked when a command is applied, so that concurrent
+//!   requests cannot exceed them.
+//! * An application's user cannot use the groups that represent other clusters. Otherwise, it could
+//!   make this cluster delete records that another one needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! The metadata has the result of each rebalance, so that a new coordinator continues with it, and
 //! so that such a group is shown like any other. `quipu_kafka` is the coordinator.
+//!
+//! # Invariants
+//! * Only a coordinator that knows the latest generation can complete a rebalance, so that a former
+//!   coordinator cannot assign a partition to a second member.
 
 use prost::Message;
 

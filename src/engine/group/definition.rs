@@ -1,4 +1,10 @@
 //! A group in the state of the cluster: the fields that all groups have, and those of each kind.
+//!
+//! # Invariants
+//! * Generations only increase, even when a group moves between clusters, so that old commits never
+//!   override new ones.
+//! * A group without an offset needs all records, so that a new group misses none. If its offset
+//!   was deleted, it needs none, because it would otherwise block retention forever.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -1,4 +1,14 @@
 //! The effect of each command on the groups. Depends only on the log.
+//!
+//! # Invariants
+//! * A partition moves to another member only after its owner has released it or expired, so it
+//!   never has two owners.
+//! * A group that returns from another cluster adopts the filters that it used there, and the
+//!   topics that Kafka clients added. Otherwise, unread records would be skipped or deleted.
+//! * The idle time of a returning group starts over, so that a queue with `x-expires` is not
+//!   deleted with its records.
+//! * A queue that is in use keeps its settings when another of its topics arrives, except that the
+//!   longer time to live wins. It therefore drops no record that either cluster wants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -1,4 +1,8 @@
 //! Subscriptions: the topics that a group reads, and its filters for them. No I/O.
+//!
+//! # Invariants
+//! * After a log has lost records, former filters also select whatever the current filter selects,
+//!   so that they skip no new record in their range of offsets.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,14 @@
 //!
 //! The tags of commands and their fields are never reused. A replica stops at a command with parts
 //! that it does not know: see [`replicated`].
+//!
+//! # Invariants
+//! * A new field requires a new level, just as a new command does. Otherwise, it would stop the old
+//!   nodes during a rolling upgrade.
+//! * After a move, only the new owner's replicas decide when tombstones are removed, because one of
+//!   them may have been down and still contain a deleted key.
+//! * New progress reports from the replicas do not extend the lifetime of tombstones, which would
+//!   otherwise remain forever in a busy partition.
 
 use bytes::{Bytes, BytesMut};
 use prost::{Message, Oneof};

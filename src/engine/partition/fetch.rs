@@ -1,4 +1,10 @@
 //! Reads committed records from the log of a replica.
+//!
+//! # Invariants
+//! * The log start offset includes the records that are only in the bucket. If it were the first
+//!   offset on disk, retention would delete them.
+//! * A reader can wait at any offset up to the end that includes open transactions, because Kafka
+//!   clients with `read_uncommitted` are given that end.
 
 use std::ops::Range;
 

@@ -14,6 +14,17 @@
 //! * There are at most [`GROUPS_MAX`] groups. Further ones are rejected; no group is evicted. When
 //!   the metadata has deleted a group, a command deletes its offset.
 //! * A queue also has open records below its offset: see [`super::queue`].
+//!
+//! # Invariants
+//! * The generation of a commit is checked when the commit is applied, so that a former member
+//!   cannot overwrite an offset. The same check applies to an offset that a transaction holds.
+//! * A reset is applied once even if it is sent twice, so that acknowledged records are not
+//!   redelivered.
+//! * A reset has no effect after another one that its caller did not know about, and the result of
+//!   a scan names the last reset. A delayed command therefore cannot undo a newer reset.
+//! * The first commit of a Kafka group is ignored if it lies beyond the log end. Otherwise, the
+//!   group would skip the records of a recreated topic.
+//! * A partition has room for the offsets of all groups in the cluster, so every group can commit.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

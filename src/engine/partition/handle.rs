@@ -3,6 +3,12 @@
 //! An append first reserves memory for its bytes and then enters a queue. So both the number and
 //! the total size of waiting appends are limited. Reads do not use the shard: they read the log up
 //! to the published high watermark.
+//!
+//! # Invariants
+//! * A full disk rejects only records, because the node must still be able to vote, delete data and
+//!   start.
+//! * An entry or command of a new level is proposed only after the upgrade is finalized, because it
+//!   would stop the old nodes.
 
 use std::ops::Range;
 use std::pin::Pin;

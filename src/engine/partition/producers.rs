@@ -22,6 +22,13 @@
 //! A producer expires after [`PRODUCER_IDLE_MS`] of log time without activity. If there are more
 //! than [`PRODUCERS_KEPT`], the longest idle ones expire earlier. But no producer expires within
 //! [`RETRY_WINDOW_MS`]: a retry of its first batch would register it again and be stored twice.
+//!
+//! # Invariants
+//! * A retry must match in producer, sequence number and content. Otherwise, a different batch
+//!   would be acknowledged without being stored. `api/log/retry.rs` compares the content of Kafka
+//!   batches.
+//! * A leader tracks the unapplied batches of transactions, even in a mirror, so that readers do
+//!   not see undecided records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -4,6 +4,25 @@
 //! batch. It sends the response when the entry is committed. If another leader has replaced the
 //! entry, the response says that the batch was not stored. If that cannot be known, the outcome is
 //! unknown. An acknowledgement is never taken back.
+//!
+//! # Invariants
+//! * A rejected command changes nothing, and an unknown command stops the replica, so that replicas
+//!   never diverge.
+//! * A new leader accepts nothing until it has applied all earlier terms, because it could not
+//!   recognize duplicates.
+//! * A leader rejects a request, or confirms the end of a transaction without an entry, only after
+//!   a quorum has confirmed its leadership. A former leader could otherwise reject valid requests,
+//!   or confirm a commit that the partition later aborts.
+//! * The high watermark never passes the first record of an open transaction, even one that is not
+//!   applied yet, because readers cannot know whether to skip its records.
+//! * The end of a transaction is never appended while another transaction of the same producer is
+//!   open, because readers would attribute it to the open one.
+//! * A deletion of consumed records is rejected if a group in the log needs them. A new group
+//!   writes an entry before it starts, so a concurrent deletion cannot remove its records.
+//! * An unchanged commit of a Kafka client is not stored. Otherwise, idle partitions would write to
+//!   disk every few seconds.
+//! * An entry is copied only if it follows the mirror's last copied entry, committed or not. This
+//!   prevents gaps and duplicates.
 
 use bytes::Bytes;
 use quipu_protocol::proto::internal::{Coordinated, TransactionRef};

@@ -1,4 +1,10 @@
 //! The state of a partition, and the effect of each entry on it.
+//!
+//! # Invariants
+//! * The state depends only on the log, so that all replicas agree. Its limits and timeouts are
+//!   therefore part of the format.
+//! * One entry advances the log time by at most a day, so that a clock jump does not expire all
+//!   producers.
 
 use prost::Message;
 use quipu_protocol::proto::v1::OffsetRange;

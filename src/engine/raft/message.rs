@@ -1,4 +1,8 @@
 //! Messages between replicas, in a form between the `raft` crate and the wire format.
+//!
+//! # Invariants
+//! * A message of a new level is sent only after the upgrade is finalized. Old nodes would reject
+//!   the whole frame, which would stall all partitions.
 
 use ::raft::eraftpb::{Message, MessageType, Snapshot};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};

@@ -1,4 +1,8 @@
 //! Outputs of a write: disk writes, messages, reads, responses and status changes.
+//!
+//! # Invariants
+//! * Terms, votes and membership changes are synced even with `durability=memory`, because a
+//!   replica that forgot them could elect a second leader.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,17 @@
 //!
 //! Writes go into the page cache at once. The syncer makes them durable, and its rounds report the
 //! tokens. A full disk is not a fault: pending writes are kept in order and retried.
+//!
+//! # Invariants
+//! * A replica accepts a snapshot only after it has copied the compacted records before it, even if
+//!   its uncommitted entries reach beyond the snapshot. Otherwise, it would count towards a
+//!   majority for records that it lacks, and could later delete them on all replicas.
+//! * A snapshot replaces the old entries on disk before the journal records its membership.
+//!   Otherwise, a former leader's entries could count as committed after a crash.
+//! * Retention starts no segment while a snapshot waits for disk space, because the state already
+//!   belongs to a later log.
+//! * Tiered storage removes a record from the disk only after the replica has applied the command
+//!   that names its object, so the record is always stored somewhere.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

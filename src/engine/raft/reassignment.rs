@@ -2,6 +2,12 @@
 //!
 //! A new replica starts as a learner, so that the group does not wait for it. When all new replicas
 //! have the committed entries, one joint change makes them voters and removes the old replicas.
+//!
+//! # Invariants
+//! * A reassignment is not complete while a membership change is pending. Otherwise, the partition
+//!   could end up with fewer replicas than the metadata shows.
+//! * The voters change only if a majority of the new voters is alive, because a stalled group could
+//!   not revert the change.
 
 use std::collections::BTreeSet;
 

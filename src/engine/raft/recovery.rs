@@ -2,6 +2,12 @@
 //! replica continues as a new group.
 //!
 //! All functions may block on the disk, so they run before the group is passed to its shard.
+//!
+//! # Invariants
+//! * Only a missing or corrupt file counts as a loss. Other errors are retried, so that a wrong
+//!   file mode does not cause a healthy replica to be replaced.
+//! * A replica that has lost the start of its log is replaced, unless it is the only one, because
+//!   clients would assume that the missing records were deleted.
 
 use bytes::Bytes;
 use quipu_protocol::types::{LogId, ReplicaId};

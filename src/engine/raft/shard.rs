@@ -6,6 +6,9 @@
 //!
 //! Groups tick in turn, in slices of a tick, so that a step never has to visit ten thousand groups.
 //! Quiescent groups do not tick.
+//!
+//! # Invariants
+//! * Only committed entries are published to readers, because other entries can still disappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 

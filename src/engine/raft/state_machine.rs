@@ -1,4 +1,8 @@
 //! Interface of the state machines.
+//!
+//! # Invariants
+//! * A segment has no checkpoint if it follows an entry that this version does not know. Otherwise,
+//!   the replica would fail to start after a rollback and another upgrade.
 
 use bytes::Bytes;
 

@@ -3,6 +3,10 @@
 //! Deleting and durably renaming a file need several disk writes. With online discard, deletion
 //! also waits for the disk to trim the blocks. So appends only queue retired segments. One thread
 //! deletes them at a fixed rate, so that appends and syncs can use the disk in between.
+//!
+//! # Invariants
+//! * Segments are deleted only after the checkpoint that replaces them is on disk and has been read
+//!   back, so that a crash cannot lose both.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

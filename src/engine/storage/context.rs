@@ -1,5 +1,9 @@
 //! State shared by all parts of a data directory: the file system, the configuration, and the flag
 //! that stops all writes after a failure.
+//!
+//! # Invariants
+//! * A failed write or sync is final: the process acknowledges nothing more and exits. A retried
+//!   sync could succeed although the data is lost.
 
 use std::io;
 use std::path::{Path, PathBuf};

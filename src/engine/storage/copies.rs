@@ -1,4 +1,8 @@
 //! Copies of a log in a data directory: the live log, and logs with its id in quarantine.
+//!
+//! # Invariants
+//! * A partition continues from its newest copy, even if that copy is in quarantine, so that
+//!   readers lose no records that are still on disk.
 
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,8 @@
 //! Iteration over the entries of a mapped segment.
+//!
+//! # Invariants
+//! * A payload's checksum is verified before the payload is used or sent, so that corruption cannot
+//!   spread to other replicas.
 
 use std::sync::Arc;
 

@@ -10,6 +10,10 @@
 //! quarantine/      unknown logs and files, kept for the operator
 //! reserve          space for the journal on a full disk
 //! ```
+//!
+//! # Invariants
+//! * The directory's level is raised before anything is written in a new format, so that an older
+//!   version refuses to start instead of failing partway through the logs.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};

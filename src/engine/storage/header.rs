@@ -5,6 +5,10 @@
 //! partition's state follows, then the entries.
 //!
 //! `docs/internals/storage-format.md` has the layout.
+//!
+//! # Invariants
+//! * Each entry continues the index, offset, time and checksum chain of its log, even after a
+//!   repair, so that two histories cannot mix.
 
 use std::io;
 

@@ -1,6 +1,10 @@
 //! Opens an existing log: selects its files, and finds missing segments.
 //!
 //! [`super::tail_scan`] finds the end of the log.
+//!
+//! # Invariants
+//! * Unknown files are quarantined rather than deleted, so that a misconfiguration destroys no
+//!   data.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};

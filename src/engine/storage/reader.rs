@@ -1,4 +1,8 @@
 //! Concurrent reads of a log while its writer appends.
+//!
+//! # Invariants
+//! * The log start offset includes the compacted part, which retention would otherwise delete on
+//!   all replicas.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -2,6 +2,10 @@
 //! [`super::Log`] does the work.
 //!
 //! Retention by age is a command in the log, so that replicas do not depend on their own clocks.
+//!
+//! # Invariants
+//! * Only records count towards a size limit. Otherwise, workers could delete records merely by
+//!   returning them. Commands have a separate limit, which deletes no record that a group needs.
 
 /// Properties of a segment that matter for retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,10 @@
 //! header CRC, index, chain and payload CRC are valid. After invalid data, the scan tries every
 //! multiple of eight. The salt ensures that it only finds entries of this segment, and that clients
 //! cannot forge them.
+//!
+//! # Invariants
+//! * Valid data of an unknown kind was written by a newer version. The log is then neither opened
+//!   nor changed, so that an older version cannot "repair" it.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -7,6 +7,15 @@
 //! * The file gets its final name only after its header and first entries were synced. Until then
 //!   it is in the directory of spare files, which recovery ignores.
 //! * The file never shrinks, so a mapped page below `end` never vanishes.
+//! * The file is written with `pwrite`, because a write through the mapping would kill the process
+//!   when the disk is full.
+//! * The file is reused only after its last reader is gone, so that no reader sees another
+//!   segment's records.
+//! * Recovery reads from the disk, because after a failed sync the page cache can contain data that
+//!   the disk lacks.
+//! * The node exits if another program unlinks the file, because it would otherwise acknowledge
+//!   records that vanish at the next restart.
+//! * Two syncs of the file never overlap, because Linux would report an error to only one of them.
 
 use std::io::IoSlice;
 use std::ops::Range;

@@ -3,6 +3,10 @@
 //! A file that was written in full before is synced about 1.5 times faster than a growing one. Its
 //! old content does not matter, because a new segment has a new salt. If free space is low, there
 //! are no spare files.
+//!
+//! # Invariants
+//! * A file with another hard link is never reused, because that would overwrite an operator's
+//!   backup.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

@@ -14,6 +14,12 @@
 //! * The number of waiting requests is limited by the number of logs and of tokens in flight:
 //!   several requests for the same log are merged.
 //! * After a failed sync, no round succeeds again.
+//! * Segments receive their final names after their first sync, oldest first, so that a power
+//!   failure leaves no gap.
+//! * Only a segment with its final name is synced through the redo log, because the replay would
+//!   not find any other.
+//! * A panic in a shard or sync thread aborts the process, so that nothing continues from a
+//!   half-applied change.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -7,6 +7,10 @@
 //! | Reject | Nack that makes a dead letter |
 //! | Renew | Extend |
 //! | the client closes its session | Release for all: a bad record often ends its program |
+//!
+//! # Invariants
+//! * A consumer settles only the deliveries of its own session, so that it cannot finish a record
+//!   that another worker holds.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;

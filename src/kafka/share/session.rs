@@ -2,6 +2,10 @@
 //!
 //! A session is not bound to a connection, because franz-go fetches on one connection and
 //! acknowledges on another one.
+//!
+//! # Invariants
+//! * A broken connection releases no records. The consumer may still be processing them, so two
+//!   workers could hold the same key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

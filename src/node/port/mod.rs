@@ -13,6 +13,11 @@
 //! | `authority` | accepts gRPC clients that name several servers in `:authority` |
 //! | `server` | limits on the streams, bytes and age of a connection |
 //! | `unsent` | counts the responses that clients have not read yet |
+//!
+//! # Invariants
+//! * Both ports limit the unauthenticated calls per connection and the connections per address, so
+//!   that a client without a token can neither exhaust the memory nor cut the nodes off from each
+//!   other.
 
 mod accept;
 mod authority;

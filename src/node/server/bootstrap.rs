@@ -1,6 +1,12 @@
 //! Bootstrap: a node finds its cluster, or creates one with its seeds, and joins it.
 //!
 //! `peer/bootstrap.rs` describes the rules that prevent a second cluster.
+//!
+//! # Invariants
+//! * A cluster is created only when all seeds respond and none belongs to a cluster, so that two
+//!   clusters never share a name.
+//! * A seed first waits to be contacted by its former cluster, which may still exist although all
+//!   seeds have lost their disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -10,6 +10,10 @@
 //! | `runtime` | starts all threads of the async runtime |
 //! | `service_manager` | tells systemd when the node is ready |
 //! | `tasks` | lists and starts the background tasks |
+//!
+//! # Invariants
+//! * A removed node stops serving clients. It no longer receives metadata, so it would let deleted
+//!   users keep reading.
 
 mod bootstrap;
 mod capacity;

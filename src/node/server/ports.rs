@@ -1,4 +1,8 @@
 //! The ports of a server, open from its start to its end.
+//!
+//! # Invariants
+//! * A stopping node serves all calls until its clients have moved to other nodes, so that a
+//!   planned restart fails no calls.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -19,6 +19,9 @@
 //! Quipu stores batches with LZ4 or Zstandard, but a Kafka consumer often has only the codec that
 //! its producers use. So a compressed batch begins with a field for the producer's codec, and
 //! [`to_kafka`] compresses with that codec again.
+//!
+//! # Invariants
+//! * Equal Kafka batches convert to equal bytes, so that retries can be recognized.
 
 use std::io::{Read, Write as _};
 use std::ops::Range;

@@ -1,4 +1,8 @@
 //! Sizes of messages, frames and flow-control windows that clients and nodes agree on.
+//!
+//! # Invariants
+//! * Raft messages are limited only by gRPC's maximum size, because a snapshot carries the whole
+//!   state of a group. A lower limit could keep nodes from joining a large cluster.
 
 /// Maximum size of a message of any service, in bytes: the default limit of the clients in all
 /// languages. Only records can need more.

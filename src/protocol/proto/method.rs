@@ -2,6 +2,9 @@
 //!
 //! The build script lists them, so a new call needs nothing here. The service between nodes that do
 //! not run yet has no [`Method`]: see [`PeerRequest`].
+//!
+//! # Invariants
+//! * Calls between nodes require no permissions, so the client port never serves them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,8 @@
 //! Reads the names and the expiry date of a certificate. The TLS library tells neither.
+//!
+//! # Invariants
+//! * A common name is not an identity if name constraints could forbid it. Otherwise, a team's CA
+//!   could issue a certificate for the administrator.
 
 use std::sync::{Arc, Mutex, Weak};
 

@@ -7,6 +7,10 @@
 //! The signatures of the lists are not checked: the operator provides the lists, and they can only
 //! take access away. An authority whose issuer is in `clients.crt`, too, is only offered as a part
 //! of chains, so that the revocation of that issuer counts.
+//!
+//! # Invariants
+//! * Every certificate of a chain is checked against every revocation list, so that no revoked
+//!   certificate can log in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

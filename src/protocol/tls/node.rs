@@ -1,4 +1,8 @@
 //! The certificates of a node, and its side of connections.
+//!
+//! # Invariants
+//! * Changed TLS files are loaded only when they are complete and valid, so that an interrupted
+//!   copy cannot make the cluster unreachable.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

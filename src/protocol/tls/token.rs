@@ -1,4 +1,8 @@
 //! Tokens: the secrets with which users identify themselves.
+//!
+//! # Invariants
+//! * Servers keep only the hash of a user's token and never log the token, so that backups and logs
+//!   do not expose the users' credentials.
 
 use std::fmt;
 use std::path::Path;

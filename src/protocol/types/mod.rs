@@ -2,6 +2,12 @@
 //!
 //! Offsets, indices, terms and positions are plain `u64`. The name of a variable specifies the
 //! kind, for example `base_offset`, `last_index` or `position`.
+//!
+//! # Invariants
+//! * Producer ids are unique across clusters, and only the issuing cluster raises a producer's
+//!   epoch. Otherwise, a new batch could be mistaken for a retry.
+//! * Producer ids increase with the clock, so that metadata restored from a backup does not reissue
+//!   them.
 
 mod level;
 pub mod text;

@@ -1,5 +1,9 @@
 //! Completes the removals that wait for workers: of a topic from a queue after Unsubscribe, and of
 //! a retired topic after its last group has left.
+//!
+//! # Invariants
+//! * A deleted SNS topic remains until no linked cluster needs its records, so that the queues
+//!   there miss no messages.
 
 use std::time::Duration;
 

@@ -5,6 +5,10 @@
 //! become open records, which workers lease. The cursor of the queue passes all other records.
 //!
 //! While nothing matches, the progress stays in memory, and the leader stores it every ten seconds.
+//!
+//! # Invariants
+//! * A scan skips records only if metadata obtained after reading them still contains the filter.
+//!   Otherwise, a replaced filter could skip wanted records.
 
 use std::collections::HashSet;
 use std::ops::Range;

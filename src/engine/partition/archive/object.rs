@@ -6,6 +6,12 @@
 //! ```
 //!
 //! A consumer needs only the summary and one block at a time. A restore also needs the checkpoint.
+//!
+//! # Invariants
+//! * An object ends before the first open transaction and lists its aborted batches, so that
+//!   consumers never receive aborted records.
+//! * The objects of a restored log state which records it has inherited, so that consumers cannot
+//!   silently skip a missing object.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;

@@ -7,6 +7,10 @@
 //!
 //! A tombstone is a record that deletes its key. It stays until no replica has an earlier record of
 //! the key. Otherwise, the key would return when another replica takes over.
+//!
+//! # Invariants
+//! * An earlier record also holds back a tombstone if it remains only in a segment, because new
+//!   replicas receive all entries of the segments.
 
 mod copy;
 mod decision;

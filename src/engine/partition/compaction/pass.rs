@@ -4,6 +4,12 @@
 //! writes all earlier records again without the replaced ones, the oldest first. So at any time,
 //! also after a crash between two files, a record is missing only if a later one with its key is
 //! there.
+//!
+//! # Invariants
+//! * Only a committed record in the same log can replace an earlier one. Otherwise, the latest
+//!   value of a key could be lost.
+//! * A pass stops if a repair has restored records that the pass has not compared, because a
+//!   deleted key could reappear.
 
 use std::collections::VecDeque;
 use std::ops::Range;

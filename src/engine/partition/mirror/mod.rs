@@ -28,6 +28,14 @@
 //! position: [u8; 16] log id   u64 index   u64 term   u64 end offset
 //!           i64 append time, ms   u32 chain
 //! ```
+//!
+//! # Invariants
+//! * Copying never deletes or overwrites a partition's own records, so a misconfigured link cannot
+//!   empty a topic.
+//! * Entries of a newer version are never copied, even if the origin has itself copied them,
+//!   because they would permanently stop the mirror's replicas.
+//! * Each term of the origin begins with an entry without records. Mirrors depend on it to derive
+//!   the term of record batches.
 
 pub(super) mod commits;
 pub(super) mod interrupted;

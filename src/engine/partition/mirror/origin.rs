@@ -1,4 +1,10 @@
 //! Reads the log of a partition for its copies in other clusters.
+//!
+//! # Invariants
+//! * A log that continues another one starts directly after their last common record. Otherwise, it
+//!   could miss the end of a transaction and hide that transaction's records.
+//! * A former owner copies a log only if that log contains its last record or is known to have
+//!   continued from it. This protects records that only the former owner holds.
 
 use std::cmp::Ordering;
 use std::ops::Range;

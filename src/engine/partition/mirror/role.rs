@@ -16,6 +16,10 @@
 //!
 //! Each change of a role has a higher version. So a node with old metadata cannot revert it.
 //! `cluster::role` has the roles of topics, which the partitions follow.
+//!
+//! # Invariants
+//! * A partition does not change its role while transactions are open, because the other cluster
+//!   would not learn their outcome.
 
 use prost::Message;
 use quipu_protocol::types::{Id, LogId};

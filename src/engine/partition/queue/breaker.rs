@@ -4,6 +4,10 @@
 //! dead letters. So after several records in a row have failed, the breaker *opens*: the queue
 //! delivers only one record in five seconds, as a *probe*, and failures no longer count as
 //! attempts. The first success closes the breaker.
+//!
+//! # Invariants
+//! * An open breaker prefers new records as probes, because the records that opened it may all be
+//!   bad and would keep it open forever.
 
 use prost::Message;
 

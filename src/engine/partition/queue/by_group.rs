@@ -1,4 +1,8 @@
 //! The queues of a partition. Their state is a part of each checkpoint, so it has a limit.
+//!
+//! # Invariants
+//! * All queues of a partition share that limit, so that the state fits into one entry. A larger
+//!   state would stop a node that copies the partition.
 
 use std::collections::BTreeMap;
 

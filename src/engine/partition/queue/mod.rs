@@ -37,6 +37,20 @@
 //! A new leader continues at the time of the last command. In a quiet queue, each change of the
 //! leader would therefore start a lease again. So while workers wait, the leader stores the time
 //! with a command that changes nothing else: a *tick*.
+//!
+//! # Invariants
+//! * A retried call receives the same records, so that they do not wait for an unused lease. From
+//!   then on, only the worker can end the lease early, because it may be processing them.
+//! * A delayed command does not affect records that a later retry of its call has leased, so a node
+//!   that hung cannot take them away from the worker.
+//! * The counts include records that have become due since the last command. Otherwise, nothing
+//!   would trigger the start of the first worker.
+//! * `retention=consumed` deletes an unfinished record from the log only if the queue keeps its
+//!   content, so the record can still be delivered.
+//! * A full queue stops delivering new records, because forgetting open ones would lose them.
+//! * A lease continues after retention has deleted its record, because interrupted work could never
+//!   be redelivered.
+//! * A trim never drops a leased record, because its worker may still return it.
 
 mod breaker;
 pub(super) mod by_group;

@@ -1,4 +1,14 @@
 //! Applies the outcomes that workers and operators report for open records.
+//!
+//! # Invariants
+//! * An outcome identifies its delivery and the queue's last reset, so that a stale outcome cannot
+//!   finish another delivery.
+//! * An extension shortens a lease only at the worker's request, and only once. Otherwise, a
+//!   delayed retry could undo a later extension, and two workers would hold the record.
+//! * A dead letter is leased to one worker at a time and cannot be redriven meanwhile, so that no
+//!   second worker receives it.
+//! * Only a worker's success closes the circuit breaker. If a discarded record closed it, an outage
+//!   would create dead letters.
 
 use super::breaker::Breaker;
 use super::command::{DeliveryId, Return, SettleRecords, Settled, Settlement};

@@ -18,6 +18,16 @@
 //! has not confirmed.
 //!
 //! [`Write`] does the first two steps together.
+//!
+//! # Invariants
+//! * A transaction begins only after all partitions know the outcome of the previous one with the
+//!   same id. Otherwise, they would abort their part of a commit.
+//! * A Kafka client can use only the producer of its own transactional id and user, so that nobody
+//!   else can commit half of its transaction.
+//! * The end of an aborted transaction fences its producer epoch, even if the id has since moved to
+//!   another producer, so that a delayed batch cannot reopen the transaction.
+//! * A write with the number of the last committed one changes nothing, which makes retries
+//!   idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,6 +15,10 @@
 //!
 //! A transaction cannot stay open. The leader of the partition asks the coordinator, and a
 //! transaction that the coordinator does not know is aborted.
+//!
+//! # Invariants
+//! * A record that a transaction holds is unavailable to other transactions and workers, so that
+//!   its results are stored only once.
 
 pub(super) mod coordinator;
 pub(super) mod outcomes;

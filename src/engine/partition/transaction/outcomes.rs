@@ -3,6 +3,10 @@
 //! A record batch of a transaction does not say how the transaction has ended. A reader finds that
 //! out from the next entry that ends one of the same producer. Only headers are read for this, and
 //! such an entry is usually near.
+//!
+//! # Invariants
+//! * Where a mirror lacks entries, all transactions that are still open count as aborted.
+//!   Otherwise, readers could see aborted records or part of a transaction.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

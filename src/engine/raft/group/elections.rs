@@ -13,6 +13,12 @@
 //!
 //! The voters take turns to avoid split votes. A candidate repeats its pre-vote with every tick:
 //! other voters may not know yet that the leader ended, or may not have the group.
+//!
+//! # Invariants
+//! * A candidate's log is on disk, and it has applied all membership changes except possibly the
+//!   last, so that it counts the right voters.
+//! * A leader counts followers whose nodes are running towards its quorum, unless nothing is
+//!   committed for several seconds. Otherwise, slow disks would cause constant elections.
 
 use ::raft::{Progress, ProgressState, SnapshotStatus, StateRole};
 use quipu_protocol::types::{NodeId, ReplicaId};

@@ -22,6 +22,8 @@
 //!   be committed because of it. Until its log is as up to date as before, the replica votes only
 //!   for candidates that are, and starts no elections. A leader restores the log with normal
 //!   appends: it has all committed entries, or it would not have been elected.
+//! * **The membership changes one step at a time, and only in the term in which the change was
+//!   decided.** An older decision could undo another leader's reassignment.
 
 mod elections;
 mod progress;

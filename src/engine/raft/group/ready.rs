@@ -1,5 +1,16 @@
 //! The way of an entry through a group: proposes it, and decides from the library's `Ready` states
 //! and completed writes and reads what to write, send and read, in which order.
+//!
+//! # Invariants
+//! * A leader asks its successor to take over only after all entries are committed. Otherwise,
+//!   pending requests would end with an unknown outcome, and clients could not retry them.
+//! * Votes and acknowledgements wait for their own and all earlier writes, so that a crash can
+//!   neither produce two leaders nor lose records. The parent module lists the other ordering
+//!   rules.
+//! * A truncation also delays the confirmation of earlier writes, so that truncated entries do not
+//!   count as stored.
+//! * A copied entry keeps the origin's append time, and a mirror expires nothing by itself.
+//!   Otherwise, copying would stop or the offsets would differ.
 
 use ::raft::Ready;
 use ::raft::eraftpb::{Entry as RaftEntry, EntryType, Message, MessageType};

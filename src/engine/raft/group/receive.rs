@@ -2,6 +2,10 @@
 //!
 //! Invalid messages would violate assumptions of the library. They are dropped as if they were
 //! lost.
+//!
+//! # Invariants
+//! * A replica that has lost its last entries votes only for candidates that hold them, because
+//!   they may have been acknowledged.
 
 use super::Group;
 use crate::raft::Fault;

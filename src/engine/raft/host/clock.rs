@@ -1,4 +1,10 @@
 //! The time of new entries, and the start of the monotonic time.
+//!
+//! # Invariants
+//! * A leader writes the time on which a majority of the nodes agrees. Otherwise, one slow clock
+//!   could make records look old enough for retention to delete them.
+//! * Without such an agreement, append times never decrease and never precede the last time
+//!   recorded in the metadata. The second bound protects the first records of a partition.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};

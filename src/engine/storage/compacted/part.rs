@@ -1,4 +1,8 @@
 //! The compacted files of a log, and the reads and changes of them.
+//!
+//! # Invariants
+//! * The journal records the range of the compacted files before their segments are deleted, so
+//!   that a lost file is detected.
 
 use std::ops::Range;
 use std::path::Path;

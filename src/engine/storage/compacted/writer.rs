@@ -1,4 +1,10 @@
 //! Writes a compacted file, and replaces others by it.
+//!
+//! # Invariants
+//! * Files are replaced one at a time, oldest first, and deleted only once their replacement is
+//!   durable, so that a crash loses no records.
+//! * A new file is discarded if another thread has changed the compacted part in the meantime,
+//!   because it could bring back deleted records.
 
 use std::io::IoSlice;
 use std::path::PathBuf;

@@ -18,6 +18,8 @@
 //! * While a file can have frames, the journal has the number of files. So a lost file is noticed.
 //! * The bytes of a frame never change in its segment, so a replay can be repeated, in any order.
 //!   Only the recovery of a log can erase bytes, and no frame of that log exists then.
+//! * No frames of a log remain when it is opened or quarantined. Otherwise, a replay could
+//!   overwrite newer entries or fail to find the log.
 //!
 //! Read next: `format.rs` for the files, `replay.rs` for the start after a crash.
 

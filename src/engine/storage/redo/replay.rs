@@ -6,6 +6,12 @@
 //!
 //! DURABILITY: any error ends the replay, and a missing file is an error. A read that fails now can
 //! succeed later, but not after the files were deleted.
+//!
+//! # Invariants
+//! * The replay finishes before any log is opened, and its writes are synced before the redo files
+//!   are deleted. Otherwise, recovery would find records missing.
+//! * A frame is written only to the segment with the same salt, so that a new log never receives
+//!   the entries of a deleted one.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};

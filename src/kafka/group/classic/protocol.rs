@@ -12,6 +12,8 @@
 //!   Storing. So a commit is possible only in a generation that a new coordinator knows.
 //! * A client that waits for a response is alive. Otherwise its session ends some time after its
 //!   last request.
+//! * Members receive their assignments only after the metadata has stored them, so that a new
+//!   coordinator knows the same assignments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -10,6 +10,10 @@
 //!
 //! An assignment has another generation after a reset of offsets. So the client gives the partition
 //! back, gets it again, and begins at the new offset.
+//!
+//! # Invariants
+//! * A member that starts a new session gives back each partition whose offset may have been reset,
+//!   because its next commit would undo the reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,6 +9,8 @@
 //!   any more.
 //! * Before a client gets a partition, the log of the partition rejects later commits of the former
 //!   owner.
+//! * A member commits in the generation that it was given rather than the latest one, so that it
+//!   cannot undo an offset reset.
 
 mod held;
 mod request;

@@ -10,6 +10,8 @@
 //!   client that stops in the middle does not.
 //! * **A client that has not shown a valid token gets [`UNKNOWN_BYTES_MAX`] bytes.** Then the node
 //!   reads nothing more from it until it has less.
+//! * **A decoded request is charged for the memory of its items**, so that a request with many
+//!   empty items cannot bypass the budget.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::SeqCst;

@@ -1,4 +1,10 @@
 //! Requests about queues: create, find, change, empty and delete them.
+//!
+//! # Invariants
+//! * A request with several steps checks all its permissions first, so that a denied request
+//!   changes nothing.
+//! * Purging or deleting a queue preserves its dead letters in the dead-letter queue, because users
+//!   regard them as messages of that other queue.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,9 @@
 //! The sender of one queue. Each of its *slots* leases a record, sends the record, and reports the
 //! outcome to the queue, again and again.
+//!
+//! # Invariants
+//! * One record pauses the other requests to a webhook at most twice, so that it cannot block its
+//!   queue forever.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
