@@ -110,7 +110,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "max.record.bytes",
         is_in_kafka: false,
-        help: "Maximum size of a record. If unset, it grows with a max.message.bytes above 1MiB",
+        help: "Maximum size of a record. If unset, it follows an explicit max.message.bytes above 1MiB",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.record_bytes_max, value, RECORD_BYTES_MAX),
@@ -160,9 +160,11 @@ pub const SETTINGS: &[Setting] = &[
         "Minimum age of a record before compaction removes it",
         || CompactionRules::DEFAULT.lag_min_ms.to_string(),
     ),
-    Setting::time(CompactionRules::LAG_MAX, "Age at which a record will trigger compaction", || {
-        CompactionRules::DEFAULT.lag_max_ms.to_string()
-    }),
+    Setting::time(
+        CompactionRules::LAG_MAX,
+        "Age at which a record will trigger compaction",
+        || CompactionRules::DEFAULT.lag_max_ms.to_string(),
+    ),
     Setting::time(CompactionRules::DELETE_RETENTION, "How long tombstones are retained", || {
         CompactionRules::DEFAULT.delete_retention_ms.to_string()
     }),

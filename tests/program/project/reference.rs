@@ -191,7 +191,7 @@ fn describe_call(method: &MethodDescriptor) -> String {
         });
     format!(
         "### {}\n\n{}\n\n* Request: {}{}\n* Response: {}{}\n\
-         * Permissions: {}\n* Safe to repeat: {}\n\n",
+         * Permissions: {}\n* Safe to retry: {}\n\n",
         method.name(),
         comment(&method.parent_file(), method.path()),
         stream(method.is_client_streaming()),

@@ -29,9 +29,9 @@ type NodeState int32
 const (
 	// Not used.
 	NodeState_NODE_STATE_UNSPECIFIED NodeState = 0
-	// The node has replicas and leads partitions.
+	// The node hosts replicas and leads partitions.
 	NodeState_NODE_STATE_ACTIVE NodeState = 1
-	// The node has replicas and leads no partitions.
+	// The node hosts replicas but leads no partitions.
 	NodeState_NODE_STATE_DRAINING NodeState = 2
 	// The node is being removed from the cluster.
 	NodeState_NODE_STATE_REMOVING NodeState = 3
@@ -80,16 +80,15 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
-// The cause of a silence.
+// The cause of a node being unreachable.
 type SilenceCause int32
 
 const (
 	// Not set.
 	SilenceCause_SILENCE_CAUSE_UNSPECIFIED SilenceCause = 0
-	// The machine refuses the connection: no server listens at the address.
+	// The connection was refused because no server is listening at the address.
 	SilenceCause_SILENCE_CAUSE_REFUSED SilenceCause = 1
-	// The connection or the answer takes too long: the machine, the network or the server has a
-	// fault.
+	// The connection or request timed out, which indicates a fault in the machine, network or server.
 	SilenceCause_SILENCE_CAUSE_TIMEOUT SilenceCause = 2
 	// Only one of the two nodes uses TLS.
 	SilenceCause_SILENCE_CAUSE_TLS SilenceCause = 3
@@ -97,9 +96,9 @@ const (
 	SilenceCause_SILENCE_CAUSE_CLUSTER_KEY SilenceCause = 4
 	// The node at the address belongs to another cluster.
 	SilenceCause_SILENCE_CAUSE_OTHER_CLUSTER SilenceCause = 5
-	// Another node of the cluster has the address.
+	// The address belongs to a different node of this cluster.
 	SilenceCause_SILENCE_CAUSE_OTHER_NODE SilenceCause = 6
-	// The node answers with an error, for example while it starts.
+	// The node responds with an error, for example during startup.
 	SilenceCause_SILENCE_CAUSE_ERROR SilenceCause = 7
 )
 
@@ -162,9 +161,9 @@ const (
 	RebalanceAction_REBALANCE_ACTION_UNSPECIFIED RebalanceAction = 0
 	// Show the plan and the progress.
 	RebalanceAction_REBALANCE_ACTION_DESCRIBE RebalanceAction = 1
-	// Start to move replicas, or change the rate.
+	// Start moving replicas, or change the rate.
 	RebalanceAction_REBALANCE_ACTION_START RebalanceAction = 2
-	// Move no more replicas. Moves that have begun end normally.
+	// Start no new moves. Moves in progress run to completion.
 	RebalanceAction_REBALANCE_ACTION_STOP RebalanceAction = 3
 )
 
@@ -226,7 +225,7 @@ type Node struct {
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
 	// The administrative state.
 	State NodeState `protobuf:"varint,6,opt,name=state,proto3,enum=quipu.v1.NodeState" json:"state,omitempty"`
-	// True if the answering node receives heartbeats of this node.
+	// True if the responding node receives heartbeats from this node.
 	Alive bool `protobuf:"varint,7,opt,name=alive,proto3" json:"alive,omitempty"`
 	// The number of replicas on the node.
 	ReplicaCount uint32 `protobuf:"varint,8,opt,name=replica_count,json=replicaCount,proto3" json:"replica_count,omitempty"`
@@ -238,11 +237,11 @@ type Node struct {
 	// milliseconds. 0 if they agree, or if it is unknown. A node with a wrong clock leads only
 	// partitions that no other node can lead.
 	ClockAheadMs int64 `protobuf:"zigzag64,11,opt,name=clock_ahead_ms,json=clockAheadMs,proto3" json:"clock_ahead_ms,omitempty"`
-	// The time when the node last answered the answering node, in milliseconds since the Unix epoch.
-	// 0 if the node is alive, or if the time is unknown.
+	// The time when the responding node last heard from this node, in milliseconds since the Unix
+	// epoch. 0 if the node is alive, or if the time is unknown.
 	LastSeenMs int64 `protobuf:"varint,12,opt,name=last_seen_ms,json=lastSeenMs,proto3" json:"last_seen_ms,omitempty"`
-	// The reason why the node does not answer the answering node. Missing if it does, or if the
-	// reason is unknown.
+	// Why the responding node cannot reach this node. Absent if the node is reachable or the reason
+	// is unknown.
 	Silence       *Silence `protobuf:"bytes,13,opt,name=silence,proto3" json:"silence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -369,7 +368,7 @@ func (x *Node) GetSilence() *Silence {
 	return nil
 }
 
-// The reason why a node does not answer another one.
+// The reason why one node cannot reach another.
 type Silence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The cause.
@@ -424,13 +423,13 @@ func (x *Silence) GetError() string {
 	return ""
 }
 
-// An upgrade that is not finalized. Each node can return to the earlier version.
+// An upgrade that is not yet finalized. Any node can still be downgraded.
 type Upgrade struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Nodes that have the earlier version.
+	// The nodes that still run the previous version.
 	OutdatedNodeIds []uint64 `protobuf:"varint,1,rep,packed,name=outdated_node_ids,json=outdatedNodeIds,proto3" json:"outdated_node_ids,omitempty"`
 	// The time at which the cluster finalizes the upgrade if all replicas stay healthy, in
-	// milliseconds since the Unix epoch. 0 while a node has the earlier version.
+	// milliseconds since the Unix epoch. 0 while any node runs the previous version.
 	FinalizedAtMs int64 `protobuf:"varint,2,opt,name=finalized_at_ms,json=finalizedAtMs,proto3" json:"finalized_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -524,28 +523,28 @@ type DescribeClusterResponse struct {
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The node that leads the cluster metadata. 0 if none is known.
 	MetadataLeaderId uint64 `protobuf:"varint,2,opt,name=metadata_leader_id,json=metadataLeaderId,proto3" json:"metadata_leader_id,omitempty"`
-	// The nodes that vote on the cluster metadata, as the answering node knows them. A majority of
-	// them must run.
+	// The nodes that vote on the cluster metadata, as the responding node knows them. A majority of
+	// them must be running.
 	MetadataVoterIds []uint64 `protobuf:"varint,10,rep,packed,name=metadata_voter_ids,json=metadataVoterIds,proto3" json:"metadata_voter_ids,omitempty"`
-	// The node that answers.
+	// The responding node.
 	RespondingNodeId uint64 `protobuf:"varint,3,opt,name=responding_node_id,json=respondingNodeId,proto3" json:"responding_node_id,omitempty"`
-	// The nodes in the order of their ids.
+	// The nodes, sorted by id.
 	Nodes []*Node `protobuf:"bytes,4,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// The number of topics.
 	TopicCount uint32 `protobuf:"varint,5,opt,name=topic_count,json=topicCount,proto3" json:"topic_count,omitempty"`
 	// The number of partitions of all topics.
 	PartitionCount uint32 `protobuf:"varint,6,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
-	// The number of partitions that accept no records, because no leader has a majority of the
+	// The number of partitions that accept no records, because no leader can reach a majority of the
 	// replicas.
 	OfflinePartitions uint32 `protobuf:"varint,7,opt,name=offline_partitions,json=offlinePartitions,proto3" json:"offline_partitions,omitempty"`
 	// The number of partitions whose replicas are being moved.
 	ReassigningPartitions uint32 `protobuf:"varint,8,opt,name=reassigning_partitions,json=reassigningPartitions,proto3" json:"reassigning_partitions,omitempty"`
 	// The number of partitions with a replica that is down, stopped or behind.
 	UnderReplicatedPartitions uint32 `protobuf:"varint,9,opt,name=under_replicated_partitions,json=underReplicatedPartitions,proto3" json:"under_replicated_partitions,omitempty"`
-	// The time by which records are kept longer than configured, in milliseconds. Time in which the
-	// cluster was off, or by which its clocks have jumped, does not count towards the age of records.
+	// How much longer than configured records are retained, in milliseconds. Cluster downtime and
+	// clock jumps do not count towards the age of records.
 	RetentionDelayMs uint64 `protobuf:"varint,12,opt,name=retention_delay_ms,json=retentionDelayMs,proto3" json:"retention_delay_ms,omitempty"`
-	// The current upgrade. Missing if it is finalized.
+	// The current upgrade. Absent if it is finalized.
 	Upgrade       *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -702,17 +701,17 @@ func (*DescribeNodeRequest) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
-// A replica on the answering node that does not run.
+// A stopped replica on the responding node.
 type StoppedReplica struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The reason why it does not run.
+	// Why the replica is stopped.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// True if its log is missing or corrupt, or contradicts that of the other replicas: a new replica
-	// replaces it. False if it runs again once the reason is gone.
+	// True if the log is missing, is corrupt or has diverged from the other replicas, in which case a
+	// new replica replaces it. False if the replica restarts once the cause is resolved.
 	Lost          bool `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -776,7 +775,7 @@ func (x *StoppedReplica) GetLost() bool {
 	return false
 }
 
-// A log in the directory `quarantine` of a node.
+// A log in a node's `quarantine` directory.
 type QuarantinedLog struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name in this directory.
@@ -785,8 +784,7 @@ type QuarantinedLog struct {
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of its partition.
 	Partition uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The records that this log has, and the partition does not. Missing if the node does not know
-	// yet.
+	// The records that this log contains but the partition does not. Absent if not yet known.
 	MissingRecords *OffsetRange `protobuf:"bytes,4,opt,name=missing_records,json=missingRecords,proto3" json:"missing_records,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -861,13 +859,13 @@ type DescribeNodeResponse struct {
 	ClockMs int64 `protobuf:"varint,3,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// Free space on the disk with the logs.
 	DiskFreeBytes uint64 `protobuf:"varint,4,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
-	// The node rejects appends if less space than this would stay free.
+	// The node rejects appends that would leave less than this much space free.
 	DiskFreeLimitBytes uint64 `protobuf:"varint,5,opt,name=disk_free_limit_bytes,json=diskFreeLimitBytes,proto3" json:"disk_free_limit_bytes,omitempty"`
 	// True if a write or a sync has failed. Restart the node.
 	DiskFailed bool `protobuf:"varint,6,opt,name=disk_failed,json=diskFailed,proto3" json:"disk_failed,omitempty"`
 	// The number of replicas on the node.
 	ReplicaCount uint32 `protobuf:"varint,7,opt,name=replica_count,json=replicaCount,proto3" json:"replica_count,omitempty"`
-	// The number of replicas that wait for free disk space.
+	// The number of replicas waiting for free disk space.
 	ReplicasBlockedByDiskSpace uint32 `protobuf:"varint,8,opt,name=replicas_blocked_by_disk_space,json=replicasBlockedByDiskSpace,proto3" json:"replicas_blocked_by_disk_space,omitempty"`
 	// The number of logs with corrupt entries that are not repaired yet.
 	CorruptLogs uint32 `protobuf:"varint,9,opt,name=corrupt_logs,json=corruptLogs,proto3" json:"corrupt_logs,omitempty"`
@@ -879,37 +877,38 @@ type DescribeNodeResponse struct {
 	MemoryMaps uint64 `protobuf:"varint,12,opt,name=memory_maps,json=memoryMaps,proto3" json:"memory_maps,omitempty"`
 	// The limit for `memory_maps`.
 	MemoryMapsMax uint64 `protobuf:"varint,13,opt,name=memory_maps_max,json=memoryMapsMax,proto3" json:"memory_maps_max,omitempty"`
-	// Replicas that do not run, at most 100.
+	// Up to 100 stopped replicas.
 	StoppedReplicas []*StoppedReplica `protobuf:"bytes,14,rep,name=stopped_replicas,json=stoppedReplicas,proto3" json:"stopped_replicas,omitempty"`
-	// Logs that the node has moved to the directory `quarantine`.
+	// Logs that the node has moved to the `quarantine` directory.
 	QuarantinedLogs []*QuarantinedLog `protobuf:"bytes,15,rep,name=quarantined_logs,json=quarantinedLogs,proto3" json:"quarantined_logs,omitempty"`
-	// Nodes that do not answer this one, with the reasons.
+	// The nodes that this node cannot reach, with the reason for each.
 	SilentNodes map[uint64]*Silence `protobuf:"bytes,16,rep,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// True if the disk hangs or did so in the last 10 s. Other nodes then lead the node's partitions.
+	// True if the disk is stalled, or was within the last 10 s. Other nodes then lead the node's
+	// partitions.
 	DiskHanging bool `protobuf:"varint,17,opt,name=disk_hanging,json=diskHanging,proto3" json:"disk_hanging,omitempty"`
-	// Calls of the last hour that the node has refused, at most 1,000.
+	// Up to 1,000 calls that the node rejected in the last hour.
 	RefusedCalls []*RefusedCall `protobuf:"bytes,18,rep,name=refused_calls,json=refusedCalls,proto3" json:"refused_calls,omitempty"`
-	// The reason why the node does not use the changed files in `tls.dir`, but the former ones. Empty
-	// if it uses them.
+	// Why the node could not load the changed files in `tls.dir` and still uses the previous ones.
+	// Empty if the current files are in use.
 	TlsError string `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`
 	// The time at which the file `tls.crt` expires, in milliseconds since the Unix epoch. 0 if the
 	// node has none.
 	CertificateExpiresMs int64 `protobuf:"varint,20,opt,name=certificate_expires_ms,json=certificateExpiresMs,proto3" json:"certificate_expires_ms,omitempty"`
 	// Partitions that keep all records although they should be compacted by key, at most 100.
 	UncompactedPartitions []*UncompactedPartition `protobuf:"bytes,21,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
-	// Background tasks that have failed for at least a second, at most 1,000. FindProblems reports a
-	// failure after ten seconds.
+	// Background tasks that have been failing for at least a second, at most 1,000. FindProblems
+	// reports a failure after ten seconds.
 	TaskFailures []*TaskFailure `protobuf:"bytes,24,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
-	// The reason why the node can take few or no further replicas. Empty if it has room.
+	// Why the node has little or no capacity for more replicas. Empty if it has enough.
 	ReplicaLimit string `protobuf:"bytes,25,opt,name=replica_limit,json=replicaLimit,proto3" json:"replica_limit,omitempty"`
-	// The time at which the first list in `clients.crl` is outdated, in milliseconds since 1970. 0
-	// for none.
+	// The time at which the first revocation list in `clients.crl` expires, in milliseconds since the
+	// Unix epoch. 0 for none.
 	RevocationListExpiresMs int64 `protobuf:"varint,26,opt,name=revocation_list_expires_ms,json=revocationListExpiresMs,proto3" json:"revocation_list_expires_ms,omitempty"`
-	// The users whose topics refuse records on this node, because of the quota for stored bytes.
+	// The users whose topics reject records on this node because they reached their storage quota.
 	FullUsers []string `protobuf:"bytes,27,rep,name=full_users,json=fullUsers,proto3" json:"full_users,omitempty"`
 	// True if `tls.crt` is not valid for the host that the node advertises.
 	CertificateIsForOtherHost bool `protobuf:"varint,28,opt,name=certificate_is_for_other_host,json=certificateIsForOtherHost,proto3" json:"certificate_is_for_other_host,omitempty"`
-	// The peer addresses of processes that try to join with the id of a running node, by that id.
+	// The peer addresses of processes trying to join with the id of a running node, keyed by that id.
 	DuplicateNodes map[uint64]string `protobuf:"bytes,29,rep,name=duplicate_nodes,json=duplicateNodes,proto3" json:"duplicate_nodes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1134,7 +1133,7 @@ func (x *DescribeNodeResponse) GetDuplicateNodes() map[uint64]string {
 	return nil
 }
 
-// A failure of a background task. The node keeps trying.
+// A failure of a background task. The node keeps retrying.
 type TaskFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the task, such as `retention`.
@@ -1146,7 +1145,7 @@ type TaskFailure struct {
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// The consequence of the failure.
 	Effect string `protobuf:"bytes,4,opt,name=effect,proto3" json:"effect,omitempty"`
-	// The time for which the task has failed.
+	// How long the task has been failing.
 	DurationMs    uint64 `protobuf:"varint,5,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1281,18 +1280,18 @@ func (x *UncompactedPartition) GetReason() string {
 	return ""
 }
 
-// A call that a client may not make.
+// A call that the client was not authorized to make.
 type RefusedCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the user. The IP address if the client has no valid token.
+	// The user name, or the IP address if the client presented no valid token.
 	Client string `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
 	// The name of the service and the method.
 	Method string `protobuf:"bytes,2,opt,name=method,proto3" json:"method,omitempty"`
 	// The reason.
 	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	// The number of equal calls.
+	// The number of identical calls.
 	Count uint64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// True if the call was made all the same, because the cluster is changing to TLS. It will fail as
+	// True if the call was allowed anyway, because the cluster is migrating to TLS. It will fail as
 	// soon as the node requires TLS.
 	Accepted      bool `protobuf:"varint,5,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1401,16 +1400,16 @@ func (*FindProblemsRequest) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
-// A fault, or a state that an operator should know.
+// A problem, or a condition that an operator should know about.
 type Finding struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True for a fault.
+	// True if the finding is a problem.
 	IsProblem bool `protobuf:"varint,1,opt,name=is_problem,json=isProblem,proto3" json:"is_problem,omitempty"`
-	// The nodes, partitions, groups, links or clients with this finding.
+	// The affected nodes, partitions, groups, links or clients.
 	About []string `protobuf:"bytes,2,rep,name=about,proto3" json:"about,omitempty"`
-	// The fault.
+	// A description of the finding.
 	What string `protobuf:"bytes,3,opt,name=what,proto3" json:"what,omitempty"`
-	// The next step of the operator.
+	// What the operator should do next.
 	Remedy        string `protobuf:"bytes,4,opt,name=remedy,proto3" json:"remedy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1477,11 +1476,11 @@ func (x *Finding) GetRemedy() string {
 // Response of FindProblems.
 type FindProblemsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if there is no fault.
+	// True if no problems were found.
 	Ok bool `protobuf:"varint,1,opt,name=ok,proto3" json:"ok,omitempty"`
 	// The state of the cluster in one sentence.
 	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
-	// The findings. Faults come first.
+	// The findings, with problems first.
 	Findings      []*Finding `protobuf:"bytes,3,rep,name=findings,proto3" json:"findings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1541,13 +1540,13 @@ func (x *FindProblemsResponse) GetFindings() []*Finding {
 // Request of GetMetrics.
 type GetMetricsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the node. 0 means the node that answers.
+	// The id of the node. 0 means the responding node.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Beginnings of names, at most 100: `quipu_topic_` selects all metrics of topics. Empty means all
+	// Up to 100 name prefixes. For example, `quipu_topic_` selects all topic metrics. Empty means all
 	// metrics.
 	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
-	// If set, even to an empty string, the response has `history` instead of `text`. Name a group to
-	// count its lag, or send an empty string for all groups.
+	// If set, even to an empty string, the response contains `history` instead of `text`. Name a
+	// group to report its lag, or send an empty string for all groups.
 	HistoryOfGroup *string `protobuf:"bytes,3,opt,name=history_of_group,json=historyOfGroup,proto3,oneof" json:"history_of_group,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1609,9 +1608,9 @@ type LoadSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The age of the sample in milliseconds.
 	AgeMs uint64 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
-	// The number of records that the node has stored as a leader since its start.
+	// The number of records that the node has stored as a leader since it started.
 	ProducedRecords uint64 `protobuf:"varint,2,opt,name=produced_records,json=producedRecords,proto3" json:"produced_records,omitempty"`
-	// The number of records that clients have read from the node since its start.
+	// The number of records that clients have read from the node since it started.
 	FetchedRecords uint64 `protobuf:"varint,3,opt,name=fetched_records,json=fetchedRecords,proto3" json:"fetched_records,omitempty"`
 	// The lag in the partitions that the node leads, in records.
 	LagRecords    uint64 `protobuf:"varint,4,opt,name=lag_records,json=lagRecords,proto3" json:"lag_records,omitempty"`
@@ -1680,10 +1679,10 @@ func (x *LoadSample) GetLagRecords() uint64 {
 // Response of GetMetrics.
 type GetMetricsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The metrics in the text format of Prometheus. Counters begin at 0 when the node starts.
+	// The metrics in the Prometheus text format. Counters begin at 0 when the node starts.
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// The last hour since the node's start, the oldest sample first. Samples are 10 to 60 seconds
-	// apart.
+	// Samples from the last hour, or since the node started if that is more recent, oldest first.
+	// They are 10 to 60 seconds apart.
 	History       []*LoadSample `protobuf:"bytes,2,rep,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1779,24 +1778,24 @@ func (x *ListClientsRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// An open connection of a client. A program can have a connection to each node.
+// An open client connection. One application may be connected to every node.
 type ConnectedClient struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node that has the connection.
+	// The node that accepted the connection.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The protocol of the first request: `grpc`, `kafka`, `amqp` or `http`. SQS and SNS count as
 	// `http`.
 	Protocol string `protobuf:"bytes,2,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The IP address and the port of the client, or of its proxy.
 	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	// The user of the first login. Empty without a login.
+	// The first user to log in on the connection. Empty if there was no login.
 	User string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
 	// The `client.id` of a Kafka client, or the `user-agent` of another client. At most 100
 	// characters.
 	ClientId string `protobuf:"bytes,5,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// The time at which the connection was opened, in milliseconds since the Unix epoch.
 	ConnectedMs int64 `protobuf:"varint,6,opt,name=connected_ms,json=connectedMs,proto3" json:"connected_ms,omitempty"`
-	// The id of the token with which the user has first logged in. Empty for other logins.
+	// The id of the token with which the user first logged in. Empty for other logins.
 	TokenId       string `protobuf:"bytes,7,opt,name=token_id,json=tokenId,proto3" json:"token_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1886,7 +1885,7 @@ type ListClientsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The connections, by node. The oldest connection of a node comes first.
 	Clients []*ConnectedClient `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
-	// The nodes that did not answer within two seconds. Their clients are missing.
+	// The nodes that did not respond within two seconds. Their clients are not listed.
 	SilentNodeIds []uint64 `protobuf:"varint,2,rep,packed,name=silent_node_ids,json=silentNodeIds,proto3" json:"silent_node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2071,9 +2070,9 @@ type TopicTopology struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The id of the topic.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The partitions in the order of their indices.
+	// The partitions, sorted by index.
 	Partitions []*PartitionLeader `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The id that the topic has in common with its copies in other clusters.
+	// The id that the topic shares with its copies in other clusters.
 	RootId        string `protobuf:"bytes,4,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2140,13 +2139,13 @@ func (x *TopicTopology) GetRootId() string {
 // Response of GetTopology.
 type GetTopologyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The nodes in the order of their ids.
+	// The nodes, sorted by id.
 	Nodes []*Node `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// The requested topics that exist, each once, by name.
 	Topics []*TopicTopology `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Other clusters that share topics with this one: the addresses of each, separated by commas. If
+	// Other clusters that share topics with this one, each as a comma-separated list of addresses. If
 	// this cluster is lost, one of them may take over its topics.
 	Partners []string `protobuf:"bytes,4,rep,name=partners,proto3" json:"partners,omitempty"`
 	// The id of this cluster.
@@ -2266,7 +2265,7 @@ func (x *DrainNodeRequest) GetNodeId() uint64 {
 	return 0
 }
 
-// Response of DrainNode. The node is then being drained.
+// Response of DrainNode. Draining has started.
 type DrainNodeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node.
@@ -2411,7 +2410,7 @@ type MovePartitionRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The ids of the nodes that will have a replica. The first one is the preferred leader.
+	// The ids of the nodes that will host a replica. The first one is the preferred leader.
 	Replicas      []uint64 `protobuf:"varint,3,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2620,8 +2619,8 @@ type RemoveNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// True if the node will never return. Its replicas are created again on other nodes. The request
-	// is rejected while the node is alive.
+	// True if the node will never return. Its replicas are recreated on other nodes. The request is
+	// rejected while the node is alive.
 	PermanentlyLost bool `protobuf:"varint,2,opt,name=permanently_lost,json=permanentlyLost,proto3" json:"permanently_lost,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2720,9 +2719,9 @@ func (x *RemoveNodeResponse) GetReplicasRemaining() uint32 {
 // Request of RecoverMetadata.
 type RecoverMetadataRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the node whose metadata is used. The node starts again.
+	// The id of the node whose metadata is used. The node restarts.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Checks the request and changes nothing.
+	// Validates the request without applying it.
 	ValidateOnly  bool `protobuf:"varint,2,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2777,9 +2776,9 @@ type MetadataCopy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// True if the node answers the one that is used.
+	// True if the node is reachable from the node whose metadata is used.
 	Alive bool `protobuf:"varint,2,opt,name=alive,proto3" json:"alive,omitempty"`
-	// The index of the last metadata entry that the node has applied. 0 if it does not answer, or if
+	// The index of the last metadata entry that the node has applied. 0 if it does not respond, or if
 	// its metadata contradicts that of the others.
 	AppliedIndex  uint64 `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2840,7 +2839,7 @@ func (x *MetadataCopy) GetAppliedIndex() uint64 {
 // Response of RecoverMetadata.
 type RecoverMetadataResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The metadata of all nodes in the order of their ids.
+	// The metadata of all nodes, sorted by id.
 	Copies []*MetadataCopy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
 	// The number of topics in the metadata that is used.
 	TopicCount uint32 `protobuf:"varint,2,opt,name=topic_count,json=topicCount,proto3" json:"topic_count,omitempty"`
@@ -2964,9 +2963,9 @@ type ReplicaMove struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The node that has the replica.
+	// The source node.
 	FromNodeId uint64 `protobuf:"varint,3,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
-	// The node that gets it.
+	// The destination node.
 	ToNodeId      uint64 `protobuf:"varint,4,opt,name=to_node_id,json=toNodeId,proto3" json:"to_node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3039,7 +3038,7 @@ type RebalanceResponse struct {
 	ReassigningPartitions uint32 `protobuf:"varint,2,opt,name=reassigning_partitions,json=reassigningPartitions,proto3" json:"reassigning_partitions,omitempty"`
 	// True until all moves are done.
 	Running bool `protobuf:"varint,3,opt,name=running,proto3" json:"running,omitempty"`
-	// Nodes that are down. Until they return or are removed, no move begins.
+	// The nodes that are down. No move starts until they return or are removed.
 	SilentNodes   []uint64 `protobuf:"varint,4,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -41,42 +41,43 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Describes and administers the cluster. Any node answers any call.
+// Describes and administers the cluster. Any node accepts any call.
 type ClusterServiceClient interface {
 	// Describes the cluster and its nodes.
 	DescribeCluster(ctx context.Context, in *DescribeClusterRequest, opts ...grpc.CallOption) (*DescribeClusterResponse, error)
-	// Describes the node that answers: its disk, its clock and its replicas.
+	// Describes the responding node: its disk, its clock and its replicas.
 	DescribeNode(ctx context.Context, in *DescribeNodeRequest, opts ...grpc.CallOption) (*DescribeNodeResponse, error)
-	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
-	// seconds for changes of leaders and for replicas that catch up. All callers share the result for
-	// up to 5 seconds.
+	// Detects problems with nodes, partitions, groups, queues and links, and suggests remedies. Waits
+	// a few seconds for leader changes to complete and replicas to catch up. The result is cached for
+	// up to 5 seconds and shared by all callers.
 	FindProblems(ctx context.Context, in *FindProblemsRequest, opts ...grpc.CallOption) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(ctx context.Context, in *GetMetricsRequest, opts ...grpc.CallOption) (*GetMetricsResponse, error)
-	// Lists the open connections of clients.
+	// Lists open client connections.
 	ListClients(ctx context.Context, in *ListClientsRequest, opts ...grpc.CallOption) (*ListClientsResponse, error)
 	// Returns the leaders of partitions, for clients that connect to leaders directly.
 	GetTopology(ctx context.Context, in *GetTopologyRequest, opts ...grpc.CallOption) (*GetTopologyResponse, error)
-	// Moves all leaderships to other nodes, so that the node can be stopped.
+	// Transfers leadership of all partitions to other nodes, so that the node can be stopped.
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
-	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
-	// left stay away.
+	// Allows a drained node to lead partitions again, or cancels a node's removal. Replicas that have
+	// already moved are not moved back.
 	ResumeNode(ctx context.Context, in *ResumeNodeRequest, opts ...grpc.CallOption) (*ResumeNodeResponse, error)
-	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
+	// Moves the replicas of a partition to other nodes. Replaces any move of the partition that is
+	// still in progress.
 	MovePartition(ctx context.Context, in *MovePartitionRequest, opts ...grpc.CallOption) (*MovePartitionResponse, error)
 	// Moves the leadership of a partition to another replica.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
-	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a
-	// leader, or while a majority of its replicas runs.
+	// Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
+	// leader or a majority of its replicas is running.
 	RecoverMetadata(ctx context.Context, in *RecoverMetadataRequest, opts ...grpc.CallOption) (*RecoverMetadataResponse, error)
-	// Moves replicas until all nodes have about the same number of them. The cluster continues on its
-	// own, and each call shows the progress.
+	// Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
+	// the background, and each call reports its progress.
 	Rebalance(ctx context.Context, in *RebalanceRequest, opts ...grpc.CallOption) (*RebalanceResponse, error)
-	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
-	// the earlier version. Fails unless all nodes run and have the new version.
+	// Enables the features of the new version. Afterwards, nodes can no longer be downgraded. Fails
+	// unless all nodes are up and running the new version.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
@@ -232,42 +233,43 @@ func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, in *Finalize
 // All implementations must embed UnimplementedClusterServiceServer
 // for forward compatibility.
 //
-// Describes and administers the cluster. Any node answers any call.
+// Describes and administers the cluster. Any node accepts any call.
 type ClusterServiceServer interface {
 	// Describes the cluster and its nodes.
 	DescribeCluster(context.Context, *DescribeClusterRequest) (*DescribeClusterResponse, error)
-	// Describes the node that answers: its disk, its clock and its replicas.
+	// Describes the responding node: its disk, its clock and its replicas.
 	DescribeNode(context.Context, *DescribeNodeRequest) (*DescribeNodeResponse, error)
-	// Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
-	// seconds for changes of leaders and for replicas that catch up. All callers share the result for
-	// up to 5 seconds.
+	// Detects problems with nodes, partitions, groups, queues and links, and suggests remedies. Waits
+	// a few seconds for leader changes to complete and replicas to catch up. The result is cached for
+	// up to 5 seconds and shared by all callers.
 	FindProblems(context.Context, *FindProblemsRequest) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error)
-	// Lists the open connections of clients.
+	// Lists open client connections.
 	ListClients(context.Context, *ListClientsRequest) (*ListClientsResponse, error)
 	// Returns the leaders of partitions, for clients that connect to leaders directly.
 	GetTopology(context.Context, *GetTopologyRequest) (*GetTopologyResponse, error)
-	// Moves all leaderships to other nodes, so that the node can be stopped.
+	// Transfers leadership of all partitions to other nodes, so that the node can be stopped.
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
-	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
-	// left stay away.
+	// Allows a drained node to lead partitions again, or cancels a node's removal. Replicas that have
+	// already moved are not moved back.
 	ResumeNode(context.Context, *ResumeNodeRequest) (*ResumeNodeResponse, error)
-	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
+	// Moves the replicas of a partition to other nodes. Replaces any move of the partition that is
+	// still in progress.
 	MovePartition(context.Context, *MovePartitionRequest) (*MovePartitionResponse, error)
 	// Moves the leadership of a partition to another replica.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
-	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a
-	// leader, or while a majority of its replicas runs.
+	// Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
+	// leader or a majority of its replicas is running.
 	RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error)
-	// Moves replicas until all nodes have about the same number of them. The cluster continues on its
-	// own, and each call shows the progress.
+	// Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
+	// the background, and each call reports its progress.
 	Rebalance(context.Context, *RebalanceRequest) (*RebalanceResponse, error)
-	// Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
-	// the earlier version. Fails unless all nodes run and have the new version.
+	// Enables the features of the new version. Afterwards, nodes can no longer be downgraded. Fails
+	// unless all nodes are up and running the new version.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServiceServer()
 }

@@ -24,13 +24,14 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The reason of an error. The comment of each reason is the cause that `quipu errors` prints.
+// The reason for an error. The comment on each reason is the cause that `quipu errors` prints.
 //
-// The gRPC status code alone says whether a retry can help: it can after UNAVAILABLE and
-// RESOURCE_EXHAUSTED, and it cannot after any other code of this list. The message of a status
-// begins with the reason, as in `UNKNOWN_TOPIC: topic "orders" does not exist`.
+// The gRPC status code alone determines whether a retry can help: it can after UNAVAILABLE and
+// RESOURCE_EXHAUSTED, but not after any other code in this list. The message of a status begins
+// with the reason, as in `UNKNOWN_TOPIC: topic "orders" does not exist`.
 //
-// A client may get a reason that it does not know. Handle it by its gRPC code.
+// A client may receive a reason that it does not recognize, and should then handle the error by its
+// gRPC code.
 type ErrorReason int32
 
 const (
@@ -38,15 +39,15 @@ const (
 	ErrorReason_ERROR_REASON_UNSPECIFIED ErrorReason = 0
 	// A field of the request has an invalid value.
 	ErrorReason_ERROR_REASON_INVALID_FIELD ErrorReason = 1
-	// A name is empty, too long, `.` or `..`, or has invalid characters.
+	// A name is empty, too long, `.` or `..`, or contains invalid characters.
 	ErrorReason_ERROR_REASON_INVALID_NAME ErrorReason = 2
 	// A configuration key is unknown, or its value is invalid.
 	ErrorReason_ERROR_REASON_INVALID_CONFIG ErrorReason = 3
-	// The request has no valid record batch.
+	// The request does not contain a valid record batch.
 	ErrorReason_ERROR_REASON_CORRUPT_BATCH ErrorReason = 4
 	// A batch was corrupted between the client and the server.
 	ErrorReason_ERROR_REASON_CHECKSUM_MISMATCH ErrorReason = 5
-	// A record exceeds the size limit of the topic. The others of the batch can be sent without it.
+	// A record exceeds the topic's size limit. The rest of the batch can be sent without it.
 	ErrorReason_ERROR_REASON_RECORD_TOO_LARGE ErrorReason = 6
 	// A batch exceeds the size limit of the topic.
 	ErrorReason_ERROR_REASON_BATCH_TOO_LARGE ErrorReason = 7
@@ -56,17 +57,17 @@ const (
 	ErrorReason_ERROR_REASON_UNSUPPORTED_CODEC ErrorReason = 9
 	// The topic does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_TOPIC ErrorReason = 10
-	// The topic with this id was deleted. A new topic may have its name.
+	// The topic with this id was deleted. A new topic may have the same name.
 	ErrorReason_ERROR_REASON_UNKNOWN_TOPIC_ID ErrorReason = 11
-	// The topic does not have this partition.
+	// The partition does not exist in this topic.
 	ErrorReason_ERROR_REASON_UNKNOWN_PARTITION ErrorReason = 12
-	// The cluster does not have this node.
+	// The node is not a member of the cluster.
 	ErrorReason_ERROR_REASON_UNKNOWN_NODE ErrorReason = 13
-	// A topic with this name exists.
+	// A topic with this name already exists.
 	ErrorReason_ERROR_REASON_TOPIC_EXISTS ErrorReason = 14
 	// The offset is before the first record or after the end of the partition.
 	ErrorReason_ERROR_REASON_OFFSET_OUT_OF_RANGE ErrorReason = 15
-	// The partition does not know the producer id, or it has expired.
+	// The producer id is unknown to the partition, or has expired.
 	ErrorReason_ERROR_REASON_UNKNOWN_PRODUCER_ID ErrorReason = 16
 	// A newer instance of the producer has the same producer id.
 	ErrorReason_ERROR_REASON_PRODUCER_FENCED ErrorReason = 17
@@ -76,23 +77,23 @@ const (
 	ErrorReason_ERROR_REASON_SEQUENCE_REUSED ErrorReason = 19
 	// The current state of the cluster does not allow the request.
 	ErrorReason_ERROR_REASON_FAILED_PRECONDITION ErrorReason = 20
-	// The cluster has fewer nodes than the requested replicas.
+	// The cluster has fewer nodes than the requested number of replicas.
 	ErrorReason_ERROR_REASON_NOT_ENOUGH_NODES ErrorReason = 21
 	// The node does not lead the partition, and the client disabled forwarding.
 	ErrorReason_ERROR_REASON_NOT_LEADER ErrorReason = 23
-	// The partition has no leader: an election is running, or a majority is down.
+	// The partition has no leader: an election is in progress, or a majority is down.
 	ErrorReason_ERROR_REASON_LEADER_NOT_AVAILABLE ErrorReason = 24
 	// The node is stopping or draining.
 	ErrorReason_ERROR_REASON_NODE_DRAINING ErrorReason = 25
 	// The node is starting and does not know the state of the cluster yet.
 	ErrorReason_ERROR_REASON_NODE_STARTING ErrorReason = 26
-	// The leader changed or the time limit passed, so the change may have been made or not.
+	// The leader changed or the request timed out, so the change may or may not have been applied.
 	ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN ErrorReason = 27
 	// The node has too many requests or too little memory, or the user is far above its quota.
 	ErrorReason_ERROR_REASON_OVERLOADED ErrorReason = 28
 	// The disk of the partition's leader is full. Reads and deletions still work.
 	ErrorReason_ERROR_REASON_DISK_FULL ErrorReason = 29
-	// A limit of the server is reached.
+	// A server limit has been reached.
 	ErrorReason_ERROR_REASON_LIMIT_REACHED ErrorReason = 30
 	// The client has neither read nor committed records within its processing timeout.
 	ErrorReason_ERROR_REASON_SLOW_CONSUMER ErrorReason = 31
@@ -100,11 +101,11 @@ const (
 	ErrorReason_ERROR_REASON_DATA_LOSS ErrorReason = 32
 	// The disk of a node failed.
 	ErrorReason_ERROR_REASON_STORAGE_FAILED ErrorReason = 33
-	// The server has a fault.
+	// An internal server error occurred.
 	ErrorReason_ERROR_REASON_INTERNAL ErrorReason = 34
 	// The consumer group does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_GROUP ErrorReason = 35
-	// A consumer group with this name exists.
+	// A consumer group with this name already exists.
 	ErrorReason_ERROR_REASON_GROUP_EXISTS ErrorReason = 36
 	// The group has active members, or it is a queue with unfinished records.
 	ErrorReason_ERROR_REASON_GROUP_NOT_EMPTY ErrorReason = 37
@@ -118,58 +119,58 @@ const (
 	ErrorReason_ERROR_REASON_FENCED_INSTANCE_ID ErrorReason = 41
 	// A later offset is already committed.
 	ErrorReason_ERROR_REASON_OFFSET_REGRESSED ErrorReason = 42
-	// The connection reached the age limit of the server, or the login of the stream has expired.
+	// The connection reached the server's age limit, or the stream's credentials expired.
 	ErrorReason_ERROR_REASON_CONNECTION_EXPIRED ErrorReason = 43
-	// The topic is a copy of a topic in another cluster, which accepts the records.
+	// The topic is a read-only copy of a topic in another cluster.
 	ErrorReason_ERROR_REASON_READ_ONLY_MIRROR ErrorReason = 44
-	// A link with this name or to this cluster exists.
+	// A link with this name or to this cluster already exists.
 	ErrorReason_ERROR_REASON_LINK_EXISTS ErrorReason = 45
 	// The link does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_LINK ErrorReason = 46
-	// The other cluster has another log than the one that was copied.
+	// The other cluster's log has diverged from the one that was copied.
 	ErrorReason_ERROR_REASON_DIVERGED ErrorReason = 47
 	// Another cluster has taken over the topic.
 	ErrorReason_ERROR_REASON_TOPIC_MOVED ErrorReason = 48
 	// The server accepts only TLS.
 	ErrorReason_ERROR_REASON_TLS_REQUIRED ErrorReason = 49
-	// The server needs a token, and the given one is missing, unknown, revoked or expired.
+	// The required token is missing, unknown, revoked or expired.
 	ErrorReason_ERROR_REASON_INVALID_TOKEN ErrorReason = 50
-	// The user of the token lacks a permission.
+	// The user lacks a required permission.
 	ErrorReason_ERROR_REASON_PERMISSION_DENIED ErrorReason = 51
 	// The user does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_USER ErrorReason = 52
-	// A user with this name exists.
+	// A user with this name already exists.
 	ErrorReason_ERROR_REASON_USER_EXISTS ErrorReason = 53
-	// The group is a queue and the call is for other groups, or the other way round.
+	// A consumer group call was made on a queue, or vice versa.
 	ErrorReason_ERROR_REASON_WRONG_GROUP_MODE ErrorReason = 58
 	// The topic is moving to another cluster, or the node has just started.
 	ErrorReason_ERROR_REASON_TOPIC_MOVING ErrorReason = 60
-	// Kafka clients with `group.protocol=classic` read the group.
+	// The group is in use by Kafka clients with `group.protocol=classic`.
 	ErrorReason_ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS ErrorReason = 61
 	// The queue has too many unfinished records in a partition, and delivers no new ones.
 	ErrorReason_ERROR_REASON_QUEUE_FULL ErrorReason = 62
-	// A record has no key, but its topic keeps the latest record of each key.
+	// A record has no key, but its topic is compacted by key.
 	ErrorReason_ERROR_REASON_KEY_REQUIRED ErrorReason = 63
-	// The transaction is over: it took too long, or another client has used its id.
+	// The transaction was aborted because it timed out or another client used its id.
 	ErrorReason_ERROR_REASON_TRANSACTION_ABORTED ErrorReason = 64
 	// Another transaction of the client must end first.
 	ErrorReason_ERROR_REASON_TRANSACTION_OPEN ErrorReason = 65
 	// The writer has sent a call with a higher number, which may have failed. This call has no
 	// effect.
 	ErrorReason_ERROR_REASON_WRITE_NUMBER_PASSED ErrorReason = 66
-	// A record of a queue was delivered to another worker, so its receipt is not valid any more.
+	// The record was redelivered to another worker, so its receipt is no longer valid.
 	ErrorReason_ERROR_REASON_RECEIPT_LOST ErrorReason = 67
-	// A record does not fit into the messages that the client accepts.
+	// A record exceeds the maximum message size that the client accepts.
 	ErrorReason_ERROR_REASON_MESSAGE_TOO_LARGE ErrorReason = 68
 	// The records are only in the bucket, and the node is still loading them or cannot reach the
 	// bucket.
 	ErrorReason_ERROR_REASON_BUCKET_UNAVAILABLE ErrorReason = 69
-	// The group has removed the member, because the member or its node did not answer in time.
+	// The group has removed the member, because the member or its node did not respond in time.
 	ErrorReason_ERROR_REASON_SESSION_EXPIRED ErrorReason = 70
 	// The exchange does not exist.
 	ErrorReason_ERROR_REASON_UNKNOWN_EXCHANGE ErrorReason = 71
-	// The key of a conditional append has changed since the position, or the server cannot check
-	// that.
+	// The key of a conditional append has changed since the given position, or the server cannot
+	// verify the condition.
 	ErrorReason_ERROR_REASON_CONDITION_FAILED ErrorReason = 72
 )
 
@@ -342,17 +343,17 @@ func (ErrorReason) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_error_proto_rawDescGZIP(), []int{0}
 }
 
-// The consequences of a reason.
+// How to handle errors with a given reason.
 type ErrorHandling struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The gRPC status code.
 	Code string `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`
-	// When to send the same request again, in milliseconds. Absent if that is not safe or does not
+	// How long to wait before retrying, in milliseconds. Absent if a retry is unsafe or would not
 	// help.
 	RetryAfterMs *uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
 	// The next step for the user.
 	Remedy string `protobuf:"bytes,3,opt,name=remedy,proto3" json:"remedy,omitempty"`
-	// The keys of the metadata that an error with this reason can have.
+	// The metadata keys that an error with this reason may carry.
 	Metadata      []string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -418,26 +419,26 @@ func (x *ErrorHandling) GetMetadata() []string {
 
 // An error.
 //
-// Some responses contain errors, because a part of the request or of a stream failed. A call that
-// fails has the same message among the details of its google.rpc.Status, so that one function can
-// handle both. It also has the standard details google.rpc.ErrorInfo (domain "quipu.v1", and the
-// reason without its prefix) and, if the call can be repeated, google.rpc.RetryInfo.
+// Some responses contain errors because part of a request or stream failed. A failed call carries
+// the same message among the details of its google.rpc.Status, so that one function can handle
+// both. The status also includes the standard details google.rpc.ErrorInfo (domain "quipu.v1", and
+// the reason without its prefix) and, if the call can be retried, google.rpc.RetryInfo.
 type ErrorDetail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The gRPC status code.
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
 	// The reason.
 	Reason ErrorReason `protobuf:"varint,2,opt,name=reason,proto3,enum=quipu.v1.ErrorReason" json:"reason,omitempty"`
-	// A description for people, with what to do next.
+	// A human-readable description, including what to do next.
 	Message string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// The values that belong to the reason. Addresses are separated by commas.
+	// Details specific to the reason. Addresses are separated by commas.
 	Metadata map[string]string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// When to send the same request again, in milliseconds. Absent if that is not safe or does not
+	// How long to wait before retrying, in milliseconds. Absent if a retry is unsafe or would not
 	// help.
 	RetryAfterMs *uint32 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
-	// True if the server has verified that no earlier attempt of this Produce or Write call has
-	// stored the records. After an attempt with an unknown outcome, any other error leaves the
-	// outcome unknown. A failed call also has this mark as the trailer `quipu-not-stored`.
+	// True if the server has verified that no earlier attempt of this Produce or Write call stored
+	// the records. After an attempt with an unknown outcome, any other error leaves the outcome
+	// unknown. A failed call also carries this flag in the trailer `quipu-not-stored`.
 	IsNotStored   bool `protobuf:"varint,6,opt,name=is_not_stored,json=isNotStored,proto3" json:"is_not_stored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -528,7 +529,7 @@ var file_quipu_v1_error_proto_extTypes = []protoimpl.ExtensionInfo{
 
 // Extension fields to descriptorpb.EnumValueOptions.
 var (
-	// The consequences of the reason.
+	// How to handle errors with this reason.
 	//
 	// optional quipu.v1.ErrorHandling handling = 50036;
 	E_Handling = &file_quipu_v1_error_proto_extTypes[0]
@@ -555,7 +556,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xfcC\n" +
+	"\x0f_retry_after_ms*\xd4C\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -594,9 +595,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	" ERROR_REASON_UNKNOWN_PRODUCER_ID\x10\x10\x1aZ\xa2\xb7\x18V\n" +
 	"\x13FAILED_PRECONDITION\x1a?request a new producer id; earlier batches may have been stored\x12_\n" +
 	"\x1cERROR_REASON_PRODUCER_FENCED\x10\x11\x1a=\xa2\xb7\x189\n" +
-	"\x13FAILED_PRECONDITION\x1a\x12stop this producer\"\x0eproducer_epoch\x12\xb0\x01\n" +
-	"\"ERROR_REASON_OUT_OF_ORDER_SEQUENCE\x10\x12\x1a\x87\x01\xa2\xb7\x18\x82\x01\n" +
-	"\x13FAILED_PRECONDITION\x1aZsend them first, or request a new producer id; with acks below quorum, records may be lost\"\bexpected\"\x05found\x12|\n" +
+	"\x13FAILED_PRECONDITION\x1a\x12stop this producer\"\x0eproducer_epoch\x12\x81\x01\n" +
+	"\"ERROR_REASON_OUT_OF_ORDER_SEQUENCE\x10\x12\x1aY\xa2\xb7\x18U\n" +
+	"\x13FAILED_PRECONDITION\x1a-send them first, or request a new producer id\"\bexpected\"\x05found\x12|\n" +
 	"\x1cERROR_REASON_SEQUENCE_REUSED\x10\x13\x1aZ\xa2\xb7\x18V\n" +
 	"\x13FAILED_PRECONDITION\x1a2report it to the maintainers of the client library\"\vbase_offset\x12g\n" +
 	" ERROR_REASON_FAILED_PRECONDITION\x10\x14\x1aA\xa2\xb7\x18=\n" +
@@ -604,17 +605,17 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1dERROR_REASON_NOT_ENOUGH_NODES\x10\x15\x1an\xa2\xb7\x18j\n" +
 	"\x13FAILED_PRECONDITION\x1aBrequest fewer replicas, or add nodes; `quipu node list` lists them\"\breplicas\"\x05nodes\x12u\n" +
 	"\x17ERROR_REASON_NOT_LEADER\x10\x17\x1aX\xa2\xb7\x18T\n" +
-	"\vUNAVAILABLE\x102\x1a&no action: clients retry at the leader\"\vleader_node\"\x0eleader_address\x12r\n" +
-	"!ERROR_REASON_LEADER_NOT_AVAILABLE\x10\x18\x1aK\xa2\xb7\x18G\n" +
-	"\vUNAVAILABLE\x102\x1a6wait for the election; if it lasts, see `quipu doctor`\x12k\n" +
+	"\vUNAVAILABLE\x102\x1a&no action: clients retry at the leader\"\vleader_node\"\x0eleader_address\x12u\n" +
+	"!ERROR_REASON_LEADER_NOT_AVAILABLE\x10\x18\x1aN\xa2\xb7\x18J\n" +
+	"\vUNAVAILABLE\x102\x1a9wait for the election; if it persists, see `quipu doctor`\x12k\n" +
 	"\x1aERROR_REASON_NODE_DRAINING\x10\x19\x1aK\xa2\xb7\x18G\n" +
-	"\vUNAVAILABLE\x102\x1a6use another node: give several addresses with --server\x12l\n" +
-	"\x1aERROR_REASON_NODE_STARTING\x10\x1a\x1aL\xa2\xb7\x18H\n" +
-	"\vUNAVAILABLE\x10\xf4\x03\x1a6wait; if it lasts, check the network between the nodes\x12\x97\x01\n" +
-	"\x1cERROR_REASON_OUTCOME_UNKNOWN\x10\x1b\x1au\xa2\xb7\x18q\n" +
-	"\vUNAVAILABLE\x1abretry if the call is safe to repeat, as `Write` with `writer` is; otherwise check the result first\x12\xa9\x01\n" +
-	"\x17ERROR_REASON_OVERLOADED\x10\x1c\x1a\x8b\x01\xa2\xb7\x18\x86\x01\n" +
-	"\x12RESOURCE_EXHAUSTED\x10d\x1abretry later with fewer requests; if it lasts, add nodes, or raise the quota that the message names\"\x05limit\"\x03max\x12z\n" +
+	"\vUNAVAILABLE\x102\x1a6use another node: give several addresses with --server\x12o\n" +
+	"\x1aERROR_REASON_NODE_STARTING\x10\x1a\x1aO\xa2\xb7\x18K\n" +
+	"\vUNAVAILABLE\x10\xf4\x03\x1a9wait; if it persists, check the network between the nodes\x12\x96\x01\n" +
+	"\x1cERROR_REASON_OUTCOME_UNKNOWN\x10\x1b\x1at\xa2\xb7\x18p\n" +
+	"\vUNAVAILABLE\x1aaretry if the call is safe to retry, as `Write` with `writer` is; otherwise check the result first\x12\xac\x01\n" +
+	"\x17ERROR_REASON_OVERLOADED\x10\x1c\x1a\x8e\x01\xa2\xb7\x18\x89\x01\n" +
+	"\x12RESOURCE_EXHAUSTED\x10d\x1aeretry later with fewer requests; if it persists, add nodes, or raise the quota that the message names\"\x05limit\"\x03max\x12z\n" +
 	"\x16ERROR_REASON_DISK_FULL\x10\x1d\x1a^\xa2\xb7\x18Z\n" +
 	"\x12RESOURCE_EXHAUSTED\x10\x88'\x1aAdelete records or topics, shorten retention, or use a larger disk\x12\x8d\x01\n" +
 	"\x1aERROR_REASON_LIMIT_REACHED\x10\x1e\x1am\xa2\xb7\x18i\n" +
@@ -661,18 +662,18 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x19ERROR_REASON_TLS_REQUIRED\x101\x1a\\\xa2\xb7\x18X\n" +
 	"\x0fUNAUTHENTICATED\x1aEgive the ca.crt of the cluster: --ca, QUIPU_CA or `quipu context add`\x12\x90\x01\n" +
 	"\x1aERROR_REASON_INVALID_TOKEN\x102\x1ap\xa2\xb7\x18l\n" +
-	"\x0fUNAUTHENTICATED\x1aYgive a token: --token, QUIPU_TOKEN or `quipu context add`; `quipu user token` creates one\x12\x88\x01\n" +
-	"\x1eERROR_REASON_PERMISSION_DENIED\x103\x1ad\xa2\xb7\x18`\n" +
-	"\x11PERMISSION_DENIED\x1a3let an administrator run the command in the message\"\x04user\"\n" +
+	"\x0fUNAUTHENTICATED\x1aYgive a token: --token, QUIPU_TOKEN or `quipu context add`; `quipu user token` creates one\x12\x8b\x01\n" +
+	"\x1eERROR_REASON_PERMISSION_DENIED\x103\x1ag\xa2\xb7\x18c\n" +
+	"\x11PERMISSION_DENIED\x1a6ask an administrator to run the command in the message\"\x04user\"\n" +
 	"permission\"\x04name\x12W\n" +
 	"\x19ERROR_REASON_UNKNOWN_USER\x104\x1a8\xa2\xb7\x184\n" +
 	"\tNOT_FOUND\x1a!list users with `quipu user list`\"\x04user\x12\x8f\x01\n" +
 	"\x18ERROR_REASON_USER_EXISTS\x105\x1aq\xa2\xb7\x18m\n" +
 	"\x0eALREADY_EXISTS\x1aUgive it another token with `quipu user token`, or permissions with `quipu user grant`\"\x04user\x12\x9f\x01\n" +
 	"\x1dERROR_REASON_WRONG_GROUP_MODE\x10:\x1a|\xa2\xb7\x18x\n" +
-	"\x13FAILED_PRECONDITION\x1aasee the message for the right call; `quipu group list` and `quipu queue list` show which is which\x12i\n" +
-	"\x19ERROR_REASON_TOPIC_MOVING\x10<\x1aJ\xa2\xb7\x18F\n" +
-	"\vUNAVAILABLE\x10\xc8\x01\x1a-no action: clients try again for some seconds\"\x05topic\x12y\n" +
+	"\x13FAILED_PRECONDITION\x1aasee the message for the right call; `quipu group list` and `quipu queue list` show which is which\x12f\n" +
+	"\x19ERROR_REASON_TOPIC_MOVING\x10<\x1aG\xa2\xb7\x18C\n" +
+	"\vUNAVAILABLE\x10\xc8\x01\x1a*no action: clients retry for a few seconds\"\x05topic\x12y\n" +
 	"$ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS\x10=\x1aO\xa2\xb7\x18K\n" +
 	"\vUNAVAILABLE\x10\xe8\a\x1a2stop them; this consumer joins when they have left\"\x05group\x12\x8d\x01\n" +
 	"\x17ERROR_REASON_QUEUE_FULL\x10>\x1ap\xa2\xb7\x18l\n" +
@@ -680,17 +681,17 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x19ERROR_REASON_KEY_REQUIRED\x10?\x1au\xa2\xb7\x18q\n" +
 	"\x10INVALID_ARGUMENT\x1aOgive each record a key, or set `cleanup.policy=delete` with `quipu topic alter`\"\frecord_index\x12u\n" +
 	" ERROR_REASON_TRANSACTION_ABORTED\x10@\x1aO\xa2\xb7\x18K\n" +
-	"\aABORTED\x1a@read the committed offsets again, and repeat the work from there\x12\x93\x01\n" +
-	"\x1dERROR_REASON_TRANSACTION_OPEN\x10A\x1ap\xa2\xb7\x18l\n" +
-	"\vUNAVAILABLE\x10\x14\x1a[no action: it ends within seconds, and servers try again; `quipu transaction list` shows it\x12\x9e\x01\n" +
+	"\aABORTED\x1a@read the committed offsets again, and repeat the work from there\x12\x8f\x01\n" +
+	"\x1dERROR_REASON_TRANSACTION_OPEN\x10A\x1al\xa2\xb7\x18h\n" +
+	"\vUNAVAILABLE\x10\x14\x1aWno action: it ends within seconds, and servers retry; `quipu transaction list` shows it\x12\x9e\x01\n" +
 	" ERROR_REASON_WRITE_NUMBER_PASSED\x10B\x1ax\xa2\xb7\x18t\n" +
 	"\x13FAILED_PRECONDITION\x1aWincrease the number with each call; this error does not say whether any call was stored\"\x04last\x12\x84\x01\n" +
 	"\x19ERROR_REASON_RECEIPT_LOST\x10C\x1ae\xa2\xb7\x18a\n" +
 	"\aABORTED\x1aVdo nothing: another worker processes the record; use longer leases if it happens often\x12\xad\x01\n" +
 	"\x1eERROR_REASON_MESSAGE_TOO_LARGE\x10D\x1a\x88\x01\xa2\xb7\x18\x83\x01\n" +
-	"\x13FAILED_PRECONDITION\x1a_raise the message limit of the gRPC library, and send it as the metadata `quipu-accepted-bytes`\"\x06offset\"\x03max\x12\x8d\x01\n" +
-	"\x1fERROR_REASON_BUCKET_UNAVAILABLE\x10E\x1ah\xa2\xb7\x18d\n" +
-	"\vUNAVAILABLE\x10d\x1aSretry; if it lasts, `quipu backup status` shows why the nodes cannot use the bucket\x12\x94\x01\n" +
+	"\x13FAILED_PRECONDITION\x1a_raise the message limit of the gRPC library, and send it as the metadata `quipu-accepted-bytes`\"\x06offset\"\x03max\x12\x90\x01\n" +
+	"\x1fERROR_REASON_BUCKET_UNAVAILABLE\x10E\x1ak\xa2\xb7\x18g\n" +
+	"\vUNAVAILABLE\x10d\x1aVretry; if it persists, `quipu backup status` shows why the nodes cannot use the bucket\x12\x94\x01\n" +
 	"\x1cERROR_REASON_SESSION_EXPIRED\x10F\x1ar\xa2\xb7\x18n\n" +
 	"\vUNAVAILABLE\x102\x1a]join again; if it happens often, look for pauses of the process, or raise the session timeout\x12\x7f\n" +
 	"\x1dERROR_REASON_UNKNOWN_EXCHANGE\x10G\x1a\\\xa2\xb7\x18X\n" +

@@ -23,20 +23,20 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The way in which an exchange compares a record with its bindings.
+// How an exchange matches records against its bindings.
 type ExchangeType int32
 
 const (
 	// Same as EXCHANGE_TYPE_DIRECT.
 	ExchangeType_EXCHANGE_TYPE_UNSPECIFIED ExchangeType = 0
-	// The key of the record is equal to the key of the binding.
+	// The record's key must equal the binding's key.
 	ExchangeType_EXCHANGE_TYPE_DIRECT ExchangeType = 1
-	// Each binding matches.
+	// Every binding matches.
 	ExchangeType_EXCHANGE_TYPE_FANOUT ExchangeType = 2
-	// The key of the binding is a pattern of words between dots, like `order.*.paid`. `*` stands for
-	// one word, and `#` for any number of words.
+	// The binding's key is a pattern of dot-separated words, such as `order.*.paid`. `*` matches one
+	// word, and `#` matches any number of words.
 	ExchangeType_EXCHANGE_TYPE_TOPIC ExchangeType = 3
-	// The headers of the record are equal to the arguments of the binding.
+	// The record's headers must match the binding's arguments.
 	ExchangeType_EXCHANGE_TYPE_HEADERS ExchangeType = 4
 )
 
@@ -92,16 +92,16 @@ type Exchange struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The type.
 	Type ExchangeType `protobuf:"varint,2,opt,name=type,proto3,enum=quipu.v1.ExchangeType" json:"type,omitempty"`
-	// The exchange that gets the records which match no binding. Empty for none.
+	// The exchange that receives records that match no binding. Empty for none.
 	Alternate string `protobuf:"bytes,3,opt,name=alternate,proto3" json:"alternate,omitempty"`
-	// Queues deliver a record that has passed this exchange only after the milliseconds in its header
-	// `x-delay`.
+	// Delays the delivery of each record routed through this exchange by the number of milliseconds
+	// in its `x-delay` header.
 	Delayed bool `protobuf:"varint,4,opt,name=delayed,proto3" json:"delayed,omitempty"`
 	// Only other exchanges may send records to this exchange.
 	Internal bool `protobuf:"varint,5,opt,name=internal,proto3" json:"internal,omitempty"`
-	// The exchange is deleted when it loses its last binding.
+	// The exchange is deleted when its last binding is removed.
 	AutoDelete bool `protobuf:"varint,6,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
-	// AMQP clients declare the exchange as not durable. It survives restarts all the same.
+	// AMQP clients declare the exchange as non-durable. It still survives restarts.
 	Transient     bool `protobuf:"varint,7,opt,name=transient,proto3" json:"transient,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -186,7 +186,7 @@ func (x *Exchange) GetTransient() bool {
 	return false
 }
 
-// A rule by which an exchange passes records on.
+// A routing rule of an exchange.
 type Binding struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the exchange.
@@ -197,7 +197,7 @@ type Binding struct {
 	ToExchange bool `protobuf:"varint,3,opt,name=to_exchange,json=toExchange,proto3" json:"to_exchange,omitempty"`
 	// The routing key or the pattern, at most 255 bytes.
 	Key string `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
-	// The headers for EXCHANGE_TYPE_HEADERS, at most 4,096 bytes. The value `(any)` matches each
+	// The headers for EXCHANGE_TYPE_HEADERS, at most 4,096 bytes. The value `(any)` matches any
 	// value. All headers must match, unless the argument `x-match` is `any`. Headers that begin with
 	// `x-` count only if `x-match` is `all-with-x` or `any-with-x`.
 	Arguments     map[string]string `protobuf:"bytes,5,rep,name=arguments,proto3" json:"arguments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -429,7 +429,7 @@ func (x *ListExchangesRequest) GetPageToken() string {
 // Response of ListExchanges.
 type ListExchangesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The exchanges. Those that always exist are listed after their first binding.
+	// The exchanges. A built-in exchange is listed only after its first binding is created.
 	Exchanges []*Exchange `protobuf:"bytes,1,rep,name=exchanges,proto3" json:"exchanges,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
@@ -622,7 +622,7 @@ func (x *BindRequest) GetBinding() *Binding {
 // Response of Bind.
 type BindResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False if the binding was there already, was active, and has gained no user.
+	// False if the binding already existed and was active, and the call added no user to it.
 	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -944,8 +944,8 @@ func (x *PublishRequest) GetRecords() []*LogRecord {
 // Response of Publish.
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// For each record, the number of queues that have stored a copy. With 0, no binding has matched,
-	// and the record is stored nowhere.
+	// For each record, the number of queues that stored a copy. 0 means that no binding matched and
+	// the record was discarded.
 	QueueCounts   []uint32 `protobuf:"varint,1,rep,packed,name=queue_counts,json=queueCounts,proto3" json:"queue_counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -34,28 +34,28 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Administers exchanges, and publishes records to them. Any node answers any call. AMQP clients use
+// Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
 // the same exchanges.
 //
 // An exchange stores no records. Its bindings select records by their key or their headers, and
-// lead to queues or to other exchanges. Each queue that a record reaches gets its own copy, in the
-// topic with the name of the queue. For permissions, an exchange counts as a topic of its name.
+// lead to queues or to other exchanges. Each queue that a record reaches stores its own copy, in
+// the topic named after the queue. For permissions, an exchange counts as a topic of the same name.
 type ExchangeServiceClient interface {
-	// Creates an exchange. Succeeds if an exchange with the same settings exists.
+	// Creates an exchange. Succeeds if an exchange with the same settings already exists.
 	CreateExchange(ctx context.Context, in *CreateExchangeRequest, opts ...grpc.CallOption) (*CreateExchangeResponse, error)
-	// Lists exchanges in the order of their names.
+	// Lists exchanges in name order.
 	ListExchanges(ctx context.Context, in *ListExchangesRequest, opts ...grpc.CallOption) (*ListExchangesResponse, error)
-	// Deletes an exchange with all bindings from and to it. The queues keep their records.
+	// Deletes an exchange and all bindings to or from it. The queues keep their records.
 	DeleteExchange(ctx context.Context, in *DeleteExchangeRequest, opts ...grpc.CallOption) (*DeleteExchangeResponse, error)
-	// Adds a binding. It applies on all nodes to the records that are published after the call.
+	// Adds a binding. It applies to all records published after the call, on any node.
 	Bind(ctx context.Context, in *BindRequest, opts ...grpc.CallOption) (*BindResponse, error)
 	// Removes the binding with exactly these fields, if there is one. A user who may manage the
 	// source needs no other permission.
 	Unbind(ctx context.Context, in *UnbindRequest, opts ...grpc.CallOption) (*UnbindResponse, error)
-	// Lists bindings in the order of their exchanges and keys.
+	// Lists bindings, sorted by exchange and key.
 	ListBindings(ctx context.Context, in *ListBindingsRequest, opts ...grpc.CallOption) (*ListBindingsResponse, error)
-	// Routes records, and returns when all copies are stored. In each queue, the records with the
-	// same key keep their order. After an error, any of the copies may be stored.
+	// Routes records and returns once all copies are stored. Within each queue, records with the same
+	// key stay in order. If the call fails, any of the copies may still have been stored.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
 }
 
@@ -141,28 +141,28 @@ func (c *exchangeServiceClient) Publish(ctx context.Context, in *PublishRequest,
 // All implementations must embed UnimplementedExchangeServiceServer
 // for forward compatibility.
 //
-// Administers exchanges, and publishes records to them. Any node answers any call. AMQP clients use
+// Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
 // the same exchanges.
 //
 // An exchange stores no records. Its bindings select records by their key or their headers, and
-// lead to queues or to other exchanges. Each queue that a record reaches gets its own copy, in the
-// topic with the name of the queue. For permissions, an exchange counts as a topic of its name.
+// lead to queues or to other exchanges. Each queue that a record reaches stores its own copy, in
+// the topic named after the queue. For permissions, an exchange counts as a topic of the same name.
 type ExchangeServiceServer interface {
-	// Creates an exchange. Succeeds if an exchange with the same settings exists.
+	// Creates an exchange. Succeeds if an exchange with the same settings already exists.
 	CreateExchange(context.Context, *CreateExchangeRequest) (*CreateExchangeResponse, error)
-	// Lists exchanges in the order of their names.
+	// Lists exchanges in name order.
 	ListExchanges(context.Context, *ListExchangesRequest) (*ListExchangesResponse, error)
-	// Deletes an exchange with all bindings from and to it. The queues keep their records.
+	// Deletes an exchange and all bindings to or from it. The queues keep their records.
 	DeleteExchange(context.Context, *DeleteExchangeRequest) (*DeleteExchangeResponse, error)
-	// Adds a binding. It applies on all nodes to the records that are published after the call.
+	// Adds a binding. It applies to all records published after the call, on any node.
 	Bind(context.Context, *BindRequest) (*BindResponse, error)
 	// Removes the binding with exactly these fields, if there is one. A user who may manage the
 	// source needs no other permission.
 	Unbind(context.Context, *UnbindRequest) (*UnbindResponse, error)
-	// Lists bindings in the order of their exchanges and keys.
+	// Lists bindings, sorted by exchange and key.
 	ListBindings(context.Context, *ListBindingsRequest) (*ListBindingsResponse, error)
-	// Routes records, and returns when all copies are stored. In each queue, the records with the
-	// same key keep their order. After an error, any of the copies may be stored.
+	// Routes records and returns once all copies are stored. Within each queue, records with the same
+	// key stay in order. If the call fails, any of the copies may still have been stored.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
 	mustEmbedUnimplementedExchangeServiceServer()
 }

@@ -23,7 +23,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The way in which the members of a group share the records.
+// How records are distributed among the members of a group.
 type GroupMode int32
 
 const (
@@ -33,15 +33,15 @@ const (
 	GroupMode_GROUP_MODE_ORDERED GroupMode = 1
 	// Each record goes to one worker. Workers use QueueService. Only AMQP clients are members.
 	GroupMode_GROUP_MODE_QUEUE GroupMode = 2
-	// Like GROUP_MODE_QUEUE, but the records with the same key are delivered one after the other, in
-	// their order. A record that fails holds up only its key.
+	// Like GROUP_MODE_QUEUE, but records with the same key are delivered in order, one at a time. A
+	// failing record blocks only its own key.
 	GroupMode_GROUP_MODE_KEYED_QUEUE GroupMode = 3
 	// The members are Kafka clients, and one of them assigns the partitions. When they have left,
 	// clients of this API can join, which changes the mode to GROUP_MODE_ORDERED.
 	GroupMode_GROUP_MODE_CLASSIC GroupMode = 4
-	// The group stands for a cluster that copies topics of this one. It has no members. Topics with
+	// The group represents a cluster that copies topics from this one. It has no members. Topics with
 	// `retention=consumed` keep the records that the other cluster and its groups have not read. If
-	// that cluster is gone for good, delete the group.
+	// that cluster is permanently gone, delete the group.
 	GroupMode_GROUP_MODE_LINK GroupMode = 5
 )
 
@@ -98,27 +98,27 @@ type TraceKind int32
 const (
 	// Not used.
 	TraceKind_TRACE_KIND_UNSPECIFIED TraceKind = 0
-	// The partition has stored the record.
+	// The partition stored the record.
 	TraceKind_TRACE_KIND_STORED TraceKind = 1
-	// A queue has passed the record because of its filter, or after Unsubscribe.
+	// A queue skipped the record because of its filter, or after Unsubscribe.
 	TraceKind_TRACE_KIND_FILTERED_OUT TraceKind = 2
-	// A queue has dropped the record because of its age.
+	// A queue dropped the record because it expired.
 	TraceKind_TRACE_KIND_EXPIRED TraceKind = 3
-	// A worker has acknowledged the record, or an operator has dropped it.
+	// A worker acknowledged the record, or an operator dropped it.
 	TraceKind_TRACE_KIND_FINISHED TraceKind = 4
-	// A worker has reported a failure.
+	// A worker reported a failure.
 	TraceKind_TRACE_KIND_FAILED TraceKind = 5
-	// A worker has made the record a dead letter.
+	// A worker rejected the record, making it a dead letter.
 	TraceKind_TRACE_KIND_REJECTED TraceKind = 6
-	// The record has returned to the queue without a failure.
+	// The record was returned to the queue without counting as a failure.
 	TraceKind_TRACE_KIND_POSTPONED TraceKind = 7
-	// An operator has redriven the record.
+	// The record was redriven by an operator.
 	TraceKind_TRACE_KIND_REDRIVEN TraceKind = 8
-	// A member has committed an offset after the record.
+	// A member committed an offset past the record.
 	TraceKind_TRACE_KIND_COMMITTED TraceKind = 9
-	// A reset has moved the group to an offset after the record.
+	// A reset moved the group past the record.
 	TraceKind_TRACE_KIND_SKIPPED TraceKind = 10
-	// A reset has moved the group back, so that the group gets the record again.
+	// A reset rewound the group, so that the record is redelivered.
 	TraceKind_TRACE_KIND_REWOUND TraceKind = 11
 	// A transaction would have finished or committed the record, but was aborted.
 	TraceKind_TRACE_KIND_ABORTED TraceKind = 12
@@ -193,17 +193,17 @@ const (
 	RecordState_RECORD_STATE_UNSPECIFIED RecordState = 0
 	// A queue has not delivered the record yet, or a consumer group has not committed it.
 	RecordState_RECORD_STATE_WAITING RecordState = 1
-	// The record waits for its delivery time.
+	// The record is waiting for its delivery time.
 	RecordState_RECORD_STATE_DELAYED RecordState = 2
-	// A worker has the record.
+	// The record is leased to a worker.
 	RecordState_RECORD_STATE_LEASED RecordState = 3
-	// The record waits for another delivery.
+	// The record is awaiting redelivery.
 	RecordState_RECORD_STATE_RETRYING RecordState = 4
-	// The record waits for an operator.
+	// The record is a dead letter, awaiting action by an operator.
 	RecordState_RECORD_STATE_DEAD_LETTER RecordState = 5
-	// The group will not deliver the record any more. The events show the reason.
+	// The group will no longer deliver the record. The events show the reason.
 	RecordState_RECORD_STATE_DONE RecordState = 6
-	// The record does not match the present filter of the group.
+	// The record does not match the group's current filter.
 	RecordState_RECORD_STATE_NOT_MATCHING RecordState = 7
 	// The record was stored after the queue had unsubscribed from the topic.
 	RecordState_RECORD_STATE_UNSUBSCRIBED RecordState = 8
@@ -324,49 +324,48 @@ type CreateGroupRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The mode.
 	Mode GroupMode `protobuf:"varint,2,opt,name=mode,proto3,enum=quipu.v1.GroupMode" json:"mode,omitempty"`
-	// The topics that the group reads, 1 to 100. A `*` in a name matches any characters. Topics that
-	// are created later and match are read from their beginning. A queue delivers the records of the
-	// first topic before those of the next one.
+	// The topics that the group reads, 1 to 100. A `*` in a name matches any characters. Matching
+	// topics created later are read from the beginning. A queue delivers the records of the first
+	// topic before those of the next one.
 	Topics []string `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The start offset in the existing partitions. Required.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The session timeout in milliseconds, 2,000 to 3,600,000. 0 means 30,000. A member loses its
-	// partitions if its process does not answer pings for this time. The timeout also limits the time
-	// for which a member with an instance id may be disconnected, and the time for which a member
-	// that sets `credit_bytes` may keep a revoked partition.
+	// partitions if its process does not respond pings for this long. The timeout also limits how
+	// long a member with an instance id may be disconnected, and how long a member that sets
+	// `credit_bytes` may keep a revoked partition.
 	SessionTimeoutMs uint32 `protobuf:"varint,5,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
-	// Deletes the group after this time without members, in milliseconds. 0 means never. Commits of
-	// clients that are not members do not count. Must be 0 for queues.
+	// Deletes the group once it has had no members for this many milliseconds. 0 means never. Commits
+	// by non-members do not prevent this. Must be 0 for queues.
 	IdleExpiryMs uint64 `protobuf:"varint,6,opt,name=idle_expiry_ms,json=idleExpiryMs,proto3" json:"idle_expiry_ms,omitempty"`
-	// Checks the request and creates nothing.
+	// Validates the request without creating anything.
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// The number of failed deliveries after which a record of a queue is a dead letter, at most
+	// The number of failed deliveries after which a queue record becomes a dead letter, at most
 	// 1,000. 0 means 20.
 	MaxAttempts uint32 `protobuf:"varint,8,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// The group gets only the records that match this filter, for example `region = 'eu'`. At most
-	// 4,096 bytes. Empty means all records.
+	// The group receives only the records that match this filter, for example `region = 'eu'`. At
+	// most 4,096 bytes. Empty means all records.
 	Filter string `protobuf:"bytes,9,opt,name=filter,proto3" json:"filter,omitempty"`
-	// A queue drops records of this age instead of delivering them, in milliseconds. 0 means never.
+	// The time to live, in milliseconds. A queue drops records that reach this age instead of
+	// delivering them. 0 means no limit.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// The circuit breaker of a queue opens when this number of records in a row has failed in a
-	// partition. 0 means never. By default 10 with `webhook`, and otherwise 0.
+	// The number of consecutive failed records in a partition that opens the queue's circuit breaker.
+	// 0 disables the breaker. Defaults to 10 with `webhook`, and to 0 otherwise.
 	BreakerFailures *uint32 `protobuf:"varint,11,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
-	// Lets the cluster send each record of a queue to a webhook.
+	// The webhook to which the cluster sends each record of the queue.
 	Webhook *Webhook `protobuf:"bytes,12,opt,name=webhook,proto3" json:"webhook,omitempty"`
-	// A queue delivers the records that come again before all new records, in the order of their
-	// offsets. By default the two kinds take turns, so that a record which always fails cannot hold
-	// up the others.
+	// Redelivers returned records, in offset order, before any new records. By default, a queue
+	// alternates between the two, so that a record that always fails cannot block the others.
 	ReturnedFirst bool `protobuf:"varint,13,opt,name=returned_first,json=returnedFirst,proto3" json:"returned_first,omitempty"`
-	// Limits the number of records that wait in a queue. By default there is no limit.
+	// Limits the number of records waiting in a queue. By default there is no limit.
 	MaxLength *MaxLength `protobuf:"bytes,14,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
-	// Lets the cluster publish the dead letters of a queue to an exchange. By default they stay in
-	// the queue.
+	// Publishes the queue's dead letters to an exchange. By default they stay in the queue.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,15,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
-	// Creates a topic with the name of the queue, which the queue owns: they are deleted together.
-	// `topics`, `start` and `validate_only` must not be set.
+	// Creates a topic that is named after the queue, owned by it and deleted with it. `topics`,
+	// `start` and `validate_only` must not be set.
 	//
 	// `returned_first`, `max_length` and `dead_letter_route` require such a topic with one partition,
-	// and exclude keys, filters, compaction and the circuit breaker.
+	// and cannot be combined with keys, filters, compaction or the circuit breaker.
 	OwnTopic      *OwnTopic `protobuf:"bytes,16,opt,name=own_topic,json=ownTopic,proto3" json:"own_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -517,7 +516,8 @@ func (x *CreateGroupRequest) GetOwnTopic() *OwnTopic {
 // The topic that is created together with a queue.
 type OwnTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of partitions. 0 means the default of the servers, or 1 if a setting requires that.
+	// The number of partitions. 0 means the server default, or 1 if a setting requires a single
+	// partition.
 	PartitionCount uint32 `protobuf:"varint,1,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// Settings as in CreateTopicRequest. By default, the topic keeps records until they are consumed.
 	Config        map[string]string `protobuf:"bytes,2,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -569,15 +569,15 @@ func (x *OwnTopic) GetConfig() map[string]string {
 	return nil
 }
 
-// A limit for the number of records that wait for a worker, in each partition of a queue. Leased
-// records and dead letters do not count. The queue can have no filter.
+// A limit on the number of records waiting for a worker in each partition of a queue. Leased
+// records and dead letters do not count. The queue must not have a filter.
 type MaxLength struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of records. In AlterGroup, 0 removes the limit.
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
 	// While the queue is full, its topic rejects new records with LIMIT_REACHED. The topic must have
-	// the name of the queue. Batches that are in flight together can exceed the limit. By default,
-	// the queue drops its oldest records instead.
+	// the same name as the queue. Concurrent batches can exceed the limit. By default, the queue
+	// drops its oldest records instead.
 	RejectNew     bool `protobuf:"varint,2,opt,name=reject_new,json=rejectNew,proto3" json:"reject_new,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -627,15 +627,15 @@ func (x *MaxLength) GetRejectNew() bool {
 	return false
 }
 
-// The place to which the cluster publishes the dead letters of a queue. In such a queue, records
-// also become dead letters when they expire, or when the queue drops them for its maximum length.
-// A dead letter that reaches no queue is dropped, so a new exchange needs its bindings first. In
-// AlterGroup, the empty message removes the route.
+// Where the cluster publishes a queue's dead letters. With a route, records also become dead
+// letters when they expire or are dropped to enforce the maximum length. A dead letter that is
+// routed to no queue is discarded, so create the exchange's bindings first. In AlterGroup, an empty
+// message removes the route.
 type DeadLetterRoute struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the exchange. If it is empty, `routing_key` is the name of a queue.
 	Exchange string `protobuf:"bytes,1,opt,name=exchange,proto3" json:"exchange,omitempty"`
-	// The routing key. By default the key of each record.
+	// The routing key. Defaults to each record's key.
 	RoutingKey    *string `protobuf:"bytes,2,opt,name=routing_key,json=routingKey,proto3,oneof" json:"routing_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -685,16 +685,16 @@ func (x *DeadLetterRoute) GetRoutingKey() string {
 	return ""
 }
 
-// The way in which an AMQP client has declared a queue.
+// The options with which an AMQP client declared a queue.
 type Declaration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The virtual host.
 	VirtualHost string `protobuf:"bytes,1,opt,name=virtual_host,json=virtualHost,proto3" json:"virtual_host,omitempty"`
 	// The name of the queue in the virtual host.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// True if the queue ends with the connection that has declared it.
+	// True if the queue is deleted when the connection that declared it closes.
 	Exclusive bool `protobuf:"varint,3,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
-	// True if the queue ends when its last consumer leaves.
+	// True if the queue is deleted when its last consumer leaves.
 	AutoDelete bool `protobuf:"varint,4,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
 	// The arguments that have an effect, such as `x-message-ttl`.
 	Arguments     map[string]string `protobuf:"bytes,5,rep,name=arguments,proto3" json:"arguments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -767,19 +767,19 @@ func (x *Declaration) GetArguments() map[string]string {
 	return nil
 }
 
-// A webhook: an HTTP endpoint that gets a POST request for each record of a queue. In AlterGroup,
-// fields that are not set keep their values.
+// A webhook: an HTTP endpoint that receives a POST request for each record of a queue. In
+// AlterGroup, fields that are not set keep their values.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http or https URL of at most 2,048 bytes. The server setting `webhook.allow` must include
-	// its address. In AlterGroup, the empty text removes the webhook.
+	// its address. In AlterGroup, an empty string removes the webhook.
 	Url *string `protobuf:"bytes,1,opt,name=url,proto3,oneof" json:"url,omitempty"`
-	// One or two secrets of Standard Webhooks: `whsec_` and 24 to 64 random bytes in base64. Each
-	// secret gives one signature.
+	// One or two Standard Webhooks secrets: `whsec_` followed by 24 to 64 random bytes in base64.
+	// Each secret produces one signature.
 	Secrets []string `protobuf:"bytes,2,rep,name=secrets,proto3" json:"secrets,omitempty"`
-	// The maximum number of requests at a time, at most 256. By default 8.
+	// The maximum number of concurrent requests, at most 256. Defaults to 8.
 	Concurrency uint32 `protobuf:"varint,3,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// The time limit of a request in milliseconds, 1,000 to 300,000. By default 15,000.
+	// The request timeout in milliseconds, 1,000 to 300,000. Defaults to 15,000.
 	TimeoutMs     uint32 `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -851,9 +851,9 @@ type WebhookSummary struct {
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
 	// The number of secrets.
 	SecretCount uint32 `protobuf:"varint,2,opt,name=secret_count,json=secretCount,proto3" json:"secret_count,omitempty"`
-	// The maximum number of requests at a time.
+	// The maximum number of concurrent requests.
 	Concurrency uint32 `protobuf:"varint,3,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// The time limit of a request, in milliseconds.
+	// The request timeout, in milliseconds.
 	TimeoutMs     uint32 `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -993,7 +993,8 @@ func (x *Subscription) GetEnding() bool {
 // Response of CreateGroup.
 type CreateGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new group. DescribeGroup returns all partitions, also if there are tens of thousands.
+	// The new group. For a group with tens of thousands of partitions, use DescribeGroup to list them
+	// all.
 	Group         *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1041,13 +1042,13 @@ type Group struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The id, a UUID. A group that is deleted and created again has another id.
+	// The id, a UUID. A group that is deleted and recreated has a new id.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// The mode.
 	Mode GroupMode `protobuf:"varint,3,opt,name=mode,proto3,enum=quipu.v1.GroupMode" json:"mode,omitempty"`
 	// The topics and patterns.
 	Topics []string `protobuf:"bytes,4,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The start offset of the request.
+	// The start offset requested when the group was created.
 	Start *OffsetSpec `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
 	// The session timeout, in milliseconds.
 	SessionTimeoutMs uint32 `protobuf:"varint,6,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
@@ -1057,29 +1058,29 @@ type Group struct {
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The members. In a queue, these are the consumers that use AMQP.
 	Members []*GroupMember `protobuf:"bytes,9,rep,name=members,proto3" json:"members,omitempty"`
-	// The partitions, in the order of topics and indices.
+	// The partitions, sorted by topic and index.
 	Partitions []*GroupPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The number of failed deliveries after which a record is a dead letter. 0 means that there is no
-	// limit, as in most queues of AMQP clients. Only for queues.
+	// The number of failed deliveries after which a record becomes a dead letter. 0 means that there
+	// is no limit, as in most queues declared by AMQP clients. Only for queues.
 	MaxAttempts *uint32 `protobuf:"varint,11,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
-	// True if the queue delivers no records. Only for queues.
+	// True if delivery is paused. Only for queues.
 	Paused *bool `protobuf:"varint,12,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// The topics that have a filter, were added later, or are being removed.
 	Subscriptions []*Subscription `protobuf:"bytes,13,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
 	// The age at which records are dropped, in milliseconds. 0 means never. Only for queues.
 	TtlMs *uint64 `protobuf:"varint,14,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
-	// The number of failed records in a row that opens the circuit breaker. 0 means never. Only for
-	// queues.
+	// The number of consecutive failed records that opens the circuit breaker. 0 means never. Only
+	// for queues.
 	BreakerFailures *uint32 `protobuf:"varint,15,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// The webhook, if the queue has one.
 	Webhook *WebhookSummary `protobuf:"bytes,16,opt,name=webhook,proto3" json:"webhook,omitempty"`
-	// True if records that come again go before new records. Only for queues.
+	// True if redeliveries take priority over new records. Only for queues.
 	ReturnedFirst *bool `protobuf:"varint,17,opt,name=returned_first,json=returnedFirst,proto3,oneof" json:"returned_first,omitempty"`
 	// The maximum length, if the queue has one.
 	MaxLength *MaxLength `protobuf:"bytes,18,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
-	// The route of the dead letters, if the queue has one.
+	// The dead-letter route, if the queue has one.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,19,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
-	// The declaration, if an AMQP client has created the queue.
+	// The declaration, if an AMQP client created the queue.
 	Declaration *Declaration `protobuf:"bytes,20,opt,name=declaration,proto3" json:"declaration,omitempty"`
 	// The topics that the queue owns, which are deleted with it.
 	OwnTopics     []string `protobuf:"bytes,21,rep,name=own_topics,json=ownTopics,proto3" json:"own_topics,omitempty"`
@@ -1271,7 +1272,7 @@ type GroupMember struct {
 	MemberId string `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The instance id, if the member has one.
 	InstanceId string `protobuf:"bytes,2,opt,name=instance_id,json=instanceId,proto3" json:"instance_id,omitempty"`
-	// The name that the client has given itself.
+	// The name supplied by the client.
 	ClientId string `protobuf:"bytes,3,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// The rack, if the client has sent it.
 	Rack string `protobuf:"bytes,4,opt,name=rack,proto3" json:"rack,omitempty"`
@@ -1284,8 +1285,8 @@ type GroupMember struct {
 	// The number of records in these partitions that the member has not committed. Only in the
 	// response of DescribeGroup.
 	Lag uint64 `protobuf:"varint,8,opt,name=lag,proto3" json:"lag,omitempty"`
-	// The time since which the member has committed nothing in one of them, although there are
-	// records, in milliseconds since the Unix epoch. 0 if it advances.
+	// The time since which the member has committed nothing in a partition with pending records, in
+	// milliseconds since the Unix epoch. 0 if the member is making progress.
 	StalledSinceMs int64 `protobuf:"varint,9,opt,name=stalled_since_ms,json=stalledSinceMs,proto3" json:"stalled_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1395,7 +1396,7 @@ type GroupPartition struct {
 	MemberId string `protobuf:"bytes,3,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The generation of the assignment.
 	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The member that gets the partition as soon as `member_id` releases it. Empty for none.
+	// The member that takes over the partition as soon as `member_id` releases it. Empty for none.
 	TargetMemberId string `protobuf:"bytes,5,opt,name=target_member_id,json=targetMemberId,proto3" json:"target_member_id,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1653,8 +1654,8 @@ type GroupSummary struct {
 	Topics []string `protobuf:"bytes,4,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The number of members.
 	MemberCount uint32 `protobuf:"varint,5,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
-	// The number of records that the group has not committed, some seconds ago. Missing if it is not
-	// measured yet.
+	// The number of records that the group has not committed, as of a few seconds ago. Absent if not
+	// yet measured.
 	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// The age of the oldest of these records, in milliseconds.
 	LagMs         *uint64 `protobuf:"varint,7,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
@@ -1796,16 +1797,16 @@ func (x *ListGroupsResponse) GetNextPageToken() string {
 	return ""
 }
 
-// Request of AlterGroup. Fields that are not set stay as they are.
+// Request of AlterGroup. Fields that are not set are left unchanged.
 type AlterGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the queue.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// See CreateGroupRequest. It applies from the next failure on.
+	// See CreateGroupRequest. Takes effect at the next failure.
 	MaxAttempts *uint32 `protobuf:"varint,2,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
-	// True to deliver no more records. Workers can still acknowledge the records that they have.
+	// True pauses delivery. Workers can still acknowledge the records that they hold.
 	Paused *bool `protobuf:"varint,3,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
-	// See CreateGroupRequest. It also applies to the records that wait now.
+	// See CreateGroupRequest. It also applies to records that are already waiting.
 	TtlMs *uint64 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
 	// See CreateGroupRequest. 0 also closes an open circuit breaker.
 	BreakerFailures *uint32 `protobuf:"varint,5,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
@@ -1813,9 +1814,10 @@ type AlterGroupRequest struct {
 	Webhook *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	// See CreateGroupRequest.
 	ReturnedFirst *bool `protobuf:"varint,7,opt,name=returned_first,json=returnedFirst,proto3,oneof" json:"returned_first,omitempty"`
-	// Adds, changes or removes the maximum length. It also applies to the records that wait now.
+	// Adds, changes or removes the maximum length. It also applies to records that are already
+	// waiting.
 	MaxLength *MaxLength `protobuf:"bytes,8,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
-	// Adds, changes or removes the route. It also applies to the present dead letters.
+	// Adds, changes or removes the route. It also applies to existing dead letters.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,9,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1965,11 +1967,11 @@ type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// A topic or pattern of the group, or a further topic for a queue.
+	// One of the group's topics or patterns, or a topic to add.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// See CreateGroupRequest. Empty removes the filter.
 	Filter string `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
-	// The first offset. Required for a further topic. Must be the latest offset if the queue is still
+	// The start offset. Required when adding a topic. Must be the latest offset if the queue is still
 	// finishing the topic after Unsubscribe. Otherwise ignored.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// Replaces `Subscription.config`, unless it is empty.
@@ -2097,8 +2099,8 @@ type UnsubscribeRequest struct {
 	// The topic. It must not be the last topic of the queue. If the queue does not read the topic,
 	// the call changes nothing.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Removes the topic at once. The queue never delivers its unfinished records and dead letters.
-	// Required for a pattern.
+	// Removes the topic immediately. The queue never delivers its unfinished records and dead
+	// letters. Required for a pattern.
 	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2277,9 +2279,9 @@ func (x *TraceRecordRequest) GetPageToken() string {
 // Response of TraceRecord.
 type TraceRecordResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The events, the oldest one first. A page can be empty although further pages follow.
+	// The events, oldest first. A page may be empty even if more pages follow.
 	Events []*TraceEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// The present state of the record in each group. Only on the last page.
+	// The current state of the record in each group. Only on the last page.
 	Groups []*RecordStatus `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
@@ -2347,10 +2349,10 @@ type TraceEvent struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The kind of the event.
 	Kind TraceKind `protobuf:"varint,3,opt,name=kind,proto3,enum=quipu.v1.TraceKind" json:"kind,omitempty"`
-	// The number of the delivery in a queue, from 1. If a number is missing in the history, the lease
-	// of that delivery has ended without an answer.
+	// The delivery number in a queue, starting at 1. A gap in the numbers means that the lease of
+	// that delivery expired without a response from the worker.
 	Delivery uint32 `protobuf:"varint,4,opt,name=delivery,proto3" json:"delivery,omitempty"`
-	// The reason that the worker has given.
+	// The reason given by the worker.
 	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2421,14 +2423,14 @@ func (x *TraceEvent) GetError() string {
 	return ""
 }
 
-// The present state of a record in a group.
+// The current state of a record in a group.
 type RecordStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The state.
 	State RecordState `protobuf:"varint,2,opt,name=state,proto3,enum=quipu.v1.RecordState" json:"state,omitempty"`
-	// The reason of the last failure, if the record is not finished.
+	// The reason for the last failure, if the record is not finished.
 	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2490,10 +2492,10 @@ type DeleteGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// Deletes the group even if it has members, or is a queue with unfinished records: leased,
-	// delayed and failed ones, and those that wait in the topics which it owns.
+	// Deletes the group even if it has members, or is a queue with unfinished records: records that
+	// are leased, delayed or failed, or waiting in topics that it owns.
 	Force bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
-	// Deletes a queue with its topics even if other groups name these topics.
+	// Deletes a queue with its topics even if other groups subscribe to these topics.
 	WithSharedTopics bool `protobuf:"varint,3,opt,name=with_shared_topics,json=withSharedTopics,proto3" json:"with_shared_topics,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -2701,8 +2703,7 @@ type CommitOffsetsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The member. Empty for clients that are not members. They can commit offsets of partitions that
-	// are not assigned.
+	// The member id. Empty for non-members, which can commit offsets for unassigned partitions.
 	MemberId string `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The offsets, at most 1,000.
 	Offsets       []*OffsetCommit `protobuf:"bytes,3,rep,name=offsets,proto3" json:"offsets,omitempty"`
@@ -2761,7 +2762,7 @@ func (x *CommitOffsetsRequest) GetOffsets() []*OffsetCommit {
 	return nil
 }
 
-// The outcome of the commit of one offset.
+// The outcome of committing one offset.
 type OffsetCommitOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
@@ -2858,7 +2859,8 @@ type OffsetCommitOutcome_NextOffset struct {
 }
 
 type OffsetCommitOutcome_Error struct {
-	// The offset is not committed, except after OUTCOME_UNKNOWN.
+	// The offset was not committed, unless the reason is OUTCOME_UNKNOWN, in which case it may have
+	// been.
 	Error *ErrorDetail `protobuf:"bytes,4,opt,name=error,proto3,oneof"`
 }
 
@@ -2923,9 +2925,9 @@ type FetchOffsetsRequest struct {
 	PageSize uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The `next_page_token` of the previous response.
 	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// A queue learns the delivery time of a record when a worker reaches the record. Until then, the
-	// record counts for `lag` and not for `delayed`. With this field, the node reads up to 1,000 of
-	// the newest records of each partition to correct that.
+	// Reads up to 1,000 of the newest records in each partition to count delayed records more
+	// accurately. Otherwise, a queue learns a record's delivery time only when a worker reaches the
+	// record, and until then counts it in `lag` rather than `delayed`.
 	FindDelayed   bool `protobuf:"varint,5,opt,name=find_delayed,json=findDelayed,proto3" json:"find_delayed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3017,34 +3019,35 @@ type GroupOffset struct {
 	MemberId string `protobuf:"bytes,8,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,9,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
-	// The first offset that is not replicated to a majority.
+	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,10,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	// The number of records that the group has not committed. 0 if Kafka clients read the group, and
-	// it has neither a committed offset nor a start in the partition.
+	// The number of records that the group has not committed. 0 if Kafka clients use the group and it
+	// has neither a committed offset nor a start offset in the partition.
 	Lag uint64 `protobuf:"varint,11,opt,name=lag,proto3" json:"lag,omitempty"`
 	// The age of the oldest of these records, in milliseconds. 0 if there is none.
 	LagMs uint64 `protobuf:"varint,12,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
 	// The number of records that retention removed before the group committed them.
 	SkippedRecords uint64 `protobuf:"varint,13,opt,name=skipped_records,json=skippedRecords,proto3" json:"skipped_records,omitempty"`
-	// The reason why the offset is unknown. Then only `topic`, `partition` and `member_id` are set.
+	// The reason why the offset is unknown. In that case, only `topic`, `partition` and `member_id`
+	// are set.
 	Error *ErrorDetail `protobuf:"bytes,14,opt,name=error,proto3" json:"error,omitempty"`
-	// The number of records that workers have. Only for queues, whose `lag` includes them.
+	// The number of records leased to workers. Only for queues, whose `lag` includes them.
 	Leased *uint64 `protobuf:"varint,15,opt,name=leased,proto3,oneof" json:"leased,omitempty"`
-	// The number of records that wait for another delivery. Only for queues, whose `lag` includes
-	// them.
+	// The number of records awaiting redelivery. Only for queues, whose `lag` includes them.
 	Retrying *uint64 `protobuf:"varint,16,opt,name=retrying,proto3,oneof" json:"retrying,omitempty"`
-	// The number of records that wait for an operator. Only for queues. `lag` does not include them.
+	// The number of dead letters. Only for queues. `lag` does not include them.
 	DeadLetters *uint64 `protobuf:"varint,17,opt,name=dead_letters,json=deadLetters,proto3,oneof" json:"dead_letters,omitempty"`
-	// The number of records that wait for their delivery time. Only for queues. `lag` does not
-	// include them.
+	// The number of records waiting for their delivery time. Only for queues. `lag` does not include
+	// them.
 	Delayed *uint64 `protobuf:"varint,18,opt,name=delayed,proto3,oneof" json:"delayed,omitempty"`
-	// True if the queue delivers no new records of the partition, because too many are unfinished:
-	// its own, or those of all queues of the partition. Only for queues.
+	// True if the queue has stopped delivering new records from the partition because too many are
+	// unfinished, either in this queue or across all queues that read the partition. Only for queues.
 	Full *bool `protobuf:"varint,21,opt,name=full,proto3,oneof" json:"full,omitempty"`
-	// True if the circuit breaker is open, so that the partition delivers one record in five seconds.
-	// Only for queues.
+	// True if the circuit breaker is open, which limits the partition to one delivery every five
+	// seconds. Only for queues.
 	BreakerOpen *bool `protobuf:"varint,22,opt,name=breaker_open,json=breakerOpen,proto3,oneof" json:"breaker_open,omitempty"`
-	// The offsets that the partition has skipped after losses, in order. They have no records.
+	// The offset ranges that the partition skipped after data loss, in order. They contain no
+	// records.
 	Skips         []*OffsetRange `protobuf:"bytes,23,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3230,7 +3233,7 @@ func (x *GroupOffset) GetSkips() []*OffsetRange {
 // Response of FetchOffsets.
 type FetchOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The offsets, in the order of topics and partitions.
+	// The offsets, sorted by topic and partition.
 	Offsets []*GroupOffset `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
@@ -3291,15 +3294,15 @@ type ResetOffsetsRequest struct {
 	Topics []*TopicPartitions `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The new offset. Required.
 	Target *OffsetSpec `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`
-	// Returns what would change, and changes nothing.
+	// Reports what would change, without applying it.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// The `next_page_token` of the previous response. Each call changes up to 5,000 offsets.
 	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Lets a queue keep its dead letters while it skips all other records. The target must be the
-	// latest offset.
+	// Keeps a queue's dead letters while skipping all other records. The target must be the latest
+	// offset.
 	KeepDeadLetters bool `protobuf:"varint,6,opt,name=keep_dead_letters,json=keepDeadLetters,proto3" json:"keep_dead_letters,omitempty"`
-	// Also keeps the records that workers have. If a worker returns such a record, it comes again.
-	// Needs `keep_dead_letters`.
+	// Also keeps leased records, which are redelivered if their workers return them. Requires
+	// `keep_dead_letters`.
 	KeepLeased    bool `protobuf:"varint,7,opt,name=keep_leased,json=keepLeased,proto3" json:"keep_leased,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3397,10 +3400,11 @@ type OffsetReset struct {
 	NewOffset uint64 `protobuf:"varint,4,opt,name=new_offset,json=newOffset,proto3" json:"new_offset,omitempty"`
 	// The reason why the offset was not changed.
 	Error *ErrorDetail `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
-	// The number of unfinished records of a queue before its old offset, which the reset forgets:
-	// leased, delayed and failed ones.
+	// The number of unfinished queue records (leased, delayed or failed) before the old offset that
+	// the reset discards.
 	Unfinished *uint64 `protobuf:"varint,6,opt,name=unfinished,proto3,oneof" json:"unfinished,omitempty"`
-	// The offsets that the partition has skipped after losses, in order. They have no records.
+	// The offset ranges that the partition skipped after data loss, in order. They contain no
+	// records.
 	Skips         []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3488,9 +3492,10 @@ func (x *OffsetReset) GetSkips() []*OffsetRange {
 // Response of ResetOffsets.
 type ResetOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The changes, in the order of topics and partitions.
+	// The changes, sorted by topic and partition.
 	Resets []*OffsetReset `protobuf:"bytes,1,rep,name=resets,proto3" json:"resets,omitempty"`
-	// The token for the other partitions, whose offsets are not changed yet. Empty if there are none.
+	// The token for the remaining partitions, whose offsets are not changed yet. Empty if there are
+	// none.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

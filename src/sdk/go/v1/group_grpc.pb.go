@@ -38,39 +38,41 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Administers consumer groups and their offsets. Any node answers any call. Members read records
+// Administers consumer groups and their offsets. Any node accepts any call. Members read records
 // with LogService.Consume.
 //
-// A group is created once and exists until it is deleted. Its committed offsets are stored in the
-// logs of the partitions, as durable as the records. They never expire, and only commits of members
-// and ResetOffsets change them.
+// A group exists until it is deleted. Its committed offsets are stored in the partition logs and
+// are as durable as the records. They never expire, and only commits by members and ResetOffsets
+// change them.
 type GroupServiceClient interface {
 	// Creates a group. The group reads all records that are appended after the call.
 	CreateGroup(ctx context.Context, in *CreateGroupRequest, opts ...grpc.CallOption) (*CreateGroupResponse, error)
 	// Describes a group with its members and assignments.
 	DescribeGroup(ctx context.Context, in *DescribeGroupRequest, opts ...grpc.CallOption) (*DescribeGroupResponse, error)
-	// Lists groups in the order of their names.
+	// Lists groups in name order.
 	ListGroups(ctx context.Context, in *ListGroupsRequest, opts ...grpc.CallOption) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(ctx context.Context, in *AlterGroupRequest, opts ...grpc.CallOption) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
-	// to all records that are stored after the call, and to earlier records that the group has not
-	// reached. Only an administrator may add a topic to a queue that has a webhook.
+	// Adds a topic to a group, or replaces the group's filter for a topic. The new filter applies to
+	// all records stored after the call, and to earlier records that the group has not yet reached.
+	// For an SNS subscription, earlier records keep the previous filter. If the queue has a webhook,
+	// only an administrator may make this call.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (*SubscribeResponse, error)
-	// Removes a topic from a queue. The queue still delivers the records that were stored before the
-	// call, and forgets the topic when they are finished. A consumer group loses the topic at once,
-	// but not while a member names the topic.
+	// Removes a topic from a queue or consumer group. A queue still delivers the records stored
+	// before the call, and removes the topic once they are finished. A consumer group removes the
+	// topic immediately, unless a member still names it.
 	Unsubscribe(ctx context.Context, in *UnsubscribeRequest, opts ...grpc.CallOption) (*UnsubscribeResponse, error)
-	// Returns the history of one record, and its present state in each group that reads its topic.
+	// Returns the history of one record, and its current state in each group that reads its topic.
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
-	// Deletes a group and its committed offsets permanently, and the topics that it owns.
+	// Permanently deletes a group, its committed offsets and the topics that it owns.
 	DeleteGroup(ctx context.Context, in *DeleteGroupRequest, opts ...grpc.CallOption) (*DeleteGroupResponse, error)
-	// Commits offsets. Each partition accepts or rejects its offset; the call succeeds in both cases.
+	// Commits offsets. Each partition accepts or rejects its offset individually, and the call
+	// succeeds either way.
 	CommitOffsets(ctx context.Context, in *CommitOffsetsRequest, opts ...grpc.CallOption) (*CommitOffsetsResponse, error)
 	// Returns the committed offsets and the lag of a group.
 	FetchOffsets(ctx context.Context, in *FetchOffsetsRequest, opts ...grpc.CallOption) (*FetchOffsetsResponse, error)
-	// Changes the committed offsets of a group, also backwards. Active members continue at the new
-	// offsets, and the server rejects commits of what they have read before.
+	// Moves a group's committed offsets forwards or backwards. Active members resume at the new
+	// offsets, and the server rejects commits for records that they read before the reset.
 	ResetOffsets(ctx context.Context, in *ResetOffsetsRequest, opts ...grpc.CallOption) (*ResetOffsetsResponse, error)
 }
 
@@ -196,39 +198,41 @@ func (c *groupServiceClient) ResetOffsets(ctx context.Context, in *ResetOffsetsR
 // All implementations must embed UnimplementedGroupServiceServer
 // for forward compatibility.
 //
-// Administers consumer groups and their offsets. Any node answers any call. Members read records
+// Administers consumer groups and their offsets. Any node accepts any call. Members read records
 // with LogService.Consume.
 //
-// A group is created once and exists until it is deleted. Its committed offsets are stored in the
-// logs of the partitions, as durable as the records. They never expire, and only commits of members
-// and ResetOffsets change them.
+// A group exists until it is deleted. Its committed offsets are stored in the partition logs and
+// are as durable as the records. They never expire, and only commits by members and ResetOffsets
+// change them.
 type GroupServiceServer interface {
 	// Creates a group. The group reads all records that are appended after the call.
 	CreateGroup(context.Context, *CreateGroupRequest) (*CreateGroupResponse, error)
 	// Describes a group with its members and assignments.
 	DescribeGroup(context.Context, *DescribeGroupRequest) (*DescribeGroupResponse, error)
-	// Lists groups in the order of their names.
+	// Lists groups in name order.
 	ListGroups(context.Context, *ListGroupsRequest) (*ListGroupsResponse, error)
 	// Changes a queue.
 	AlterGroup(context.Context, *AlterGroupRequest) (*AlterGroupResponse, error)
-	// Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
-	// to all records that are stored after the call, and to earlier records that the group has not
-	// reached. Only an administrator may add a topic to a queue that has a webhook.
+	// Adds a topic to a group, or replaces the group's filter for a topic. The new filter applies to
+	// all records stored after the call, and to earlier records that the group has not yet reached.
+	// For an SNS subscription, earlier records keep the previous filter. If the queue has a webhook,
+	// only an administrator may make this call.
 	Subscribe(context.Context, *SubscribeRequest) (*SubscribeResponse, error)
-	// Removes a topic from a queue. The queue still delivers the records that were stored before the
-	// call, and forgets the topic when they are finished. A consumer group loses the topic at once,
-	// but not while a member names the topic.
+	// Removes a topic from a queue or consumer group. A queue still delivers the records stored
+	// before the call, and removes the topic once they are finished. A consumer group removes the
+	// topic immediately, unless a member still names it.
 	Unsubscribe(context.Context, *UnsubscribeRequest) (*UnsubscribeResponse, error)
-	// Returns the history of one record, and its present state in each group that reads its topic.
+	// Returns the history of one record, and its current state in each group that reads its topic.
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)
-	// Deletes a group and its committed offsets permanently, and the topics that it owns.
+	// Permanently deletes a group, its committed offsets and the topics that it owns.
 	DeleteGroup(context.Context, *DeleteGroupRequest) (*DeleteGroupResponse, error)
-	// Commits offsets. Each partition accepts or rejects its offset; the call succeeds in both cases.
+	// Commits offsets. Each partition accepts or rejects its offset individually, and the call
+	// succeeds either way.
 	CommitOffsets(context.Context, *CommitOffsetsRequest) (*CommitOffsetsResponse, error)
 	// Returns the committed offsets and the lag of a group.
 	FetchOffsets(context.Context, *FetchOffsetsRequest) (*FetchOffsetsResponse, error)
-	// Changes the committed offsets of a group, also backwards. Active members continue at the new
-	// offsets, and the server rejects commits of what they have read before.
+	// Moves a group's committed offsets forwards or backwards. Active members resume at the new
+	// offsets, and the server rejects commits for records that they read before the reset.
 	ResetOffsets(context.Context, *ResetOffsetsRequest) (*ResetOffsetsResponse, error)
 	mustEmbedUnimplementedGroupServiceServer()
 }

@@ -23,15 +23,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The condition for the response to a batch.
+// When the server acknowledges a batch.
 type Acks int32
 
 const (
 	// Same as ACKS_QUORUM.
 	Acks_ACKS_UNSPECIFIED Acks = 0
-	// A majority of the replicas has stored the batch. It cannot be lost with a minority of them.
+	// A majority of the replicas has stored the batch. It survives the loss of a minority of them.
 	Acks_ACKS_QUORUM Acks = 1
-	// The leader has received the batch. Any fault can lose it.
+	// The leader has received the batch. It may be lost in any failure.
 	Acks_ACKS_NONE Acks = 3
 )
 
@@ -76,7 +76,7 @@ func (Acks) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_log_proto_rawDescGZIP(), []int{0}
 }
 
-// The condition for a replica to count a batch as stored.
+// When a replica considers a batch stored.
 type Durability int32
 
 const (
@@ -84,7 +84,8 @@ const (
 	Durability_DURABILITY_UNSPECIFIED Durability = 0
 	// The batch is on disk.
 	Durability_DURABILITY_FSYNC Durability = 1
-	// The batch is in the memory of the operating system. A power failure of a majority loses it.
+	// The batch is in the operating system's page cache. It is lost if a majority of the replicas
+	// loses power.
 	Durability_DURABILITY_MEMORY Durability = 2
 )
 
@@ -135,9 +136,10 @@ type KafkaBatch int32
 const (
 	// The batch is not from a Kafka client.
 	KafkaBatch_KAFKA_BATCH_UNSPECIFIED KafkaBatch = 0
-	// The client may give the records other times before it sends them again.
+	// The client may change the record timestamps when it retries the batch.
 	KafkaBatch_KAFKA_BATCH_NEXT KafkaBatch = 1
-	// In addition, earlier batches of the producer can be missing. None of them is on its way.
+	// Like KAFKA_BATCH_NEXT, but earlier batches from the producer may also be missing. None of them
+	// is still in flight.
 	KafkaBatch_KAFKA_BATCH_CONTINUES KafkaBatch = 2
 )
 
@@ -298,8 +300,8 @@ func (LostReason) EnumDescriptor() ([]byte, []int) {
 
 // The position of a batch among all batches that its producer sends to the partition.
 //
-// A partition remembers the last 8 batches of a producer. So at most 8 batches of a producer and a
-// partition may be unanswered at a time.
+// A partition remembers the last 8 batches of each producer, so a producer may have at most 8
+// batches in flight per partition.
 type ProducerSequence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The producer id from InitProducer.
@@ -307,8 +309,8 @@ type ProducerSequence struct {
 	// The producer epoch from InitProducer.
 	ProducerEpoch uint32 `protobuf:"varint,2,opt,name=producer_epoch,json=producerEpoch,proto3" json:"producer_epoch,omitempty"`
 	// The sequence number of the first record. The producer numbers its records for each partition
-	// from 0. 0 follows after 2^31 - 1. The batch with the number 0 registers the producer with the
-	// partition.
+	// from 0, wrapping around to 0 after 2^31 - 1. The batch with the number 0 registers the producer
+	// with the partition.
 	BaseSequence  uint32 `protobuf:"varint,3,opt,name=base_sequence,json=baseSequence,proto3" json:"base_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -370,40 +372,40 @@ type ProduceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The id of the topic, a UUID. Optional: a topic with another id is not written to.
+	// The id of the topic, a UUID. Optional: nothing is written if the topic's id differs.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The index of the partition. Without it, the server places each record: by the hash of its key
-	// modulo the number of partitions, or at random if it has no key. Clients that place records
-	// themselves use the same rule. The hash consists of the lower 31 bits of MurmurHash2 with the
-	// seed 0x9747b28c, as in Kafka's Java clients.
+	// The index of the partition. If omitted, the server chooses a partition for each record: by the
+	// hash of its key modulo the number of partitions, or at random if it has no key. Clients that
+	// partition records themselves use the same rule. The hash consists of the lower 31 bits of
+	// MurmurHash2 with the seed 0x9747b28c, as in Kafka's Java clients.
 	Partition *uint32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The batch.
 	Batch *RecordBatch `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The CRC-32 (IEEE) of the encoded `batch`. Optional: the server rejects the batch if it differs.
 	Crc *uint32 `protobuf:"fixed32,5,opt,name=crc,proto3,oneof" json:"crc,omitempty"`
-	// The condition for the response.
+	// When the server acknowledges the batch.
 	Acks Acks `protobuf:"varint,6,opt,name=acks,proto3,enum=quipu.v1.Acks" json:"acks,omitempty"`
-	// Stores the batch once, however often it is sent. Without it, a repeated request can store the
-	// batch again.
+	// Makes the request idempotent. Without it, a retry may store the batch twice.
 	Producer *ProducerSequence `protobuf:"bytes,7,opt,name=producer,proto3" json:"producer,omitempty"`
-	// Stores a single record once within five minutes, whichever client repeats the request. Then the
-	// response has the offset of the first record, even if the content differs. Ids count within a
-	// partition. If the record has no key, and the request no partition, the id selects one. At most
-	// 1,024 bytes.
+	// A deduplication id for a single record, at most 1,024 bytes. For five minutes, a request with
+	// the same id from any client stores nothing and returns the original record's offset, even if
+	// the content differs. Ids are scoped to a partition. If neither a key nor a partition is given,
+	// the id determines the partition.
 	MessageId string `protobuf:"bytes,8,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// Only nodes set this, when they forward the batch of a Kafka client.
+	// Set only by nodes, when they forward a Kafka client's batch.
 	Kafka KafkaBatch `protobuf:"varint,9,opt,name=kafka,proto3,enum=quipu.v1.KafkaBatch" json:"kafka,omitempty"`
-	// Only nodes set this: the transaction to which the batch belongs.
+	// The transaction to which the batch belongs. Set only by nodes.
 	Transaction []byte `protobuf:"bytes,10,opt,name=transaction,proto3" json:"transaction,omitempty"`
-	// Makes the append conditional: the batch is stored only if its partition has no record with the
-	// same key at or after this position. If the batch has no key, no record at all may follow the
-	// position. Otherwise, or if the server cannot check that, the call fails with CONDITION_FAILED.
+	// Makes the append conditional: the batch is stored only if its partition contains no record with
+	// the same key at or after this position. If the batch has no key, no record at all may follow
+	// the position. Otherwise, or if the server cannot verify the condition, the call fails with
+	// CONDITION_FAILED.
 	//
-	// All records of the batch must have the same key. The caller also needs the permission to read.
-	// To make the call safe to repeat, set `message_id`, or a `producer` with a new epoch. Not
-	// available in ProduceStream and Write.
+	// All records of the batch must have the same key. The caller also needs read permission. To make
+	// the call safe to retry, set `message_id`, or a `producer` with a new epoch. Not available in
+	// ProduceStream and Write.
 	UnchangedSince *ReadPosition `protobuf:"bytes,11,opt,name=unchanged_since,json=unchangedSince,proto3" json:"unchanged_since,omitempty"`
-	// Only nodes set this: stores nothing, and succeeds if an earlier attempt has stored the batch.
+	// Stores nothing, and succeeds if an earlier attempt stored the batch. Set only by nodes.
 	IsLookup      bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -529,12 +531,12 @@ type ReadPosition struct {
 	// The next offset of each partition: `ConsumeData.next_offset`, or `Assignment.end_offset` after
 	// a complete replay. Only the partition of the appended key is required.
 	Offsets map[uint32]uint64 `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// The id of the topic. Optional: protects against a new topic with the same name.
+	// The id of the topic. Optional: guards against the topic being recreated under the same name.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The only key that the client has read. Optional: a batch with another key is refused.
+	// The only key that the client has read. Optional: a batch with a different key is rejected.
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// Set this after a ConsumeGap with `is_skip` whose length is not a multiple of one billion: the
-	// client has read records that the partition has since lost. The append is then refused.
+	// client has read records that the partition has since lost. The append is then rejected.
 	IncludesLostRecords bool `protobuf:"varint,4,opt,name=includes_lost_records,json=includesLostRecords,proto3" json:"includes_lost_records,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -603,8 +605,8 @@ type ProduceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the topic.
 	TopicId string `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The offset of the first record, if the request names the partition. For a repeated batch it is
-	// the offset of the first attempt.
+	// The offset of the first record, if the request names the partition. For a duplicate batch, it
+	// is the offset of the first attempt.
 	BaseOffset uint64 `protobuf:"varint,2,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
 	// The number of records.
 	RecordCount uint32 `protobuf:"varint,3,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
@@ -612,9 +614,9 @@ type ProduceResponse struct {
 	Durability Durability `protobuf:"varint,4,opt,name=durability,proto3,enum=quipu.v1.Durability" json:"durability,omitempty"`
 	// The position of each record, if the request names no partition.
 	Positions []*RecordPosition `protobuf:"bytes,5,rep,name=positions,proto3" json:"positions,omitempty"`
-	// True if an earlier request has stored the batch.
+	// True if an earlier request already stored the batch.
 	IsDuplicate bool `protobuf:"varint,6,opt,name=is_duplicate,json=isDuplicate,proto3" json:"is_duplicate,omitempty"`
-	// The bytes that a long scan for `unchanged_since` has read. They count towards the read quota.
+	// The bytes read by a long scan for `unchanged_since`. They count towards the read quota.
 	ScannedBytes  uint64 `protobuf:"varint,7,opt,name=scanned_bytes,json=scannedBytes,proto3" json:"scanned_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -754,10 +756,10 @@ func (x *RecordPosition) GetOffset() uint64 {
 	return 0
 }
 
-// Request of ProduceStream. It has to name the partition.
+// Request of ProduceStream. It must name the partition.
 type ProduceStreamRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A number that the client chooses. The response has the same number.
+	// An id chosen by the client and echoed in the response.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The batch.
 	Produce       *ProduceRequest `protobuf:"bytes,2,opt,name=produce,proto3" json:"produce,omitempty"`
@@ -812,7 +814,7 @@ func (x *ProduceStreamRequest) GetProduce() *ProduceRequest {
 // Response of ProduceStream to one request.
 type ProduceStreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the request.
+	// The id of the request.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The outcome of the request.
 	//
@@ -821,8 +823,8 @@ type ProduceStreamResponse struct {
 	//	*ProduceStreamResponse_Produced
 	//	*ProduceStreamResponse_Error
 	Outcome isProduceStreamResponse_Outcome `protobuf_oneof:"outcome"`
-	// True while the node reads the stream more slowly, because the user is above its quota. A client
-	// should keep waiting for its other responses.
+	// True while the node is throttling the stream because the user has exceeded its quota. The
+	// client should keep waiting for its outstanding responses.
 	Throttled     bool `protobuf:"varint,4,opt,name=throttled,proto3" json:"throttled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -907,7 +909,8 @@ type ProduceStreamResponse_Produced struct {
 }
 
 type ProduceStreamResponse_Error struct {
-	// The request has failed. The batch is not stored, except after OUTCOME_UNKNOWN.
+	// The request failed. The batch was not stored, unless the reason is OUTCOME_UNKNOWN, in which
+	// case it may have been.
 	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
 }
 
@@ -927,8 +930,8 @@ type OffsetSpec struct {
 	//	*OffsetSpec_TimeMs
 	//	*OffsetSpec_Group
 	Spec isOffsetSpec_Spec `protobuf_oneof:"spec"`
-	// Accepts a `time_ms` in the future, more than 10 s ahead of the server's clock. Such a start
-	// skips all records that exist.
+	// Accepts a `time_ms` more than 10 s ahead of the server's clock. Starting at such a time skips
+	// all existing records.
 	AllowFutureTime bool `protobuf:"varint,5,opt,name=allow_future_time,json=allowFutureTime,proto3" json:"allow_future_time,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1172,17 +1175,18 @@ type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the topic.
 	TopicId string `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The records in the order of their offsets. Empty if the wait ended without records.
+	// The records in offset order. Empty if the wait ended without records.
 	Records []*StoredRecord `protobuf:"bytes,6,rep,name=records,proto3" json:"records,omitempty"`
-	// The batches in order, if the request has `stored_batches`.
+	// The batches in order, if the request set `stored_batches`.
 	Batches []*StoredBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
 	// The offset for the next request.
 	NextOffset uint64 `protobuf:"varint,3,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"`
-	// The first offset that is not replicated to a majority, as far as the replica knows.
+	// The first offset that is not yet replicated to a majority, as far as the replica knows.
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,5,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
-	// True if the requested offset is in a skip, which ends at `next_offset`: see ConsumeGap.
+	// True if the requested offset is in a skipped range, which ends at `next_offset`: see
+	// ConsumeGap.
 	IsSkip        bool `protobuf:"varint,7,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1274,7 +1278,7 @@ type PartitionStart struct {
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The first offset.
 	Start *OffsetSpec `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
-	// Replaces `ConsumeAssign.end` for this partition. Optional.
+	// Overrides `ConsumeAssign.end` for this partition. Optional.
 	End           *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1336,27 +1340,27 @@ type ConsumeJoin struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the group.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The member id from an earlier stream, to continue as the same member. Empty for a new member.
-	// If the group has removed the member meanwhile, the client joins as a new member, and `joined`
-	// has another id.
+	// The member id from an earlier stream, to resume as the same member. Empty for a new member. If
+	// the group has since removed the member, the client joins as a new member, and `joined` contains
+	// a new id.
 	MemberId string `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
-	// An id of the client that survives its restarts, at most 249 bytes. Optional. A member with an
-	// instance id keeps its partitions while it is disconnected for less than the session timeout. A
-	// new member with the same instance id replaces it.
+	// A client identifier that is stable across restarts, at most 249 bytes. Optional. A member with
+	// an instance id keeps its partitions while it is disconnected for less than the session timeout.
+	// A new member with the same instance id replaces it.
 	InstanceId string `protobuf:"bytes,3,opt,name=instance_id,json=instanceId,proto3" json:"instance_id,omitempty"`
-	// A name of the client for people, at most 249 bytes. Optional.
+	// A human-readable client name, at most 249 bytes. Optional.
 	ClientId string `protobuf:"bytes,4,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// The rack of the client. Optional.
 	Rack string `protobuf:"bytes,5,opt,name=rack,proto3" json:"rack,omitempty"`
-	// The offsets that the member has reached, if it was a member before. Without a commit it
-	// continues there, as long as no other member had the partition. Optional.
+	// The offsets that a rejoining member had reached. It resumes from them even if they were not
+	// committed, provided that no other member has owned the partition in the meantime. Optional.
 	Positions []*ResumePosition `protobuf:"bytes,6,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The maximum time for processing records, in milliseconds. 0 means 300,000. It applies to a
 	// member that has uncommitted records and neither commits nor sends `credit`. After this time the
 	// member loses its partitions, and the stream ends with SLOW_CONSUMER.
 	//
-	// It is also the time for releasing a revoked partition. For a member with credit that sets 0 or
-	// the largest value, that time is the session timeout.
+	// This is also the deadline for releasing a revoked partition. If a member uses credit and sets
+	// this field to 0 or the maximum value, that deadline is the session timeout instead.
 	ProcessingTimeoutMs uint32 `protobuf:"varint,7,opt,name=processing_timeout_ms,json=processingTimeoutMs,proto3" json:"processing_timeout_ms,omitempty"`
 	// The number of bytes that the server may send before it needs further credit, 64 KiB to 64 MiB.
 	//
@@ -1364,15 +1368,15 @@ type ConsumeJoin struct {
 	// about one second of work uncommitted. Such a member must commit each `data` message, on the
 	// stream or in a transaction. A member that commits less often needs credit.
 	CreditBytes uint32 `protobuf:"varint,8,opt,name=credit_bytes,json=creditBytes,proto3" json:"credit_bytes,omitempty"`
-	// See ConsumeAssign.stored_batches. Needs `credit_bytes`.
+	// See ConsumeAssign.stored_batches. Requires `credit_bytes`.
 	StoredBatches bool `protobuf:"varint,11,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	// The `group_id` of the error TOPIC_MOVED, after which the client connects to another cluster.
-	// The stream ends with UNKNOWN_GROUP if that cluster has not taken over the group. Optional.
+	// The `group_id` from the TOPIC_MOVED error that redirected the client to this cluster. The
+	// stream ends with UNKNOWN_GROUP if this cluster has not taken over the group. Optional.
 	GroupId string `protobuf:"bytes,10,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// The topics or patterns that this member reads. Empty means all topics of the group. Those that
-	// the group lacks are added to it, so members can differ during a rolling deployment.
+	// The topics or patterns that this member reads. Empty means all topics of the group. Any that
+	// the group does not yet read are added to it, so members can differ during a rolling deployment.
 	Topics []string `protobuf:"bytes,12,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The start in the topics that are added to the group. The default is the earliest record.
+	// The start offset for topics that are added to the group. The default is the earliest record.
 	Start *OffsetSpec `protobuf:"bytes,13,opt,name=start,proto3" json:"start,omitempty"`
 	// See ConsumeAssign.decompress.
 	Decompress    bool `protobuf:"varint,14,opt,name=decompress,proto3" json:"decompress,omitempty"`
@@ -1582,8 +1586,7 @@ type ConsumeAssign struct {
 	// The id of the topic, a UUID. Optional.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The partitions with their start offsets, at most 1,000. Empty means all partitions of the
-	// topic, each from `start`. Without `end`, that includes the partitions that the topic gets
-	// later.
+	// topic, each from `start`. Without `end`, that includes partitions added later.
 	Partitions []*PartitionStart `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The start offset if `partitions` is empty.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
@@ -1596,13 +1599,13 @@ type ConsumeAssign struct {
 	// have reached their ends. An offset beyond the end of a partition counts as that end. Without
 	// `end`, the stream waits for new records forever.
 	End *OffsetSpec `protobuf:"bytes,7,opt,name=end,proto3" json:"end,omitempty"`
-	// Sends `batches` instead of `records`. That is faster, and compressed batches stay compressed.
-	// But the client must decode `StoredBatch.compacted`, and each codec that producers of the topic
-	// use.
+	// Sends `batches` instead of `records`. This is faster and leaves compressed batches compressed,
+	// but the client must be able to decode `StoredBatch.compacted` and every codec that the topic's
+	// producers use.
 	StoredBatches bool `protobuf:"varint,8,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	// Also reads all partitions above the highest one in `partitions`, from their first records. A
-	// further `assigned` message announces them, also if the topic gets them later. Set this when you
-	// continue to read a whole topic on a new stream. Cannot be combined with `end`.
+	// Also reads all partitions above the highest one in `partitions`, from their first records.
+	// These partitions, including any added later, are announced in further `assigned` messages. Set
+	// this when resuming a read of a whole topic on a new stream. Cannot be combined with `end`.
 	AddNewPartitions bool `protobuf:"varint,9,opt,name=add_new_partitions,json=addNewPartitions,proto3" json:"add_new_partitions,omitempty"`
 	// With `stored_batches`, the server converts compressed and compacted batches to plain ones.
 	Decompress bool `protobuf:"varint,10,opt,name=decompress,proto3" json:"decompress,omitempty"`
@@ -1835,10 +1838,10 @@ func (x *AssignmentCommit) GetMetadata() string {
 // Commits offsets.
 type ConsumeCommit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// With a number other than 0, the server answers with a `committed` message that has the same
-	// number. At most 64 such commits can be unanswered.
+	// If nonzero, the server responds with a `committed` message that carries the same id. At most 64
+	// such commits can be in flight.
 	//
-	// With 0, the server does not answer, and a commit that fails ends the stream with its error. The
+	// If 0, the server sends no response, and a failed commit ends the stream with its error. The
 	// server ignores offsets of assignments that the member has lost, and offsets below the committed
 	// one.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1892,7 +1895,7 @@ func (x *ConsumeCommit) GetOffsets() []*AssignmentCommit {
 	return nil
 }
 
-// Stops sending records of assignments.
+// Pauses delivery for the given assignments.
 type ConsumePause struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignments.
@@ -1938,7 +1941,7 @@ func (x *ConsumePause) GetAssignmentIds() []uint64 {
 	return nil
 }
 
-// Continues sending records of paused assignments.
+// Resumes delivery for paused assignments.
 type ConsumeResume struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignments.
@@ -2030,7 +2033,8 @@ func (x *ConsumeRevokeAck) GetAssignmentIds() []uint64 {
 	return nil
 }
 
-// Leaves the group, after the commits before it. Other members get the partitions at once.
+// Leaves the group once the preceding commits are processed. The partitions are reassigned
+// immediately.
 type ConsumeLeave struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2068,7 +2072,7 @@ func (*ConsumeLeave) Descriptor() ([]byte, []int) {
 }
 
 // The next offsets of all assignments. The server sends this message if it has sent nothing else
-// for some seconds. Clients can send it, too, but need not.
+// for a few seconds. Clients may also send it, but are not required to.
 type ConsumeHeartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignments.
@@ -2117,7 +2121,8 @@ func (x *ConsumeHeartbeat) GetPositions() []*AssignmentPosition {
 // Request of Consume.
 type ConsumeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One of these. The first message of a stream is `join` or `assign`, and no other one is.
+	// One of these. The first message of a stream must be `join` or `assign`, and neither may be sent
+	// later.
 	//
 	// Types that are valid to be assigned to Message:
 	//
@@ -2278,12 +2283,12 @@ type ConsumeRequest_Commit struct {
 }
 
 type ConsumeRequest_Pause struct {
-	// Stops sending records of assignments.
+	// Pauses delivery for the given assignments.
 	Pause *ConsumePause `protobuf:"bytes,5,opt,name=pause,proto3,oneof"`
 }
 
 type ConsumeRequest_Resume struct {
-	// Continues sending records of paused assignments.
+	// Resumes delivery for paused assignments.
 	Resume *ConsumeResume `protobuf:"bytes,6,opt,name=resume,proto3,oneof"`
 }
 
@@ -2320,7 +2325,8 @@ func (*ConsumeRequest_Heartbeat) isConsumeRequest_Message() {}
 
 func (*ConsumeRequest_Leave) isConsumeRequest_Message() {}
 
-// The client is a member of the group. The first message of a stream that began with `join`.
+// Confirms that the client has joined the group. This is the first message of a stream that began
+// with `join`.
 type ConsumeJoined struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the group.
@@ -2329,10 +2335,10 @@ type ConsumeJoined struct {
 	MemberId string `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The session timeout of the group, in milliseconds.
 	SessionTimeoutMs uint32 `protobuf:"varint,3,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
-	// The longest time between two messages of the server, in milliseconds.
+	// The maximum interval between server messages, in milliseconds.
 	HeartbeatIntervalMs uint32 `protobuf:"varint,4,opt,name=heartbeat_interval_ms,json=heartbeatIntervalMs,proto3" json:"heartbeat_interval_ms,omitempty"`
-	// The time after which other members get the partitions of a disconnected member, in
-	// milliseconds. It is shorter than the session timeout if the member has no instance id.
+	// The time after which a disconnected member's partitions are reassigned, in milliseconds. It is
+	// shorter than the session timeout if the member has no instance id.
 	DisconnectTimeoutMs uint32 `protobuf:"varint,5,opt,name=disconnect_timeout_ms,json=disconnectTimeoutMs,proto3" json:"disconnect_timeout_ms,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -2406,7 +2412,7 @@ func (x *ConsumeJoined) GetDisconnectTimeoutMs() uint32 {
 // An assigned partition.
 type Assignment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the assignment in this stream. In a stream that began with `assign` it is the
+	// The id of the assignment within this stream. In a stream that began with `assign` it is the
 	// index of the partition.
 	AssignmentId uint64 `protobuf:"varint,1,opt,name=assignment_id,json=assignmentId,proto3" json:"assignment_id,omitempty"`
 	// The name of the topic.
@@ -2423,7 +2429,7 @@ type Assignment struct {
 	Resumed bool `protobuf:"varint,7,opt,name=resumed,proto3" json:"resumed,omitempty"`
 	// The text that was committed with the offset.
 	Metadata string `protobuf:"bytes,8,opt,name=metadata,proto3" json:"metadata,omitempty"`
-	// The first offset that is not replicated to a majority.
+	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,9,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,10,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
@@ -2586,8 +2592,8 @@ func (x *ConsumeAssigned) GetAssignments() []*Assignment {
 	return nil
 }
 
-// Partitions move to other members. The server sends no more of their records. It releases an
-// assignment as soon as the client has committed all records that it was sent.
+// Partitions are being reassigned to other members. The server stops sending their records, and
+// releases each assignment once the client has committed all records sent for it.
 type ConsumeRevoke struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignments.
@@ -2702,14 +2708,14 @@ type ConsumeData struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignment.
 	AssignmentId uint64 `protobuf:"varint,1,opt,name=assignment_id,json=assignmentId,proto3" json:"assignment_id,omitempty"`
-	// The records in the order of their offsets, at most 500. Can be empty, for example if no record
-	// has matched the filter of the group.
+	// The records in offset order, at most 500. Can be empty, for example if no record has matched
+	// the filter of the group.
 	Records []*StoredRecord `protobuf:"bytes,8,rep,name=records,proto3" json:"records,omitempty"`
 	// The batches in order, if the stream began with `stored_batches`.
 	Batches []*StoredBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
 	// The offset at which reading continues after this message.
 	NextOffset uint64 `protobuf:"varint,3,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"`
-	// The first offset that is not replicated to a majority.
+	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The credit that this message uses, in bytes.
 	CreditUsedBytes uint32 `protobuf:"varint,5,opt,name=credit_used_bytes,json=creditUsedBytes,proto3" json:"credit_used_bytes,omitempty"`
@@ -2807,8 +2813,8 @@ func (x *ConsumeData) GetPartition() uint32 {
 	return 0
 }
 
-// Offsets without records: retention or DeleteRecords has removed them before they were read, or
-// the partition has skipped them.
+// A range of offsets without records. Either retention or DeleteRecords removed the records before
+// they were read, or the partition skipped the offsets.
 type ConsumeGap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignment.
@@ -2818,7 +2824,8 @@ type ConsumeGap struct {
 	// The offset at which reading continues.
 	ToOffset uint64 `protobuf:"varint,3,opt,name=to_offset,json=toOffset,proto3" json:"to_offset,omitempty"`
 	// True if the partition has skipped these offsets after a recovery, a forced move or a restore.
-	// Records that had some of them may be lost. False if the records were deleted.
+	// Records previously stored at these offsets may have been lost. False if the records were
+	// deleted.
 	IsSkip        bool `protobuf:"varint,4,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2882,7 +2889,7 @@ func (x *ConsumeGap) GetIsSkip() bool {
 	return false
 }
 
-// The outcome of the commit of one offset.
+// The outcome of committing one offset.
 type AssignmentCommitOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The assignment.
@@ -2970,7 +2977,8 @@ type AssignmentCommitOutcome_NextOffset struct {
 }
 
 type AssignmentCommitOutcome_Error struct {
-	// The offset is not committed, except after OUTCOME_UNKNOWN.
+	// The offset was not committed, unless the reason is OUTCOME_UNKNOWN, in which case it may have
+	// been.
 	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
 }
 
@@ -2981,7 +2989,7 @@ func (*AssignmentCommitOutcome_Error) isAssignmentCommitOutcome_Outcome() {}
 // The outcome of a commit.
 type ConsumeCommitted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the commit.
+	// The `request_id` of the commit.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The outcomes, in the order of the offsets.
 	Outcomes      []*AssignmentCommitOutcome `protobuf:"bytes,2,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
@@ -3040,7 +3048,7 @@ type AssignmentPosition struct {
 	AssignmentId uint64 `protobuf:"varint,1,opt,name=assignment_id,json=assignmentId,proto3" json:"assignment_id,omitempty"`
 	// The next offset that the server sends.
 	NextOffset uint64 `protobuf:"varint,2,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"`
-	// The first offset that is not replicated to a majority.
+	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,3,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,4,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
@@ -3377,15 +3385,15 @@ type PartitionOffset struct {
 	Offset uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,3,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
-	// The first offset that is not replicated to a majority.
+	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The leader epoch of the leader that answered.
 	LeaderEpoch uint64 `protobuf:"varint,5,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	// The offset after all acknowledged records. It is above the high watermark while a transaction
-	// is open. A reader that has reached it has all transactions that were committed before this
-	// call.
+	// is open. A reader that has reached it has seen all transactions committed before this call.
 	AcknowledgedEnd uint64 `protobuf:"varint,6,opt,name=acknowledged_end,json=acknowledgedEnd,proto3" json:"acknowledged_end,omitempty"`
-	// The offsets that the partition has skipped after losses, in order. They have no records.
+	// The offset ranges that the partition skipped after data loss, in order. They contain no
+	// records.
 	Skips         []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3534,7 +3542,7 @@ type InitProducerRequest struct {
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The id of the producer whose epoch is raised in the partition. The partition then rejects
+	// The id of the producer whose epoch is incremented in the partition. The partition then rejects
 	// batches of earlier epochs.
 	ProducerId    uint64 `protobuf:"varint,4,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3610,9 +3618,9 @@ type InitProducerResponse struct {
 	ProducerEpoch uint32 `protobuf:"varint,3,opt,name=producer_epoch,json=producerEpoch,proto3" json:"producer_epoch,omitempty"`
 	// The first sequence number to use.
 	NextSequence uint32 `protobuf:"varint,4,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
-	// If the producer id was known: the sequence number that was next in the previous epoch. Batches
-	// of that epoch from this number on are not stored. If the epoch has increased by more than one,
-	// an earlier call has already fenced that epoch.
+	// For a known producer id, the next sequence number that was expected in the previous epoch.
+	// Batches of that epoch at or after this number are not stored. If the epoch increased by more
+	// than one, an earlier call already fenced that epoch.
 	FencedEndSequence *uint32 `protobuf:"varint,5,opt,name=fenced_end_sequence,json=fencedEndSequence,proto3,oneof" json:"fenced_end_sequence,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -29,27 +29,27 @@ type ReceiveRequest struct {
 	// The name of the queue.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The maximum number of records, at most 1,000. 0 means 1, so that no record waits in one worker
-	// while another one is idle. A record that has failed before comes alone.
+	// while another one is idle. A record that has failed before is delivered on its own.
 	MaxRecords uint32 `protobuf:"varint,2,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	// The length of the lease in milliseconds, 1,000 to 43,200,000. 0 means 30,000.
+	// The lease duration in milliseconds, 1,000 to 43,200,000. 0 means 30,000.
 	LeaseMs uint64 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// The maximum time to wait for records in milliseconds. By default 20,000. Values above 30,000
-	// count as 30,000.
+	// The maximum time to wait for records in milliseconds. Defaults to 20,000. Values above 30,000
+	// are treated as 30,000.
 	WaitMs *uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
-	// A random number. If the response was lost, a repeated call with the same number gets the same
-	// records. Without one, they come again after their lease.
+	// A random number that identifies the call. If the response is lost, a retry with the same id
+	// returns the same records. Without an id, they are redelivered when their lease expires.
 	CallId uint64 `protobuf:"varint,5,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
 	// The same as `repetition = 1`. A client that sets `repetition` does not need this field.
 	IsRepeated bool `protobuf:"varint,6,opt,name=is_repeated,json=isRepeated,proto3" json:"is_repeated,omitempty"`
-	// The id of the queue, for a worker that looks for it in another cluster. That one can have
-	// another queue with the same name. By default any.
+	// The expected id of the queue. A worker sets it when failing over to another cluster, which may
+	// have a different queue of the same name. By default, any id is accepted.
 	GroupId string `protobuf:"bytes,7,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The number of earlier calls with the same `call_id`: 0 for the first call, and 1 for its first
-	// retry. If a node executes an earlier call late, this number keeps that call from taking the
+	// retry. If a node executes an earlier call late, this number prevents that call from taking the
 	// records back.
 	Repetition uint32 `protobuf:"varint,8,opt,name=repetition,proto3" json:"repetition,omitempty"`
-	// Returns dead letters, and does not wait for any. They stay dead letters until they are
-	// finished, also after their lease or a Nack.
+	// Returns dead letters, without waiting if there are none. They remain dead letters until they
+	// are finished, even after a Nack or an expired lease.
 	DeadLetters   bool `protobuf:"varint,9,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -148,7 +148,7 @@ func (x *ReceiveRequest) GetDeadLetters() bool {
 	return false
 }
 
-// A record for a worker.
+// A record delivered to a worker.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Identifies the delivery in the other calls.
@@ -264,9 +264,8 @@ type ReceiveResponse struct {
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// The id of the queue.
 	GroupId string `protobuf:"bytes,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// The reason why a wait of a second or more ended without a record, if the queue is full. The
-	// call has succeeded. Call again as usual: records that were delivered before or are delayed
-	// still come.
+	// Set if a wait of one second or more returned no records and the queue is full. The call itself
+	// succeeded. Keep calling as usual, because redeliveries and delayed records still arrive.
 	QueueFull     *ErrorDetail `protobuf:"bytes,21,opt,name=queue_full,json=queueFull,proto3" json:"queue_full,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -372,8 +371,8 @@ func (x *AckRequest) GetReceipts() []string {
 // Response of Ack.
 type AckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts of records that were delivered again, or whose queue was reset or deleted. The
-	// worker has nothing to do.
+	// The receipts of records that have since been redelivered, or whose queue was reset or deleted.
+	// No action is required.
 	Lost          []string `protobuf:"bytes,1,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -426,10 +425,10 @@ type NackRequest struct {
 	// The time until the next delivery in milliseconds, at most 43,200,000. By default it grows with
 	// the number of failures.
 	RetryAfterMs *uint64 `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
-	// The delivery does not count as a failure, for example because the worker stops.
+	// The delivery does not count as a failure, for example because the worker is shutting down.
 	Postpone bool `protobuf:"varint,4,opt,name=postpone,proto3" json:"postpone,omitempty"`
-	// No worker can process the records. They become dead letters at once. Not allowed together with
-	// `postpone`.
+	// Turns the records into dead letters immediately, because no worker can process them. Cannot be
+	// combined with `postpone`.
 	DeadLetter    bool `protobuf:"varint,5,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -551,12 +550,13 @@ type ExtendRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipts of the records, at most 1,000.
 	Receipts []string `protobuf:"bytes,1,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The time from now on until the leases end, in milliseconds, 1,000 to 43,200,000. 0 means
-	// 30,000. A lease that ends later stays as it is. To return a record at once, use Nack.
+	// The time from now until the leases expire, in milliseconds, 1,000 to 43,200,000. 0 means
+	// 30,000. A lease that already expires later is left unchanged. To return a record immediately,
+	// use Nack.
 	LeaseMs uint64 `protobuf:"varint,2,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// Also makes leases shorter. If the record is not finished by then, it comes again, which counts
-	// as a failure. A lease that was shortened once can only become longer. After an error, the
-	// earlier end may count.
+	// Also allows leases to be shortened. A record that is not finished by the new expiry is
+	// redelivered, which counts as a failure. Once shortened, a lease can only be extended. If the
+	// call fails, the earlier expiry may still have taken effect.
 	MayShorten    bool `protobuf:"varint,3,opt,name=may_shorten,json=mayShorten,proto3" json:"may_shorten,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -616,8 +616,8 @@ func (x *ExtendRequest) GetMayShorten() bool {
 // Response of Extend.
 type ExtendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts of records that the worker does not have any more: another worker has got them, or
-	// they are finished or returned. The leases of all others were extended.
+	// The receipts of records that the worker no longer holds, because they were delivered to another
+	// worker, finished or returned. All other leases were extended.
 	Lost          []string `protobuf:"bytes,1,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -663,8 +663,7 @@ func (x *ExtendResponse) GetLost() []string {
 // A request of Work. Set exactly one of `receive`, `ack`, `nack` and `extend`.
 type WorkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A number that is unique among the unanswered requests of the stream. The response has the same
-	// number.
+	// An id that is unique among the stream's outstanding requests. It is echoed in the response.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The call.
 	//
@@ -769,12 +768,12 @@ type WorkRequest_Receive struct {
 }
 
 type WorkRequest_Ack struct {
-	// Finishes records.
+	// Acknowledges records.
 	Ack *AckRequest `protobuf:"bytes,3,opt,name=ack,proto3,oneof"`
 }
 
 type WorkRequest_Nack struct {
-	// Returns records.
+	// Returns records to the queue.
 	Nack *NackRequest `protobuf:"bytes,4,opt,name=nack,proto3,oneof"`
 }
 
@@ -791,10 +790,10 @@ func (*WorkRequest_Nack) isWorkRequest_Call() {}
 
 func (*WorkRequest_Extend) isWorkRequest_Call() {}
 
-// A response of Work. It has either the result of its request, or `error`.
+// A response of Work. It contains either the result of its request, or `error`.
 type WorkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the request.
+	// The id of the request.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The result of the call.
 	//
@@ -924,7 +923,7 @@ type WorkResponse_Extend struct {
 }
 
 type WorkResponse_Error struct {
-	// The call has failed. The stream continues.
+	// The call failed. The stream remains open.
 	Error *ErrorDetail `protobuf:"bytes,6,opt,name=error,proto3,oneof"`
 }
 
@@ -945,16 +944,16 @@ type FailedRecordFilter struct {
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// Selects the records whose error contains this text.
 	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	// Includes records that wait for another delivery after a failure.
+	// Includes records awaiting redelivery after a failure.
 	Retrying bool `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The topic. Empty means all topics of the queue.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The partition. By default all.
+	// The partition. Defaults to all partitions.
 	Partition *uint32 `protobuf:"varint,5,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	// The offset of a single record. By default all.
+	// The offset of a single record. Defaults to all offsets.
 	Offset *uint64 `protobuf:"varint,6,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
-	// Selects the records whose last failure was at this time or before, in milliseconds since 1970.
-	// By default all.
+	// Selects the records whose last failure was at or before this time, in milliseconds since the
+	// Unix epoch. By default, there is no cutoff.
 	FailedUntilMs *int64 `protobuf:"varint,7,opt,name=failed_until_ms,json=failedUntilMs,proto3,oneof" json:"failed_until_ms,omitempty"`
 	// Selects only the records whose error is equal to `error`, which can be empty.
 	ExactError    bool `protobuf:"varint,8,opt,name=exact_error,json=exactError,proto3" json:"exact_error,omitempty"`
@@ -1059,11 +1058,11 @@ type FailedRecord struct {
 	Offset uint64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The number of failed deliveries.
 	Failures uint32 `protobuf:"varint,4,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The reason of the last failure.
+	// The reason for the last failure.
 	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	// The time of the last failure, in milliseconds since the Unix epoch.
 	FailedMs int64 `protobuf:"varint,6,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
-	// True for a dead letter. False if the record comes again by itself.
+	// True for a dead letter. False if the record will be redelivered automatically.
 	IsDead bool `protobuf:"varint,7,opt,name=is_dead,json=isDead,proto3" json:"is_dead,omitempty"`
 	// The record, if it was requested and can be read.
 	Record *LogRecord `protobuf:"bytes,8,opt,name=record,proto3" json:"record,omitempty"`
@@ -1169,7 +1168,7 @@ func (x *FailedRecord) GetFirstFailedMs() int64 {
 // Request of ListFailedRecords.
 type ListFailedRecordsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The records.
+	// The records to list.
 	Filter *FailedRecordFilter `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
 	// The maximum number of records in the response, at most 1,000. 0 means 1,000.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1242,7 +1241,7 @@ func (x *ListFailedRecordsRequest) GetWithRecords() bool {
 // Response of ListFailedRecords.
 type ListFailedRecordsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The records, in the order of topics, partitions and offsets.
+	// The records, sorted by topic, partition and offset.
 	Records []*FailedRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
@@ -1297,11 +1296,11 @@ func (x *ListFailedRecordsResponse) GetNextPageToken() string {
 // Request of RedriveRecords.
 type RedriveRecordsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The records.
+	// The records to redrive.
 	Filter *FailedRecordFilter `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
 	// The maximum number of records. 0 means all.
 	MaxRecords uint64 `protobuf:"varint,2,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	// Returns the number of records, and changes nothing.
+	// Counts the records without changing anything.
 	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1361,13 +1360,13 @@ func (x *RedriveRecordsRequest) GetValidateOnly() bool {
 // Response of RedriveRecords.
 type RedriveRecordsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of records that are delivered again.
+	// The number of records redriven.
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
-	// The number of selected records that retention has deleted. No worker can get them, so they are
-	// no dead letters any more.
+	// The number of selected records that retention has deleted. They cannot be delivered, so they no
+	// longer count as dead letters.
 	Deleted uint64 `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The number of selected records whose time to live has ended. They stay as they are, because the
-	// queue would drop them.
+	// The number of selected records whose time to live has expired. They are left unchanged, because
+	// the queue would drop them.
 	Expired       uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1427,11 +1426,11 @@ func (x *RedriveRecordsResponse) GetExpired() uint64 {
 // Request of DropRecords.
 type DropRecordsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The records.
+	// The records to drop.
 	Filter *FailedRecordFilter `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
 	// The maximum number of records. 0 means all.
 	MaxRecords uint64 `protobuf:"varint,2,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	// Returns the number of records, and changes nothing.
+	// Counts the records without changing anything.
 	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1493,8 +1492,9 @@ type DropRecordsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of records.
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
-	// The time of their last failure, for `FailedRecordFilter.failed_until_ms`. So a second request
-	// does not drop records that have failed since the first one.
+	// The time of the latest failure among these records. Pass it as
+	// `FailedRecordFilter.failed_until_ms` so that a second request does not drop records that failed
+	// after the first.
 	LastFailedMs  int64 `protobuf:"varint,2,opt,name=last_failed_ms,json=lastFailedMs,proto3" json:"last_failed_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

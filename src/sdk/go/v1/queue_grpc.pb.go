@@ -35,42 +35,44 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Gives the records of a queue to workers, each record to one worker at a time. Any node answers
-// any call, and all calls can be repeated.
+// Delivers the records of a queue to workers, each record to one worker at a time. Any node accepts
+// any call, and all calls can be retried.
 //
 // A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
 // other groups can read as well.
 type QueueServiceClient interface {
-	// Leases records to the caller. No other worker gets them until the lease ends. A record comes
-	// again if its worker has not acknowledged it by then. If there are no records, the call waits
-	// for some. The wait ends early if the node stops.
+	// Leases records to the caller. No other worker receives them until the lease expires, at which
+	// point unacknowledged records are redelivered. If no records are available, the call waits for
+	// some. It returns early if the node shuts down.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
-	// Finishes records. They do not come again.
+	// Acknowledges records, so that they are not redelivered.
 	Ack(ctx context.Context, in *AckRequest, opts ...grpc.CallOption) (*AckResponse, error)
-	// Returns records that the worker could not process. They come again after a delay, which grows
-	// with each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
+	// Returns records that the worker could not process to the queue. They are redelivered after a
+	// backoff that grows with each failure, from 1 second to 10 minutes. After `max_attempts`
+	// failures (20 by default), a record becomes a dead letter.
 	Nack(ctx context.Context, in *NackRequest, opts ...grpc.CallOption) (*NackResponse, error)
-	// Extends the leases of records, counted from this call on. A worker that needs longer than its
-	// lease calls it again and again. After an error, or without a response, the former lease counts.
+	// Extends the leases of records, measured from the time of the call. A worker that needs longer
+	// than its lease calls Extend periodically. If the call fails or no response arrives, assume that
+	// the previous lease still applies.
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*ExtendResponse, error)
-	// Carries Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A worker
-	// sends an Ack and its next Receive without waiting in between, so that the cluster can store
-	// both with one write to its disks.
+	// Multiplexes Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A
+	// worker can pipeline an Ack and its next Receive, so that the cluster can store both in one disk
+	// write.
 	//
-	// Requests start in their order, but responses can arrive in any order. While 256 requests have
-	// no response, the node reads no further requests. If the worker closes its side of the stream,
-	// the node answers each waiting Receive at once, possibly without records, and ends the stream
-	// after the last response.
+	// Requests start in order, but responses may arrive in any order. The node stops reading requests
+	// while 256 are outstanding. If the worker closes its side of the stream, the node immediately
+	// answers each waiting Receive, possibly without records, and ends the stream after the last
+	// response.
 	//
-	// Leases do not depend on the stream. If the stream fails, open another stream at any node, and
-	// repeat the requests that have no response. Each single request is safe to repeat.
+	// Leases are independent of the stream. If the stream fails, open a new one to any node and retry
+	// the unanswered requests. Each request is safe to retry.
 	Work(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WorkRequest, WorkResponse], error)
-	// Lists the dead letters of a queue: records that no worker could process. They stay where they
-	// are until an operator delivers them again or drops them, or until retention deletes them.
+	// Lists the dead letters of a queue: records that no worker could process. They remain in place
+	// until an operator redrives or drops them, or until retention deletes them.
 	ListFailedRecords(ctx context.Context, in *ListFailedRecordsRequest, opts ...grpc.CallOption) (*ListFailedRecordsResponse, error)
-	// Delivers failed records again, at once and with a new count of failures.
+	// Redelivers failed records immediately and resets their failure counts.
 	RedriveRecords(ctx context.Context, in *RedriveRecordsRequest, opts ...grpc.CallOption) (*RedriveRecordsResponse, error)
-	// Finishes failed records. They do not come again.
+	// Drops failed records, so that they are not redelivered.
 	DropRecords(ctx context.Context, in *DropRecordsRequest, opts ...grpc.CallOption) (*DropRecordsResponse, error)
 }
 
@@ -169,42 +171,44 @@ func (c *queueServiceClient) DropRecords(ctx context.Context, in *DropRecordsReq
 // All implementations must embed UnimplementedQueueServiceServer
 // for forward compatibility.
 //
-// Gives the records of a queue to workers, each record to one worker at a time. Any node answers
-// any call, and all calls can be repeated.
+// Delivers the records of a queue to workers, each record to one worker at a time. Any node accepts
+// any call, and all calls can be retried.
 //
 // A queue is a group with GROUP_MODE_QUEUE. It reads the topics that it was created with, which
 // other groups can read as well.
 type QueueServiceServer interface {
-	// Leases records to the caller. No other worker gets them until the lease ends. A record comes
-	// again if its worker has not acknowledged it by then. If there are no records, the call waits
-	// for some. The wait ends early if the node stops.
+	// Leases records to the caller. No other worker receives them until the lease expires, at which
+	// point unacknowledged records are redelivered. If no records are available, the call waits for
+	// some. It returns early if the node shuts down.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
-	// Finishes records. They do not come again.
+	// Acknowledges records, so that they are not redelivered.
 	Ack(context.Context, *AckRequest) (*AckResponse, error)
-	// Returns records that the worker could not process. They come again after a delay, which grows
-	// with each failure from 1 second to 10 minutes. After 20 failures, a record is a dead letter.
+	// Returns records that the worker could not process to the queue. They are redelivered after a
+	// backoff that grows with each failure, from 1 second to 10 minutes. After `max_attempts`
+	// failures (20 by default), a record becomes a dead letter.
 	Nack(context.Context, *NackRequest) (*NackResponse, error)
-	// Extends the leases of records, counted from this call on. A worker that needs longer than its
-	// lease calls it again and again. After an error, or without a response, the former lease counts.
+	// Extends the leases of records, measured from the time of the call. A worker that needs longer
+	// than its lease calls Extend periodically. If the call fails or no response arrives, assume that
+	// the previous lease still applies.
 	Extend(context.Context, *ExtendRequest) (*ExtendResponse, error)
-	// Carries Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A worker
-	// sends an Ack and its next Receive without waiting in between, so that the cluster can store
-	// both with one write to its disks.
+	// Multiplexes Receive, Ack, Nack and Extend over one stream, which is faster for short jobs. A
+	// worker can pipeline an Ack and its next Receive, so that the cluster can store both in one disk
+	// write.
 	//
-	// Requests start in their order, but responses can arrive in any order. While 256 requests have
-	// no response, the node reads no further requests. If the worker closes its side of the stream,
-	// the node answers each waiting Receive at once, possibly without records, and ends the stream
-	// after the last response.
+	// Requests start in order, but responses may arrive in any order. The node stops reading requests
+	// while 256 are outstanding. If the worker closes its side of the stream, the node immediately
+	// answers each waiting Receive, possibly without records, and ends the stream after the last
+	// response.
 	//
-	// Leases do not depend on the stream. If the stream fails, open another stream at any node, and
-	// repeat the requests that have no response. Each single request is safe to repeat.
+	// Leases are independent of the stream. If the stream fails, open a new one to any node and retry
+	// the unanswered requests. Each request is safe to retry.
 	Work(grpc.BidiStreamingServer[WorkRequest, WorkResponse]) error
-	// Lists the dead letters of a queue: records that no worker could process. They stay where they
-	// are until an operator delivers them again or drops them, or until retention deletes them.
+	// Lists the dead letters of a queue: records that no worker could process. They remain in place
+	// until an operator redrives or drops them, or until retention deletes them.
 	ListFailedRecords(context.Context, *ListFailedRecordsRequest) (*ListFailedRecordsResponse, error)
-	// Delivers failed records again, at once and with a new count of failures.
+	// Redelivers failed records immediately and resets their failure counts.
 	RedriveRecords(context.Context, *RedriveRecordsRequest) (*RedriveRecordsResponse, error)
-	// Finishes failed records. They do not come again.
+	// Drops failed records, so that they are not redelivered.
 	DropRecords(context.Context, *DropRecordsRequest) (*DropRecordsResponse, error)
 	mustEmbedUnimplementedQueueServiceServer()
 }

@@ -78,7 +78,7 @@ func (Codec) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_record_proto_rawDescGZIP(), []int{0}
 }
 
-// A named value of a record, for example a content type or a trace id.
+// A named value attached to a record, for example a content type or a trace id.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name. A record can have several headers with the same name.
@@ -133,16 +133,16 @@ func (x *Header) GetValue() []byte {
 	return nil
 }
 
-// A record: a key and a value with one offset in its partition.
+// A record: a key and a value that occupy one offset in a partition.
 type LogRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key. An absent key is not the same as an empty one.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// The value. A record without a value marks its key as deleted.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	// The headers. The server keeps their order.
+	// The headers. The server preserves their order.
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The time of the event by the producer's clock, in milliseconds since the Unix epoch.
+	// The event time according to the producer's clock, in milliseconds since the Unix epoch.
 	EventTimeMs   *int64 `protobuf:"varint,4,opt,name=event_time_ms,json=eventTimeMs,proto3,oneof" json:"event_time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -213,9 +213,9 @@ type StoredRecord struct {
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// The value. A record without a value marks its key as deleted.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	// The headers, in the order of the producer.
+	// The headers, in the order in which the producer sent them.
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The time of the event by the producer's clock, in milliseconds since the Unix epoch.
+	// The event time according to the producer's clock, in milliseconds since the Unix epoch.
 	EventTimeMs *int64 `protobuf:"varint,4,opt,name=event_time_ms,json=eventTimeMs,proto3,oneof" json:"event_time_ms,omitempty"`
 	// The offset. Compaction, filters and aborted transactions leave gaps between the offsets of
 	// records.
@@ -301,8 +301,8 @@ func (x *StoredRecord) GetAppendTimeMs() int64 {
 
 // A batch of records. The log stores the encoded message unchanged.
 //
-// A plain batch has only `records`. A compressed batch has all fields except `records`. The server
-// rejects batches without records and batches that mix both forms.
+// A plain batch sets only `records`. A compressed batch sets all fields except `records`. The
+// server rejects batches without records and batches that mix both forms.
 type RecordBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The codec of `compressed`.
@@ -317,8 +317,8 @@ type RecordBatch struct {
 	// An encoded plain RecordBatch, compressed with `codec`.
 	Compressed []byte `protobuf:"bytes,5,opt,name=compressed,proto3" json:"compressed,omitempty"`
 	// For each record of a plain batch, the difference between its offset and
-	// `StoredBatch.base_offset`. Only `StoredBatch.compacted` has them, and if it is compressed, the
-	// batch within it. The server rejects them from producers.
+	// `StoredBatch.base_offset`. Present only in `StoredBatch.compacted` or, if that is compressed,
+	// in its inner batch. The server rejects produced batches that set this field.
 	OffsetDeltas  []uint32 `protobuf:"varint,6,rep,packed,name=offset_deltas,json=offsetDeltas,proto3" json:"offset_deltas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -396,13 +396,14 @@ func (x *RecordBatch) GetOffsetDeltas() []uint32 {
 	return nil
 }
 
-// A batch as the log stores it, for readers that set `stored_batches`. It has either `batch` or
-// `compacted`.
+// A batch as the log stores it, for readers that set `stored_batches`. It contains either `batch`
+// or `compacted`.
 type StoredBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The offset of the first record. In `batch`, the other records have the next offsets.
+	// The offset of the first record. In `batch`, the remaining records follow at consecutive
+	// offsets.
 	BaseOffset uint64 `protobuf:"varint,1,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
-	// The number of offsets that the batch takes. In `batch`, it is the number of records.
+	// The number of offsets that the batch spans. In `batch`, it is the number of records.
 	RecordCount uint32 `protobuf:"varint,2,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
 	// The time when the leader appended the batch, in milliseconds since the Unix epoch. It never
 	// decreases within a partition.
@@ -413,7 +414,7 @@ type StoredBatch struct {
 	Crc uint32 `protobuf:"fixed32,5,opt,name=crc,proto3" json:"crc,omitempty"`
 	// The batch as its producer sent it.
 	Batch *RecordBatch `protobuf:"bytes,6,opt,name=batch,proto3" json:"batch,omitempty"`
-	// Records that are left after compaction by key, in topics with `cleanup.policy=compact`. Their
+	// The records that remain after compaction by key, in topics with `cleanup.policy=compact`. Their
 	// offsets have gaps: see `RecordBatch.offset_deltas`.
 	Compacted     *RecordBatch `protobuf:"bytes,7,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	unknownFields protoimpl.UnknownFields

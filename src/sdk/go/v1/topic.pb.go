@@ -29,9 +29,9 @@ type UnavailableReason int32
 const (
 	// Not used.
 	UnavailableReason_UNAVAILABLE_REASON_UNSPECIFIED UnavailableReason = 0
-	// The node is down, or the answering node does not hear it.
+	// The node is down, or unreachable from the responding node.
 	UnavailableReason_UNAVAILABLE_REASON_NODE_DOWN UnavailableReason = 1
-	// The replica does not run. DescribeNode has the reason.
+	// The replica is stopped. DescribeNode reports the reason.
 	UnavailableReason_UNAVAILABLE_REASON_STOPPED UnavailableReason = 2
 	// The replica lacks committed entries.
 	UnavailableReason_UNAVAILABLE_REASON_BEHIND UnavailableReason = 3
@@ -90,10 +90,9 @@ const (
 	CopyState_COPY_STATE_RUNNING CopyState = 1
 	// The replica that uses the copy is not running.
 	CopyState_COPY_STATE_STOPPED CopyState = 2
-	// The node has moved the copy to the directory `quarantine`.
+	// The node has moved the copy to the `quarantine` directory.
 	CopyState_COPY_STATE_QUARANTINED CopyState = 3
-	// The copy contradicts the log of a leader. It can lack records that this leader has
-	// acknowledged.
+	// The copy has diverged from a leader's log, and may lack records that this leader acknowledged.
 	CopyState_COPY_STATE_DIVERGED CopyState = 4
 )
 
@@ -147,7 +146,7 @@ type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name: 1 to 249 of the characters A-Z a-z 0-9 . _ -
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The number of partitions, 1 to 10,000. 0 means the default of the node, which is 1.
+	// The number of partitions, 1 to 10,000. 0 means the node's default, which is 1.
 	PartitionCount uint32 `protobuf:"varint,2,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The number of replicas of each partition, at most 7. 0 means 3, or 1 in a cluster of one or two
 	// nodes.
@@ -155,7 +154,7 @@ type CreateTopicRequest struct {
 	// The settings of the topic, for example {"retention.ms": "7days"}. `quipu topic --help` and
 	// the manual list all settings.
 	Config map[string]string `protobuf:"bytes,4,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Checks the request and creates nothing.
+	// Validates the request without creating anything.
 	ValidateOnly  bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -277,13 +276,13 @@ type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The id, a UUID. A topic that is deleted and created again has another id.
+	// The id, a UUID. A topic that is deleted and recreated has a new id.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The configuration with all keys.
+	// The complete configuration.
 	Config map[string]string `protobuf:"bytes,3,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The partitions in the order of their indices.
+	// The partitions, sorted by index.
 	Partitions []*Partition `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The cluster that accepts the records. Missing if it is this one.
+	// The cluster that accepts writes to the topic. Absent if it is this one.
 	Owner         *TopicOwner `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -354,12 +353,12 @@ func (x *Topic) GetOwner() *TopicOwner {
 	return nil
 }
 
-// Another cluster that accepts the records of a topic. See links.
+// Another cluster that accepts writes to a topic. See links.
 type TopicOwner struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the cluster.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The addresses of its nodes for clients. Empty if this cluster has forgotten it.
+	// The client addresses of its nodes. Empty if this cluster has forgotten the owner.
 	Addresses     []string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -415,28 +414,29 @@ type Partition struct {
 	// The index in the topic, from 0.
 	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	// The node that leads the partition. 0 if the partition is offline: it accepts no records,
-	// because no leader has a majority of the replicas.
+	// because no leader can reach a majority of the replicas.
 	LeaderId uint64 `protobuf:"varint,2,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
 	// The leader epoch.
 	LeaderEpoch uint64 `protobuf:"varint,3,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	// The ids of the nodes with a replica. The first one is the preferred leader.
 	Replicas []uint64 `protobuf:"varint,4,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
-	// While the partition is reassigned: the ids of the nodes that will have a replica.
+	// During a reassignment, the ids of the nodes that will host a replica.
 	TargetReplicas []uint64 `protobuf:"varint,5,rep,packed,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// The first offset that can be read. Absent if the leader did not answer.
+	// The first offset that can be read. Absent if the leader did not respond.
 	LogStartOffset *uint64 `protobuf:"varint,6,opt,name=log_start_offset,json=logStartOffset,proto3,oneof" json:"log_start_offset,omitempty"`
-	// The first offset that is not committed. Absent if the leader did not answer.
+	// The first offset that is not committed. Absent if the leader did not respond.
 	HighWatermark *uint64 `protobuf:"varint,7,opt,name=high_watermark,json=highWatermark,proto3,oneof" json:"high_watermark,omitempty"`
 	// The name of the partition's log in the data directories.
 	LogId string `protobuf:"bytes,8,opt,name=log_id,json=logId,proto3" json:"log_id,omitempty"`
-	// The replicas that could not take over.
+	// The replicas that could not take over if the leader failed now.
 	UnavailableReplicas []*UnavailableReplica `protobuf:"bytes,9,rep,name=unavailable_replicas,json=unavailableReplicas,proto3" json:"unavailable_replicas,omitempty"`
-	// The size of the log in one replica, up to some seconds ago. Only in the response of
+	// The size of the log in one replica, as of a few seconds ago. Only in the response of
 	// DescribeTopic, and only if a node with a replica answers.
 	SizeBytes *uint64 `protobuf:"varint,10,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
 	// The size of all replicas together.
 	AllReplicasBytes *uint64 `protobuf:"varint,11,opt,name=all_replicas_bytes,json=allReplicasBytes,proto3,oneof" json:"all_replicas_bytes,omitempty"`
-	// The offsets that the partition has skipped after losses, in order. They have no records.
+	// The offset ranges that the partition skipped after data loss, in order. They contain no
+	// records.
 	Skips         []*OffsetRange `protobuf:"bytes,12,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -611,7 +611,7 @@ func (x *UnavailableReplica) GetReason() UnavailableReason {
 	return UnavailableReason_UNAVAILABLE_REASON_UNSPECIFIED
 }
 
-// Request of DescribeTopic. Has a name or an id.
+// Request of DescribeTopic. Set either a name or an id.
 type DescribeTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
@@ -788,9 +788,10 @@ type TopicSummary struct {
 	PartitionCount uint32 `protobuf:"varint,3,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The number of replicas of each partition.
 	ReplicationFactor uint32 `protobuf:"varint,4,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
-	// The cluster that accepts the records. Missing if it is this one.
+	// The cluster that accepts writes to the topic. Absent if it is this one.
 	Owner *TopicOwner `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The size of its logs in one replica each, up to some seconds ago. Missing if it is unknown.
+	// The total size of the topic's logs, counting one replica per partition, as of a few seconds
+	// ago. Absent if unknown.
 	SizeBytes *uint64 `protobuf:"varint,6,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
 	// The size of all replicas together.
 	AllReplicasBytes *uint64 `protobuf:"varint,7,opt,name=all_replicas_bytes,json=allReplicasBytes,proto3,oneof" json:"all_replicas_bytes,omitempty"`
@@ -939,7 +940,7 @@ type AlterTopicRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Configuration keys with their new values.
 	Set map[string]string `protobuf:"bytes,2,rep,name=set,proto3" json:"set,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Configuration keys that return to their defaults.
+	// Configuration keys to reset to their defaults.
 	Reset_        []string `protobuf:"bytes,3,rep,name=reset,proto3" json:"reset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1148,7 +1149,7 @@ type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The id of the topic. Optional: a topic with another id is not deleted.
+	// The id of the topic. Optional: nothing is deleted if the topic's id differs.
 	Id            string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1251,9 +1252,9 @@ type DeleteRecordsRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The first offset that stays.
+	// The first offset to keep.
 	BeforeOffset uint64 `protobuf:"varint,3,opt,name=before_offset,json=beforeOffset,proto3" json:"before_offset,omitempty"`
-	// The id of the topic, a UUID. Optional: a topic with another id keeps its records.
+	// The id of the topic, a UUID. Optional: nothing is deleted if the topic's id differs.
 	TopicId       string `protobuf:"bytes,4,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1513,7 +1514,7 @@ func (x *DescribeCopyRequest) GetPartition() uint32 {
 // Response of DescribeCopy.
 type DescribeCopyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The copy on the node that answers. Absent if the node has none.
+	// The copy on the responding node. Absent if the node has none.
 	Copy          *PartitionCopy `protobuf:"bytes,1,opt,name=copy,proto3" json:"copy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1576,14 +1577,14 @@ type PartitionCopy struct {
 	EndTimeMs *int64 `protobuf:"varint,7,opt,name=end_time_ms,json=endTimeMs,proto3,oneof" json:"end_time_ms,omitempty"`
 	// The ranges of offsets that are corrupt or missing in the copy.
 	Missing []*OffsetRange `protobuf:"bytes,8,rep,name=missing,proto3" json:"missing,omitempty"`
-	// The offset up to which the node has checked the copy for `missing`. The node does not check a
-	// large copy to its end.
+	// The offset up to which the node has checked the copy for `missing`. Large copies are only
+	// partly checked.
 	CheckedOffset uint64 `protobuf:"varint,9,opt,name=checked_offset,json=checkedOffset,proto3" json:"checked_offset,omitempty"`
-	// The number of entries that the node has stored after the last one that it can still read.
+	// The number of entries lost from the end of the log: those stored after the last readable entry.
 	LostEntries uint64 `protobuf:"varint,10,opt,name=lost_entries,json=lostEntries,proto3" json:"lost_entries,omitempty"`
-	// The leader epoch of the last entry. The copy with the highest one has all acknowledged records
-	// that any copy has; among equal ones that have not diverged, the copy with the highest
-	// `end_index`.
+	// The leader epoch of the last entry. The copy with the highest value contains every acknowledged
+	// record found in any copy. If copies that have not diverged are tied, the highest `end_index`
+	// decides.
 	EndLeaderEpoch uint64 `protobuf:"varint,11,opt,name=end_leader_epoch,json=endLeaderEpoch,proto3" json:"end_leader_epoch,omitempty"`
 	// The index of the last entry in the log. Some entries contain no records.
 	EndIndex uint64 `protobuf:"varint,12,opt,name=end_index,json=endIndex,proto3" json:"end_index,omitempty"`
@@ -1721,12 +1722,12 @@ type RecoverPartitionRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The id of the node with the copy from which the partition continues. 0 selects the newest copy,
-	// and fails if this copy lacks records or has diverged.
+	// The id of the node whose copy is used for recovery. 0 selects the newest copy, and fails if
+	// this copy lacks records or has diverged.
 	Node uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
-	// Checks the request and changes nothing.
+	// Validates the request without applying it.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// If all nodes answer and none has a copy, the partition continues without records.
+	// Recovers the partition as empty if all nodes respond and none has a copy.
 	AllowEmpty    bool `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1802,9 +1803,9 @@ type RecoverPartitionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The copies on all nodes that answered.
 	Copies []*PartitionCopy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
-	// The ids of the nodes that did not answer. Their copies are not used.
+	// The ids of the nodes that did not respond. Their copies are not used.
 	SilentNodes []uint64 `protobuf:"varint,2,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
-	// The ids of the nodes that get replicas. The first one is the node with the copy.
+	// The ids of the nodes that will host replicas. The first one is the node with the copy.
 	Replicas []uint64 `protobuf:"varint,3,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	// The new leader epoch. 0 if the partition has no leader yet.
 	LeaderEpoch   uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`

@@ -37,33 +37,31 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Administers topics. Any node answers any call.
+// Administers topics. Any node accepts any call.
 type TopicServiceClient interface {
 	// Creates a topic and waits until its partitions have leaders.
 	CreateTopic(ctx context.Context, in *CreateTopicRequest, opts ...grpc.CallOption) (*CreateTopicResponse, error)
 	// Describes a topic with its partitions.
 	DescribeTopic(ctx context.Context, in *DescribeTopicRequest, opts ...grpc.CallOption) (*DescribeTopicResponse, error)
-	// Lists topics in the order of their names.
+	// Lists topics in name order.
 	ListTopics(ctx context.Context, in *ListTopicsRequest, opts ...grpc.CallOption) (*ListTopicsResponse, error)
 	// Changes the configuration of a topic.
 	AlterTopic(ctx context.Context, in *AlterTopicRequest, opts ...grpc.CallOption) (*AlterTopicResponse, error)
-	// Adds partitions to a topic. Records with the same key can then go to another partition than
-	// before. Keyed queues still keep their order. For that, all former partitions must have a
-	// leader.
+	// Adds partitions to a topic. A key may then map to a different partition, but keyed queues still
+	// preserve per-key order. This requires every existing partition to have a leader.
 	AddPartitions(ctx context.Context, in *AddPartitionsRequest, opts ...grpc.CallOption) (*AddPartitionsResponse, error)
 	// Deletes a topic and all its records permanently.
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(ctx context.Context, in *DeleteRecordsRequest, opts ...grpc.CallOption) (*DeleteRecordsResponse, error)
-	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
-	// groups stay. The call waits for open transactions. If a transaction stays open, the call fails
-	// with TRANSACTION_OPEN, and deletes nothing.
+	// Deletes all records that a topic contains when the call arrives. The topic, its settings and
+	// its groups remain. The call waits for open transactions. If a transaction stays open, the call
+	// fails with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(ctx context.Context, in *DeleteAllRecordsRequest, opts ...grpc.CallOption) (*DeleteAllRecordsResponse, error)
-	// Describes the copy of a partition on the node that answers. The node reads the copy to check
-	// it.
+	// Describes the responding node's copy of a partition. The node reads the copy to verify it.
 	DescribeCopy(ctx context.Context, in *DescribeCopyRequest, opts ...grpc.CallOption) (*DescribeCopyResponse, error)
-	// Continues a partition from the copy on one node, after it lost the majority of its replicas.
-	// Records that only other copies have are lost. Fails while the partition has a leader.
+	// Recovers a partition from one node's copy after a majority of its replicas is lost. Records
+	// stored only in other copies are lost. Fails if the partition has a leader.
 	RecoverPartition(ctx context.Context, in *RecoverPartitionRequest, opts ...grpc.CallOption) (*RecoverPartitionResponse, error)
 }
 
@@ -179,33 +177,31 @@ func (c *topicServiceClient) RecoverPartition(ctx context.Context, in *RecoverPa
 // All implementations must embed UnimplementedTopicServiceServer
 // for forward compatibility.
 //
-// Administers topics. Any node answers any call.
+// Administers topics. Any node accepts any call.
 type TopicServiceServer interface {
 	// Creates a topic and waits until its partitions have leaders.
 	CreateTopic(context.Context, *CreateTopicRequest) (*CreateTopicResponse, error)
 	// Describes a topic with its partitions.
 	DescribeTopic(context.Context, *DescribeTopicRequest) (*DescribeTopicResponse, error)
-	// Lists topics in the order of their names.
+	// Lists topics in name order.
 	ListTopics(context.Context, *ListTopicsRequest) (*ListTopicsResponse, error)
 	// Changes the configuration of a topic.
 	AlterTopic(context.Context, *AlterTopicRequest) (*AlterTopicResponse, error)
-	// Adds partitions to a topic. Records with the same key can then go to another partition than
-	// before. Keyed queues still keep their order. For that, all former partitions must have a
-	// leader.
+	// Adds partitions to a topic. A key may then map to a different partition, but keyed queues still
+	// preserve per-key order. This requires every existing partition to have a leader.
 	AddPartitions(context.Context, *AddPartitionsRequest) (*AddPartitionsResponse, error)
 	// Deletes a topic and all its records permanently.
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
 	// Deletes the records of a partition below an offset.
 	DeleteRecords(context.Context, *DeleteRecordsRequest) (*DeleteRecordsResponse, error)
-	// Deletes all records that a topic has when the call arrives. The topic, its settings and its
-	// groups stay. The call waits for open transactions. If a transaction stays open, the call fails
-	// with TRANSACTION_OPEN, and deletes nothing.
+	// Deletes all records that a topic contains when the call arrives. The topic, its settings and
+	// its groups remain. The call waits for open transactions. If a transaction stays open, the call
+	// fails with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(context.Context, *DeleteAllRecordsRequest) (*DeleteAllRecordsResponse, error)
-	// Describes the copy of a partition on the node that answers. The node reads the copy to check
-	// it.
+	// Describes the responding node's copy of a partition. The node reads the copy to verify it.
 	DescribeCopy(context.Context, *DescribeCopyRequest) (*DescribeCopyResponse, error)
-	// Continues a partition from the copy on one node, after it lost the majority of its replicas.
-	// Records that only other copies have are lost. Fails while the partition has a leader.
+	// Recovers a partition from one node's copy after a majority of its replicas is lost. Records
+	// stored only in other copies are lost. Fails if the partition has a leader.
 	RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error)
 	mustEmbedUnimplementedTopicServiceServer()
 }

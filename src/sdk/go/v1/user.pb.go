@@ -23,8 +23,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// A decision about the bindings, alternate exchanges and dead-letter routes that would keep
-// delivering records to or from a user after it has lost the permission for them.
+// What to do with bindings, alternate exchanges and dead-letter routes that would keep delivering
+// records to or from a user after the required permission is revoked.
 type RouteAction int32
 
 const (
@@ -138,9 +138,9 @@ type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first 8 hexadecimal digits of the hash.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The time of its creation, in milliseconds since the Unix epoch.
+	// The creation time, in milliseconds since the Unix epoch.
 	CreatedMs int64 `protobuf:"varint,2,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
-	// The time after which it is not valid, in milliseconds since the Unix epoch. 0 for never.
+	// The expiry time, in milliseconds since the Unix epoch. 0 means never.
 	ExpiresMs int64 `protobuf:"varint,3,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	// True if Kafka clients can use the token with SCRAM.
 	HasScramKeys  bool `protobuf:"varint,4,opt,name=has_scram_keys,json=hasScramKeys,proto3" json:"has_scram_keys,omitempty"`
@@ -206,8 +206,8 @@ func (x *Token) GetHasScramKeys() bool {
 	return false
 }
 
-// The limits of a user. The value 0 stands for no limit. In a request, a missing field keeps its
-// value. All limits except `partitions` and `groups` apply on each node.
+// A user's limits. 0 means unlimited. Fields omitted from a request keep their values. All limits
+// except `partitions` and `groups` apply per node.
 type Quota struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bytes per second that the user may write, at least 65,536.
@@ -216,13 +216,15 @@ type Quota struct {
 	ReadBytesPerSecond *uint64 `protobuf:"varint,2,opt,name=read_bytes_per_second,json=readBytesPerSecond,proto3,oneof" json:"read_bytes_per_second,omitempty"`
 	// The maximum number of connections.
 	Connections *uint32 `protobuf:"varint,3,opt,name=connections,proto3,oneof" json:"connections,omitempty"`
-	// The maximum number of calls and streams at a time.
+	// The maximum number of concurrent calls and streams.
 	Calls *uint32 `protobuf:"varint,4,opt,name=calls,proto3,oneof" json:"calls,omitempty"`
-	// The maximum number of partitions of the topics that the user may manage, whoever creates them.
+	// The maximum number of partitions across the topics that the user may manage, regardless of who
+	// creates them.
 	Partitions *uint32 `protobuf:"varint,5,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	// The maximum number of groups that the user may use, whoever creates them.
+	// The maximum number of groups that the user may use, regardless of who creates them.
 	Groups *uint32 `protobuf:"varint,6,opt,name=groups,proto3,oneof" json:"groups,omitempty"`
-	// The size at which the topics that the user may manage refuse records. Nothing is deleted.
+	// The storage limit for the topics that the user may manage. At the limit, these topics reject
+	// new records; nothing is deleted.
 	StoredBytes   *uint64 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -319,7 +321,7 @@ type User struct {
 	// The external identities that log in as this user: `oidc:` and the subject of an OpenID Connect
 	// token, or `certificate:` and a name in a client certificate. `*` matches any text.
 	Identities []string `protobuf:"bytes,4,rep,name=identities,proto3" json:"identities,omitempty"`
-	// The limits. Missing if the user has none.
+	// The limits. Absent if the user has none.
 	Quota         *Quota `protobuf:"bytes,5,opt,name=quota,proto3" json:"quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -390,10 +392,10 @@ func (x *User) GetQuota() *Quota {
 	return nil
 }
 
-// A token that a user gets.
+// A token to add to a user.
 type NewToken struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The SHA-256 of its text.
+	// The SHA-256 hash of the token.
 	Sha256 []byte `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// See `Token`.
 	ExpiresMs int64 `protobuf:"varint,2,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
@@ -698,21 +700,21 @@ type AlterUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the user.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// New permissions.
+	// The permissions to grant.
 	Grant []*Grant `protobuf:"bytes,2,rep,name=grant,proto3" json:"grant,omitempty"`
-	// Permissions that the user loses.
+	// The permissions to revoke.
 	Revoke []*Grant `protobuf:"bytes,3,rep,name=revoke,proto3" json:"revoke,omitempty"`
 	// New tokens.
 	AddTokens []*NewToken `protobuf:"bytes,4,rep,name=add_tokens,json=addTokens,proto3" json:"add_tokens,omitempty"`
-	// The ids of tokens that are no longer valid.
+	// The ids of the tokens to revoke.
 	RevokeTokens []string `protobuf:"bytes,5,rep,name=revoke_tokens,json=revokeTokens,proto3" json:"revoke_tokens,omitempty"`
 	// New external identities. See `User`.
 	AddIdentities []string `protobuf:"bytes,6,rep,name=add_identities,json=addIdentities,proto3" json:"add_identities,omitempty"`
-	// External identities that no longer log in as this user.
+	// The external identities to remove.
 	RevokeIdentities []string `protobuf:"bytes,7,rep,name=revoke_identities,json=revokeIdentities,proto3" json:"revoke_identities,omitempty"`
-	// The limits that change.
+	// The limits to change.
 	Quota *Quota `protobuf:"bytes,8,opt,name=quota,proto3" json:"quota,omitempty"`
-	// What happens to the routes that depend on a lost permission.
+	// What happens to the routes that depend on a revoked permission.
 	Routes        RouteAction `protobuf:"varint,9,opt,name=routes,proto3,enum=quipu.v1.RouteAction" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -871,7 +873,7 @@ type DeleteUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the user.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What happens to the routes that depend on a lost permission.
+	// What happens to the routes that depend on a revoked permission.
 	Routes        RouteAction `protobuf:"varint,2,opt,name=routes,proto3,enum=quipu.v1.RouteAction" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

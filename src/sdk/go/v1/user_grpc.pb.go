@@ -33,20 +33,20 @@ const (
 //
 // Manages users. A user is a person or a service.
 //
-// Nodes with TLS accept a call only from a user. A client logs in with a client certificate, or
-// with a token in the metadata `authorization: Bearer TOKEN`. The token comes from an OpenID
-// Connect issuer, or is a token of Quipu: `quipu_`, the name of the user, `_` and 32 random
-// hexadecimal digits. The administrator's client chooses these digits, and the cluster gets only
-// hashes of the token.
+// Nodes that use TLS accept only authenticated calls. A client authenticates with a client
+// certificate, or with a token in the metadata `authorization: Bearer TOKEN`. The token is either
+// an OpenID Connect token or a Quipu token, which consists of `quipu_`, the user name, `_` and 32
+// random hexadecimal digits. The administrator's client generates these digits, and sends the
+// cluster only hashes of the token.
 type UserServiceClient interface {
 	// Creates a user.
 	CreateUser(ctx context.Context, in *CreateUserRequest, opts ...grpc.CallOption) (*CreateUserResponse, error)
 	// Lists users with their permissions. Without PERMISSION_MONITOR, a user sees only itself.
 	ListUsers(ctx context.Context, in *ListUsersRequest, opts ...grpc.CallOption) (*ListUsersResponse, error)
 	// Changes the permissions, logins and quota of a user. Calls and streams that are no longer
-	// allowed end within a second.
+	// allowed are terminated within a second.
 	AlterUser(ctx context.Context, in *AlterUserRequest, opts ...grpc.CallOption) (*AlterUserResponse, error)
-	// Deletes a user with all tokens.
+	// Deletes a user and all of its tokens.
 	DeleteUser(ctx context.Context, in *DeleteUserRequest, opts ...grpc.CallOption) (*DeleteUserResponse, error)
 }
 
@@ -104,20 +104,20 @@ func (c *userServiceClient) DeleteUser(ctx context.Context, in *DeleteUserReques
 //
 // Manages users. A user is a person or a service.
 //
-// Nodes with TLS accept a call only from a user. A client logs in with a client certificate, or
-// with a token in the metadata `authorization: Bearer TOKEN`. The token comes from an OpenID
-// Connect issuer, or is a token of Quipu: `quipu_`, the name of the user, `_` and 32 random
-// hexadecimal digits. The administrator's client chooses these digits, and the cluster gets only
-// hashes of the token.
+// Nodes that use TLS accept only authenticated calls. A client authenticates with a client
+// certificate, or with a token in the metadata `authorization: Bearer TOKEN`. The token is either
+// an OpenID Connect token or a Quipu token, which consists of `quipu_`, the user name, `_` and 32
+// random hexadecimal digits. The administrator's client generates these digits, and sends the
+// cluster only hashes of the token.
 type UserServiceServer interface {
 	// Creates a user.
 	CreateUser(context.Context, *CreateUserRequest) (*CreateUserResponse, error)
 	// Lists users with their permissions. Without PERMISSION_MONITOR, a user sees only itself.
 	ListUsers(context.Context, *ListUsersRequest) (*ListUsersResponse, error)
 	// Changes the permissions, logins and quota of a user. Calls and streams that are no longer
-	// allowed end within a second.
+	// allowed are terminated within a second.
 	AlterUser(context.Context, *AlterUserRequest) (*AlterUserResponse, error)
-	// Deletes a user with all tokens.
+	// Deletes a user and all of its tokens.
 	DeleteUser(context.Context, *DeleteUserRequest) (*DeleteUserResponse, error)
 	mustEmbedUnimplementedUserServiceServer()
 }

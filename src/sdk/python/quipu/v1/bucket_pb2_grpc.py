@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class BucketServiceStub(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
-    from their environment.
+    """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
+    its environment.
     """
 
     def __init__(self, channel):
@@ -64,12 +64,12 @@ class BucketServiceStub(object):
 
 
 class BucketServiceServicer(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
-    from their environment.
+    """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
+    its environment.
     """
 
     def SetBucket(self, request, context):
-        """Gives the cluster a bucket, or changes the settings of its bucket. Each node first checks that
+        """Attaches a bucket to the cluster, or changes the bucket's settings. Each node first checks that
         it can use the bucket.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -84,25 +84,25 @@ class BucketServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def VerifyBucket(self, request, context):
-        """Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token`
-        until that is empty. The last response says what restores would lack. In their own bucket, the
-        nodes then upload again what their disks have.
+        """Reads part of the backup and verifies its checksums. Call again with `next_page_token` until
+        the token is empty. The last response reports what would be missing from a restore. If the
+        bucket belongs to this cluster, the nodes then re-upload whatever missing data is still on
+        their disks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Starts to restore topics as they were at some time. The cluster continues the restore by
-        itself. A restore overwrites nothing. It replaces an earlier restore that is stuck with an
-        error.
+        """Starts a point-in-time restore of topics, which continues in the background. A restore never
+        overwrites existing data. It replaces any earlier restore that is stuck on an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelRestore(self, request, context):
-        """Ends the restore in progress, and deletes its incomplete topics.
+        """Cancels the restore in progress, and deletes its incomplete topics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -145,8 +145,8 @@ def add_BucketServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BucketService(object):
-    """Sets up the bucket, and restores topics from it. The nodes take their credentials for the bucket
-    from their environment.
+    """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
+    its environment.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ClusterServiceStub(object):
-    """Describes and administers the cluster. Any node answers any call.
+    """Describes and administers the cluster. Any node accepts any call.
     """
 
     def __init__(self, channel):
@@ -108,7 +108,7 @@ class ClusterServiceStub(object):
 
 
 class ClusterServiceServicer(object):
-    """Describes and administers the cluster. Any node answers any call.
+    """Describes and administers the cluster. Any node accepts any call.
     """
 
     def DescribeCluster(self, request, context):
@@ -119,16 +119,16 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DescribeNode(self, request, context):
-        """Describes the node that answers: its disk, its clock and its replicas.
+        """Describes the responding node: its disk, its clock and its replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindProblems(self, request, context):
-        """Finds faults of nodes, partitions, groups, queues and links, with their remedies. Waits some
-        seconds for changes of leaders and for replicas that catch up. All callers share the result for
-        up to 5 seconds.
+        """Detects problems with nodes, partitions, groups, queues and links, and suggests remedies. Waits
+        a few seconds for leader changes to complete and replicas to catch up. The result is cached for
+        up to 5 seconds and shared by all callers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -142,7 +142,7 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListClients(self, request, context):
-        """Lists the open connections of clients.
+        """Lists open client connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -156,22 +156,23 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Moves all leaderships to other nodes, so that the node can be stopped.
+        """Transfers leadership of all partitions to other nodes, so that the node can be stopped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeNode(self, request, context):
-        """Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have
-        left stay away.
+        """Allows a drained node to lead partitions again, or cancels a node's removal. Replicas that have
+        already moved are not moved back.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MovePartition(self, request, context):
-        """Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
+        """Moves the replicas of a partition to other nodes. Replaces any move of the partition that is
+        still in progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,25 +193,25 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecoverMetadata(self, request, context):
-        """Continues the cluster with the metadata of one node, after it lost the majority of its metadata
-        replicas. Changes that only other replicas have are lost. Fails while the metadata has a
-        leader, or while a majority of its replicas runs.
+        """Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+        replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
+        leader or a majority of its replicas is running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rebalance(self, request, context):
-        """Moves replicas until all nodes have about the same number of them. The cluster continues on its
-        own, and each call shows the progress.
+        """Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
+        the background, and each call reports its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinalizeUpgrade(self, request, context):
-        """Lets the cluster use what is new in the version of its nodes. Afterwards, no node can return to
-        the earlier version. Fails unless all nodes run and have the new version.
+        """Enables the features of the new version. Afterwards, nodes can no longer be downgraded. Fails
+        unless all nodes are up and running the new version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -298,7 +299,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ClusterService(object):
-    """Describes and administers the cluster. Any node answers any call.
+    """Describes and administers the cluster. Any node accepts any call.
     """
 
     @staticmethod

@@ -26,12 +26,12 @@ if _version_not_supported:
 
 
 class ExchangeServiceStub(object):
-    """Administers exchanges, and publishes records to them. Any node answers any call. AMQP clients use
+    """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 
     An exchange stores no records. Its bindings select records by their key or their headers, and
-    lead to queues or to other exchanges. Each queue that a record reaches gets its own copy, in the
-    topic with the name of the queue. For permissions, an exchange counts as a topic of its name.
+    lead to queues or to other exchanges. Each queue that a record reaches stores its own copy, in
+    the topic named after the queue. For permissions, an exchange counts as a topic of the same name.
     """
 
     def __init__(self, channel):
@@ -78,37 +78,37 @@ class ExchangeServiceStub(object):
 
 
 class ExchangeServiceServicer(object):
-    """Administers exchanges, and publishes records to them. Any node answers any call. AMQP clients use
+    """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 
     An exchange stores no records. Its bindings select records by their key or their headers, and
-    lead to queues or to other exchanges. Each queue that a record reaches gets its own copy, in the
-    topic with the name of the queue. For permissions, an exchange counts as a topic of its name.
+    lead to queues or to other exchanges. Each queue that a record reaches stores its own copy, in
+    the topic named after the queue. For permissions, an exchange counts as a topic of the same name.
     """
 
     def CreateExchange(self, request, context):
-        """Creates an exchange. Succeeds if an exchange with the same settings exists.
+        """Creates an exchange. Succeeds if an exchange with the same settings already exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListExchanges(self, request, context):
-        """Lists exchanges in the order of their names.
+        """Lists exchanges in name order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteExchange(self, request, context):
-        """Deletes an exchange with all bindings from and to it. The queues keep their records.
+        """Deletes an exchange and all bindings to or from it. The queues keep their records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Bind(self, request, context):
-        """Adds a binding. It applies on all nodes to the records that are published after the call.
+        """Adds a binding. It applies to all records published after the call, on any node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,15 +123,15 @@ class ExchangeServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListBindings(self, request, context):
-        """Lists bindings in the order of their exchanges and keys.
+        """Lists bindings, sorted by exchange and key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """Routes records, and returns when all copies are stored. In each queue, the records with the
-        same key keep their order. After an error, any of the copies may be stored.
+        """Routes records and returns once all copies are stored. Within each queue, records with the same
+        key stay in order. If the call fails, any of the copies may still have been stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,12 +184,12 @@ def add_ExchangeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ExchangeService(object):
-    """Administers exchanges, and publishes records to them. Any node answers any call. AMQP clients use
+    """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 
     An exchange stores no records. Its bindings select records by their key or their headers, and
-    lead to queues or to other exchanges. Each queue that a record reaches gets its own copy, in the
-    topic with the name of the queue. For permissions, an exchange counts as a topic of its name.
+    lead to queues or to other exchanges. Each queue that a record reaches stores its own copy, in
+    the topic named after the queue. For permissions, an exchange counts as a topic of the same name.
     """
 
     @staticmethod

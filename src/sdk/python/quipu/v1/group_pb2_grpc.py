@@ -26,12 +26,12 @@ if _version_not_supported:
 
 
 class GroupServiceStub(object):
-    """Administers consumer groups and their offsets. Any node answers any call. Members read records
+    """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 
-    A group is created once and exists until it is deleted. Its committed offsets are stored in the
-    logs of the partitions, as durable as the records. They never expire, and only commits of members
-    and ResetOffsets change them.
+    A group exists until it is deleted. Its committed offsets are stored in the partition logs and
+    are as durable as the records. They never expire, and only commits by members and ResetOffsets
+    change them.
     """
 
     def __init__(self, channel):
@@ -98,12 +98,12 @@ class GroupServiceStub(object):
 
 
 class GroupServiceServicer(object):
-    """Administers consumer groups and their offsets. Any node answers any call. Members read records
+    """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 
-    A group is created once and exists until it is deleted. Its committed offsets are stored in the
-    logs of the partitions, as durable as the records. They never expire, and only commits of members
-    and ResetOffsets change them.
+    A group exists until it is deleted. Its committed offsets are stored in the partition logs and
+    are as durable as the records. They never expire, and only commits by members and ResetOffsets
+    change them.
     """
 
     def CreateGroup(self, request, context):
@@ -121,7 +121,7 @@ class GroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListGroups(self, request, context):
-        """Lists groups in the order of their names.
+        """Lists groups in name order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -135,39 +135,41 @@ class GroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Replaces the filter for a topic of a group, or adds a topic to a group. The new filter applies
-        to all records that are stored after the call, and to earlier records that the group has not
-        reached. Only an administrator may add a topic to a queue that has a webhook.
+        """Adds a topic to a group, or replaces the group's filter for a topic. The new filter applies to
+        all records stored after the call, and to earlier records that the group has not yet reached.
+        For an SNS subscription, earlier records keep the previous filter. If the queue has a webhook,
+        only an administrator may make this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Unsubscribe(self, request, context):
-        """Removes a topic from a queue. The queue still delivers the records that were stored before the
-        call, and forgets the topic when they are finished. A consumer group loses the topic at once,
-        but not while a member names the topic.
+        """Removes a topic from a queue or consumer group. A queue still delivers the records stored
+        before the call, and removes the topic once they are finished. A consumer group removes the
+        topic immediately, unless a member still names it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TraceRecord(self, request, context):
-        """Returns the history of one record, and its present state in each group that reads its topic.
+        """Returns the history of one record, and its current state in each group that reads its topic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteGroup(self, request, context):
-        """Deletes a group and its committed offsets permanently, and the topics that it owns.
+        """Permanently deletes a group, its committed offsets and the topics that it owns.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommitOffsets(self, request, context):
-        """Commits offsets. Each partition accepts or rejects its offset; the call succeeds in both cases.
+        """Commits offsets. Each partition accepts or rejects its offset individually, and the call
+        succeeds either way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -181,8 +183,8 @@ class GroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResetOffsets(self, request, context):
-        """Changes the committed offsets of a group, also backwards. Active members continue at the new
-        offsets, and the server rejects commits of what they have read before.
+        """Moves a group's committed offsets forwards or backwards. Active members resume at the new
+        offsets, and the server rejects commits for records that they read before the reset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -255,12 +257,12 @@ def add_GroupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class GroupService(object):
-    """Administers consumer groups and their offsets. Any node answers any call. Members read records
+    """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 
-    A group is created once and exists until it is deleted. Its committed offsets are stored in the
-    logs of the partitions, as durable as the records. They never expire, and only commits of members
-    and ResetOffsets change them.
+    A group exists until it is deleted. Its committed offsets are stored in the partition logs and
+    are as durable as the records. They never expire, and only commits by members and ResetOffsets
+    change them.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LinkServiceStub(object):
-    """Administers links to other clusters. Any node answers any call.
+    """Administers links to other clusters. Any node accepts any call.
     """
 
     def __init__(self, channel):
@@ -68,7 +68,7 @@ class LinkServiceStub(object):
 
 
 class LinkServiceServicer(object):
-    """Administers links to other clusters. Any node answers any call.
+    """Administers links to other clusters. Any node accepts any call.
     """
 
     def CreateLink(self, request, context):
@@ -80,7 +80,7 @@ class LinkServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListLinks(self, request, context):
-        """Lists the links in the order of their names.
+        """Lists the links in name order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -101,15 +101,16 @@ class LinkServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PromoteLink(self, request, context):
-        """Moves copied topics to this cluster. First, the origin stops to accept records and the copies
-        get the last ones, so no record is lost. Producers and consumer groups continue here.
+        """Moves copied topics to this cluster. The origin first stops accepting records and the copies
+        catch up, so no records are lost. Producers and consumer groups then continue in this cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteLink(self, request, context):
-        """Deletes a link. Its topics stay, read-only. A new link to the same cluster continues them.
+        """Deletes a link. Its topics remain as read-only copies, and a new link to the same cluster
+        resumes copying them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -157,7 +158,7 @@ def add_LinkServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LinkService(object):
-    """Administers links to other clusters. Any node answers any call.
+    """Administers links to other clusters. Any node accepts any call.
     """
 
     @staticmethod
@@ -324,8 +325,8 @@ class LinkService(object):
 
 
 class OriginServiceStub(object):
-    """Serves the links of other clusters. Any node answers any call, except that only the leader of a
-    partition answers Pull.
+    """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
+    partition serves Pull.
     """
 
     def __init__(self, channel):
@@ -362,8 +363,8 @@ class OriginServiceStub(object):
 
 
 class OriginServiceServicer(object):
-    """Serves the links of other clusters. Any node answers any call, except that only the leader of a
-    partition answers Pull.
+    """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
+    partition serves Pull.
     """
 
     def DescribeOrigin(self, request, context):
@@ -374,29 +375,30 @@ class OriginServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Hands over topics to another cluster in two steps, or opens them again.
+        """Hands over topics to another cluster in two steps, or reopens them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepRecords(self, request, context):
-        """Keeps the records of topics with `retention=consumed` until another cluster has copied them and
-        all its groups have read them. The cluster is a group with the mode GROUP_MODE_LINK.
+        """Retains the records of topics with `retention=consumed` until another cluster has copied them
+        and all its groups have read them. That cluster is represented by a group with the mode
+        GROUP_MODE_LINK.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportCopies(self, request, context):
-        """Reports what another cluster has copied, and returns what it lacks.
+        """Reports the progress of another cluster's copies, and returns their lag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pull(self, request, context):
-        """Reads the log of a partition with all its entries, and waits for further ones.
+        """Streams all entries of a partition's log, and waits for new ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -439,8 +441,8 @@ def add_OriginServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OriginService(object):
-    """Serves the links of other clusters. Any node answers any call, except that only the leader of a
-    partition answers Pull.
+    """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
+    partition serves Pull.
     """
 
     @staticmethod

@@ -28,20 +28,20 @@ if _version_not_supported:
 class LogServiceStub(object):
     """Appends records to partitions and reads them. This is the service that most clients need.
 
-    * Connections. Any node answers any call and forwards it if necessary. So one address is enough,
+    * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,
     for example that of a load balancer. To survive the loss of a node, give the gRPC library
     several addresses: "ipv4:10.0.0.1:7401,10.0.0.2:7401" (C++, Python, Ruby, PHP, Node.js), or a
     DNS name with several addresses.
-    * Keepalive. Let the gRPC library send HTTP/2 pings. Without them, a client can wait for hours
-    for a node that has lost power. The manual has the options for each language.
+    * Keepalive. Enable HTTP/2 pings in the gRPC library. Without them, a client can wait for hours
+    for a node that has lost power. The manual lists the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
-    * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
-    store them only once, use TransactionService.Write with `writer` and `number`.
-    * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
+    * Retries. Retry a call only after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
+    DEADLINE_EXCEEDED. The failed call may have stored its records. To store them only once, use
+    TransactionService.Write with `writer` and `number`.
+    * Streams. A connection carries up to 1,000 concurrent calls, and further calls wait. This is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
-    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. gRPC libraries reject messages above 4 MiB. To read records up to 16 MiB, raise
+    the library's limit, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 
@@ -86,52 +86,52 @@ class LogServiceStub(object):
 class LogServiceServicer(object):
     """Appends records to partitions and reads them. This is the service that most clients need.
 
-    * Connections. Any node answers any call and forwards it if necessary. So one address is enough,
+    * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,
     for example that of a load balancer. To survive the loss of a node, give the gRPC library
     several addresses: "ipv4:10.0.0.1:7401,10.0.0.2:7401" (C++, Python, Ruby, PHP, Node.js), or a
     DNS name with several addresses.
-    * Keepalive. Let the gRPC library send HTTP/2 pings. Without them, a client can wait for hours
-    for a node that has lost power. The manual has the options for each language.
+    * Keepalive. Enable HTTP/2 pings in the gRPC library. Without them, a client can wait for hours
+    for a node that has lost power. The manual lists the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
-    * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
-    store them only once, use TransactionService.Write with `writer` and `number`.
-    * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
+    * Retries. Retry a call only after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
+    DEADLINE_EXCEEDED. The failed call may have stored its records. To store them only once, use
+    TransactionService.Write with `writer` and `number`.
+    * Streams. A connection carries up to 1,000 concurrent calls, and further calls wait. This is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
-    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. gRPC libraries reject messages above 4 MiB. To read records up to 16 MiB, raise
+    the library's limit, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 
     def Produce(self, request, context):
-        """Appends a record batch to a partition, or its records to several partitions by their keys. The
+        """Appends a record batch to a partition, or distributes its records across partitions by key. The
         server retries internally until the deadline of the call. If it returns OUTCOME_UNKNOWN, or the
-        deadline is exceeded, the batch may be stored.
+        deadline is exceeded, the batch may still have been stored.
 
         If the records go to several partitions and only some of them fail, the call fails, and its
-        status has a ProduceResponse among its details. There, the stored records have an offset.
+        status details include a ProduceResponse in which the stored records have an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ProduceStream(self, request_iterator, context):
-        """Appends record batches, many at a time. Responses for one partition have the order of its
-        requests.
+        """Appends record batches with many requests in flight. For each partition, responses arrive in
+        request order.
 
-        The server sends each batch to the partition's leader once. If a request fails, the stream goes
-        on. The client sends failed requests again, beginning with the oldest. A producer sequence
-        keeps the batches in order and stores each of them once.
+        The server forwards each batch to the partition's leader once, without retrying. A failed
+        request does not end the stream. The client retries failed requests, oldest first, and can use
+        a producer sequence to preserve order and prevent duplicates.
 
-        If the stream ends with NODE_DRAINING or CONNECTION_EXPIRED, requests without a response have
-        changed nothing. Send them again on a new stream.
+        If the stream ends with NODE_DRAINING or CONNECTION_EXPIRED, unanswered requests had no effect.
+        Retry them on a new stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Reads records of a partition. Any replica answers, so the newest records can be missing.
+        """Reads records from a partition. Any replica may respond, so the newest records may be missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,33 +139,32 @@ class LogServiceServicer(object):
 
     def Consume(self, request_iterator, context):
         """Reads records as they are appended, as a member of a consumer group or from partitions that the
-        client names. The first request decides.
+        client names. The first request selects the mode.
 
         A simple member sends `join`, processes the `records` of each `data` message, and commits the
         `next_offset` of the message. Nothing else is necessary. The server measures how fast the
-        member commits, and sends about one second of work ahead. It gives a partition to another
-        member only after the last record that it has sent is committed.
+        member commits, and sends about one second of work ahead. It reassigns a partition only after
+        the last record sent is committed.
 
-        The stream ends with OK after `leave`, and at the `end` of `assign`. After a status that allows
-        a retry, call Consume again.
+        The stream ends with OK after `leave`, and at the `end` of `assign`. After a retryable status,
+        call Consume again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOffsets(self, request, context):
-        """Looks up offsets by position or by time. The leader answers after it has confirmed that it
-        still leads. So everything that was acknowledged before the call is below `acknowledged_end`.
+        """Looks up offsets by position or by time. The leader confirms its leadership before responding,
+        so every record acknowledged before the call is below `acknowledged_end`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InitProducer(self, request, context):
-        """Returns a new producer id, which is valid for all partitions. With it, batches are stored once,
-        however often they are sent. A producer that gives up a batch without knowing whether it is
-        stored calls InitProducer for the partition: this fences the batch and begins a new epoch
-        there.
+        """Returns a new producer id, valid for all partitions, which makes retries of a batch idempotent.
+        A producer that abandons a batch with an unknown outcome calls InitProducer for that partition,
+        which fences the batch and starts a new producer epoch there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,20 +214,20 @@ def add_LogServiceServicer_to_server(servicer, server):
 class LogService(object):
     """Appends records to partitions and reads them. This is the service that most clients need.
 
-    * Connections. Any node answers any call and forwards it if necessary. So one address is enough,
+    * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,
     for example that of a load balancer. To survive the loss of a node, give the gRPC library
     several addresses: "ipv4:10.0.0.1:7401,10.0.0.2:7401" (C++, Python, Ruby, PHP, Node.js), or a
     DNS name with several addresses.
-    * Keepalive. Let the gRPC library send HTTP/2 pings. Without them, a client can wait for hours
-    for a node that has lost power. The manual has the options for each language.
+    * Keepalive. Enable HTTP/2 pings in the gRPC library. Without them, a client can wait for hours
+    for a node that has lost power. The manual lists the options for each language.
     * Deadlines. Set one for each unary call, for example 10 s. Streams have none.
-    * Retries. Repeat a call after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
-    DEADLINE_EXCEEDED, and after no other code. The failed call may have stored its records. To
-    store them only once, use TransactionService.Write with `writer` and `number`.
-    * Streams. A connection carries up to 1,000 calls at a time; further ones wait. That is the
+    * Retries. Retry a call only after the status codes UNAVAILABLE, RESOURCE_EXHAUSTED and
+    DEADLINE_EXCEEDED. The failed call may have stored its records. To store them only once, use
+    TransactionService.Write with `writer` and `number`.
+    * Streams. A connection carries up to 1,000 concurrent calls, and further calls wait. This is the
     default of the server's `limits.streams_per_connection_max`.
-    * Large records. The gRPC libraries refuse messages above 4 MiB. To read records up to 16 MiB,
-    raise the limit of the library, and send it in bytes as the metadata `quipu-accepted-bytes`.
+    * Large records. gRPC libraries reject messages above 4 MiB. To read records up to 16 MiB, raise
+    the library's limit, and send it in bytes as the metadata `quipu-accepted-bytes`.
     * Errors. See ErrorDetail.
     """
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class TopicServiceStub(object):
-    """Administers topics. Any node answers any call.
+    """Administers topics. Any node accepts any call.
     """
 
     def __init__(self, channel):
@@ -88,7 +88,7 @@ class TopicServiceStub(object):
 
 
 class TopicServiceServicer(object):
-    """Administers topics. Any node answers any call.
+    """Administers topics. Any node accepts any call.
     """
 
     def CreateTopic(self, request, context):
@@ -106,7 +106,7 @@ class TopicServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListTopics(self, request, context):
-        """Lists topics in the order of their names.
+        """Lists topics in name order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -120,9 +120,8 @@ class TopicServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AddPartitions(self, request, context):
-        """Adds partitions to a topic. Records with the same key can then go to another partition than
-        before. Keyed queues still keep their order. For that, all former partitions must have a
-        leader.
+        """Adds partitions to a topic. A key may then map to a different partition, but keyed queues still
+        preserve per-key order. This requires every existing partition to have a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -143,25 +142,24 @@ class TopicServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAllRecords(self, request, context):
-        """Deletes all records that a topic has when the call arrives. The topic, its settings and its
-        groups stay. The call waits for open transactions. If a transaction stays open, the call fails
-        with TRANSACTION_OPEN, and deletes nothing.
+        """Deletes all records that a topic contains when the call arrives. The topic, its settings and
+        its groups remain. The call waits for open transactions. If a transaction stays open, the call
+        fails with TRANSACTION_OPEN, and deletes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeCopy(self, request, context):
-        """Describes the copy of a partition on the node that answers. The node reads the copy to check
-        it.
+        """Describes the responding node's copy of a partition. The node reads the copy to verify it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecoverPartition(self, request, context):
-        """Continues a partition from the copy on one node, after it lost the majority of its replicas.
-        Records that only other copies have are lost. Fails while the partition has a leader.
+        """Recovers a partition from one node's copy after a majority of its replicas is lost. Records
+        stored only in other copies are lost. Fails if the partition has a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -229,7 +227,7 @@ def add_TopicServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TopicService(object):
-    """Administers topics. Any node answers any call.
+    """Administers topics. Any node accepts any call.
     """
 
     @staticmethod

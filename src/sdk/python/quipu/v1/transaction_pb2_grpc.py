@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class TransactionServiceStub(object):
-    """Writes to several partitions in one transaction. Any node answers any call.
+    """Writes to several partitions in one transaction. Any node accepts any call.
 
-    All readers get committed records only. Until a transaction ends, they wait at its first record.
+    Readers see only committed records. Until a transaction ends, they wait at its first record.
     """
 
     def __init__(self, channel):
@@ -55,35 +55,36 @@ class TransactionServiceStub(object):
 
 
 class TransactionServiceServicer(object):
-    """Writes to several partitions in one transaction. Any node answers any call.
+    """Writes to several partitions in one transaction. Any node accepts any call.
 
-    All readers get committed records only. Until a transaction ends, they wait at its first record.
+    Readers see only committed records. Until a transaction ends, they wait at its first record.
     """
 
     def Write(self, request, context):
-        """Stores records, commits offsets and acknowledges records of queues: all of it, or nothing. When
-        the call returns, readers see everything.
+        """Atomically stores records, commits offsets and acknowledges queue records. When the call
+        returns, all of these changes are visible to readers.
 
-        With `writer` and `number`, this is also the simplest way to store a batch exactly once: repeat
-        the same request until it succeeds, and then send the next batch with the next number.
+        With `writer` and `number`, this is also the simplest way to store a batch exactly once: retry
+        the same request until it succeeds, then send the next batch with the next number.
 
-        A program that reads records and stores results repeats nothing if it commits the offsets here.
-        After an error, it reads the committed offsets again and continues there.
+        An application that consumes records and produces results avoids duplicates by committing its
+        offsets in the same call. After an error, it should fetch the committed offsets and resume from
+        them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTransactions(self, request, context):
-        """Lists the transactions that are open, or whose outcome a partition does not have yet.
+        """Lists the transactions that are open, or whose outcome has not yet reached every partition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortTransaction(self, request, context):
-        """Aborts the open transaction of a transactional id. The client that uses the id gets an error
-        and has to start again.
+        """Aborts the open transaction of a transactional id. The client that uses the id receives an
+        error and must start over.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -116,9 +117,9 @@ def add_TransactionServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TransactionService(object):
-    """Writes to several partitions in one transaction. Any node answers any call.
+    """Writes to several partitions in one transaction. Any node accepts any call.
 
-    All readers get committed records only. Until a transaction ends, they wait at its first record.
+    Readers see only committed records. Until a transaction ends, they wait at its first record.
     """
 
     @staticmethod

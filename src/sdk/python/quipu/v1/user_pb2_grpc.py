@@ -28,11 +28,11 @@ if _version_not_supported:
 class UserServiceStub(object):
     """Manages users. A user is a person or a service.
 
-    Nodes with TLS accept a call only from a user. A client logs in with a client certificate, or
-    with a token in the metadata `authorization: Bearer TOKEN`. The token comes from an OpenID
-    Connect issuer, or is a token of Quipu: `quipu_`, the name of the user, `_` and 32 random
-    hexadecimal digits. The administrator's client chooses these digits, and the cluster gets only
-    hashes of the token.
+    Nodes that use TLS accept only authenticated calls. A client authenticates with a client
+    certificate, or with a token in the metadata `authorization: Bearer TOKEN`. The token is either
+    an OpenID Connect token or a Quipu token, which consists of `quipu_`, the user name, `_` and 32
+    random hexadecimal digits. The administrator's client generates these digits, and sends the
+    cluster only hashes of the token.
     """
 
     def __init__(self, channel):
@@ -66,11 +66,11 @@ class UserServiceStub(object):
 class UserServiceServicer(object):
     """Manages users. A user is a person or a service.
 
-    Nodes with TLS accept a call only from a user. A client logs in with a client certificate, or
-    with a token in the metadata `authorization: Bearer TOKEN`. The token comes from an OpenID
-    Connect issuer, or is a token of Quipu: `quipu_`, the name of the user, `_` and 32 random
-    hexadecimal digits. The administrator's client chooses these digits, and the cluster gets only
-    hashes of the token.
+    Nodes that use TLS accept only authenticated calls. A client authenticates with a client
+    certificate, or with a token in the metadata `authorization: Bearer TOKEN`. The token is either
+    an OpenID Connect token or a Quipu token, which consists of `quipu_`, the user name, `_` and 32
+    random hexadecimal digits. The administrator's client generates these digits, and sends the
+    cluster only hashes of the token.
     """
 
     def CreateUser(self, request, context):
@@ -89,14 +89,14 @@ class UserServiceServicer(object):
 
     def AlterUser(self, request, context):
         """Changes the permissions, logins and quota of a user. Calls and streams that are no longer
-        allowed end within a second.
+        allowed are terminated within a second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteUser(self, request, context):
-        """Deletes a user with all tokens.
+        """Deletes a user and all of its tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -136,11 +136,11 @@ def add_UserServiceServicer_to_server(servicer, server):
 class UserService(object):
     """Manages users. A user is a person or a service.
 
-    Nodes with TLS accept a call only from a user. A client logs in with a client certificate, or
-    with a token in the metadata `authorization: Bearer TOKEN`. The token comes from an OpenID
-    Connect issuer, or is a token of Quipu: `quipu_`, the name of the user, `_` and 32 random
-    hexadecimal digits. The administrator's client chooses these digits, and the cluster gets only
-    hashes of the token.
+    Nodes that use TLS accept only authenticated calls. A client authenticates with a client
+    certificate, or with a token in the metadata `authorization: Bearer TOKEN`. The token is either
+    an OpenID Connect token or a Quipu token, which consists of `quipu_`, the user name, `_` and 32
+    random hexadecimal digits. The administrator's client generates these digits, and sends the
+    cluster only hashes of the token.
     """
 
     @staticmethod
