@@ -25,7 +25,7 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::Run;
-use super::faults::{COMMON, WITH_THREE_REPLICAS};
+use super::faults::{COMMON, Fault, WITH_THREE_REPLICAS};
 use crate::cluster::Cluster;
 use crate::kernel;
 
@@ -90,9 +90,13 @@ pub async fn run() {
     });
     clients.declare().await.unwrap();
     let start = |role| spawn_local(clients.clone().run(role));
-    let others =
-        [Role::Publisher, Role::Publisher, Role::Binder, Role::Owner, Role::Limiter, Role::Revoker]
-            .map(start);
+    let mut others = Vec::from(
+        [Role::Publisher, Role::Publisher, Role::Binder, Role::Owner, Role::Revoker].map(start),
+    );
+    // A clock that is ahead postpones the expiry of a message or of its queue, by up to a year.
+    if !schedule.has(Fault::ClockJump) {
+        others.push(start(Role::Limiter));
+    }
     let consumers = [Role::Consumer; 3].map(start);
     while Instant::now() < end {
         schedule.run_round(std::slice::from_mut(&mut cluster)).await;
