@@ -159,12 +159,10 @@ If something cannot be restored, the command reports it and stops. Put the missi
 choose another --time, or accept the loss with --partial.
 
 Examples:
-  quipu backup restore s3://acme/prod                      in a new cluster, \
-                                                           after the old one is lost
+  quipu backup restore s3://acme/prod                      everything, into a new cluster
   quipu backup restore --topics orders --time 2h           a topic that was deleted since
   quipu backup restore --topics orders --time 2h --rename 'old.*'
-  quipu backup restore s3://acme/prod --copy               a drill, which changes \
-                                                           nothing in the bucket
+  quipu backup restore s3://acme/prod --copy               a drill: only reads the bucket
 
 JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running, losses, notes} for --wait;
 {was_running} for --cancel";
