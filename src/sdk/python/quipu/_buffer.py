@@ -28,7 +28,7 @@ class Partition:
 
     assignment: Assignment
     generation: int
-    """Identifies the assignment within this process. It does not change when a stream is resumed."""
+    """Identifies the assignment within this process, even after its stream is resumed."""
     taken: int
     """Includes offsets without a record for the application, for example filtered ones."""
     returned: int
