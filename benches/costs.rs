@@ -53,9 +53,11 @@ fn main() {
     let sample = FetchRequest {
         topic: format!("flood-{PARTITIONS}-{RECORD_BYTES}"),
         offset: (warm_up + records / 2) / PARTITIONS as u64,
+        stored_batches: true,
         ..FetchRequest::default()
     };
     let sample = runtime.block_on(servers.client().call(sample)).unwrap().batches;
+    assert!(!sample.is_empty(), "the sample has no batches");
     let share =
         records as f64 / sample.iter().map(|stored| f64::from(stored.record_count)).sum::<f64>();
     let batches = share * sample.len() as f64;
