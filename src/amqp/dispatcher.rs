@@ -321,9 +321,7 @@ impl Task {
         if slots.is_empty() {
             // Another queue of the channel has taken the credit. With a new search, this queue
             // would be late for the next credit, too.
-            if found.is_only_partition {
-                self.found = Some(found);
-            }
+            self.found = Some(found);
             return Ok(0);
         }
         let leased =

@@ -845,3 +845,59 @@ async fn a_client_that_polls_gets_an_unacknowledged_message_again_after_a_crash(
     sleep(Duration::from_secs(20)).await;
     assert_eq!(client.drain(JOBS).await.unwrap(), ["a"]);
 }
+
+/// Publishes a message to `queue` through a delayed exchange.
+async fn publish_delayed(client: &mut Client, queue: &str, delay_ms: f64) {
+    let mut delayed = exchange("later", "x-delayed-message");
+    delayed.arguments.set("x-delayed-type", "fanout");
+    client.call(delayed).await.unwrap();
+    client.call(bind("later", "", queue)).await.unwrap();
+    // Many clients compute the delay as a floating-point number.
+    let entry = [&b"\x07x-delayd"[..], &delay_ms.to_be_bytes()].concat();
+    let headers = Some(Table::decode(entry.into()).unwrap());
+    let properties = Properties { headers, ..Properties::default() };
+    client.send(&message("later", "", properties, "delayed")).await.unwrap();
+    assert_eq!(client.confirm().await, Ok(Confirm::Stored));
+}
+
+#[apply(simulated)]
+async fn a_delayed_message_expires_without_a_consumer() {
+    let (_cluster, mut client) = start(3, Table::default()).await;
+    let arguments = dead_letters_to(JOBS).with("x-message-ttl", 1_000);
+    client.declare(durable("timer", arguments)).await.unwrap();
+    publish_delayed(&mut client, "timer", 5_000.5).await;
+    sleep(Duration::from_secs(4)).await;
+    assert!(client.drain(JOBS).await.unwrap().is_empty());
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["delayed"]);
+}
+
+#[apply(simulated)]
+async fn a_time_to_live_of_zero_spares_a_message_whose_consumer_joined_during_its_delay() {
+    let (_cluster, mut client) = start(3, Table::default().with("x-message-ttl", 0)).await;
+    publish_delayed(&mut client, JOBS, 5_000.5).await;
+    sleep(Duration::from_secs(1)).await;
+    client.consume(JOBS, 1).await.unwrap();
+    timeout(Duration::from_secs(10), client.delivery()).await.unwrap().unwrap();
+}
+
+#[apply(simulated)]
+async fn a_priority_queue_gets_its_share_of_a_global_prefetch_count() {
+    let (_cluster, mut client) = start(3, Table::default()).await;
+    client.declare(durable("urgent", Table::default().with("x-max-priority", 5))).await.unwrap();
+    for queue in [JOBS, "urgent"].repeat(60) {
+        assert_eq!(client.publish("", queue, queue).await, Ok(Confirm::Stored));
+    }
+    client.call(BasicQos { prefetch_count: 4, global: true, ..Default::default() }).await.unwrap();
+    for queue in [JOBS, "urgent"] {
+        client.call(BasicConsume { queue: queue.to_owned(), ..Default::default() }).await.unwrap();
+    }
+    let mut urgent = 0;
+    for _ in 0..60 {
+        let delivery = client.delivery().await.unwrap();
+        urgent += u32::from(delivery.body == "urgent");
+        sleep(Duration::from_millis(50)).await;
+        client.ack(&delivery).await.unwrap();
+    }
+    assert!((10..=50).contains(&urgent), "{urgent} of 60");
+}

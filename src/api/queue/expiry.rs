@@ -87,17 +87,20 @@ impl Expiry {
 
     /// Returns the time until which a record can be on its way to a ready consumer.
     fn spared_until_ms(&self, append_time_ms: i64, times: Times) -> Option<i64> {
-        if append_time_ms < self.ready_since_ms? {
+        let start_ms = self.start_ms(append_time_ms, times);
+        if start_ms < self.ready_since_ms? {
             return None;
         }
         // A record can have expired long before it was stored.
-        let from_ms = append_time_ms.min(times.expires_at_ms.unwrap_or(i64::MAX));
+        let from_ms = start_ms.min(times.expires_at_ms.unwrap_or(i64::MAX));
         Some(from_ms.saturating_add(DELIVERY_MS))
     }
 
-    fn grace_ms(&self, append_time_ms: i64) -> u64 {
+    fn grace_ms(&self, append_time_ms: i64, times: Times) -> u64 {
         match self.consumed_since_ms {
-            Some(since_ms) if since_ms <= append_time_ms => GRACE.as_millis() as u64,
+            Some(since_ms) if since_ms <= self.start_ms(append_time_ms, times) => {
+                GRACE.as_millis() as u64
+            }
             _ => 0,
         }
     }
@@ -115,7 +118,7 @@ impl Expiry {
         if self.spared_until_ms(append_time_ms, times).is_some_and(|end_ms| time.now_ms < end_ms) {
             return false;
         }
-        let grace_ms = self.grace_ms(append_time_ms);
+        let grace_ms = self.grace_ms(append_time_ms, times);
         let age_max_ms = self.ttl_ms.saturating_add(grace_ms);
         if has_ttl && self.start_ms(append_time_ms, times) <= time.before(age_max_ms) {
             return true;
@@ -129,7 +132,7 @@ impl Expiry {
         let by_age = self.start_ms(append_time_ms, times).saturating_add_unsigned(self.ttl_ms);
         let by_age = if self.ttl_ms > 0 { Some(by_age) } else { None };
         let at_ms = earlier(by_age, times.expires_at_ms)?
-            .saturating_add_unsigned(self.grace_ms(append_time_ms));
+            .saturating_add_unsigned(self.grace_ms(append_time_ms, times));
         Some(at_ms).max(self.spared_until_ms(append_time_ms, times))
     }
 

@@ -167,7 +167,8 @@ impl Message {
     /// number means no delay.
     pub fn delay_ms(&self) -> u64 {
         let Some(value) = self.header(DELAY) else { return 0 };
-        let delay_ms = value.as_integer().or_else(|| value.as_text()?.parse().ok());
+        let fraction = || value.as_fraction().or_else(|| value.as_text()?.parse().ok());
+        let delay_ms = value.as_integer().or_else(|| Some(fraction()? as i64));
         delay_ms.and_then(|delay_ms| u64::try_from(delay_ms).ok()).unwrap_or(0)
     }
 

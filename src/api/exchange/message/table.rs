@@ -137,6 +137,20 @@ impl Value {
         }
     }
 
+    /// Returns a floating-point or decimal number.
+    pub fn as_fraction(&self) -> Option<f64> {
+        let mut bytes = &self.bytes[..];
+        match self.kind {
+            b'f' => Some(bytes.get_f32().into()),
+            b'd' => Some(bytes.get_f64()),
+            b'D' => {
+                let places = bytes.get_u8();
+                Some(f64::from(bytes.get_i32()) / 10_f64.powi(places.into()))
+            }
+            _ => None,
+        }
+    }
+
     pub fn as_table(&self) -> Option<Table> {
         if self.kind == TABLE { Table::decode(self.bytes.clone()).ok() } else { None }
     }

@@ -232,6 +232,10 @@ impl Upkeep {
             let pause = distance.clamp(Duration::from_millis(1), longest);
             self.step_in(if is_urgent(queue) { pause } else { pause.max(LONG_DEBOUNCE) });
         }
+        if counts.delayed > 0 && queue.settings().dead_letter_route.is_some() {
+            // The end of a delay does not change the partition, but starts the time to live.
+            self.step_in(LONG_DEBOUNCE);
+        }
         if counts.dead > 0
             && self.dead_letters.publish_oldest(&self.context, queue, partition).await?
         {

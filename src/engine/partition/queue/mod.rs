@@ -511,7 +511,10 @@ impl Queue {
     pub(super) fn counts(&self, cursor: u64, limit: QueueSize, leader: LeaderTime) -> QueueCounts {
         let now_ms = self.time_at(leader);
         let mut counts = self.counts;
-        for mut record in self.open.near_due(now_ms, leader.wall_ms) {
+        let mut open = self.open.range(0, |block| block.has_pending);
+        let first = open.find(|(_, record)| record.is_pending());
+        let mut first_pending = first.map_or(cursor, |(offset, _)| offset);
+        for (offset, mut record) in self.open.near_due(now_ms, leader.wall_ms) {
             let is_on_time = (1..=leader.wall_ms).contains(&record.deliver_at_ms);
             let has_time_come = match record.state() {
                 RecordState::Leased => record.due_ms <= now_ms || is_on_time,
@@ -522,17 +525,16 @@ impl Queue {
                 | RecordState::LeasedDeadLetter => false,
             };
             if has_time_come {
+                first_pending = first_pending.min(offset);
                 *counts.of(&record) -= 1;
                 record.call = 0;
                 record.deliver_at_ms = 0;
                 *counts.of(&record) += 1;
             }
         }
-        let mut open = self.open.range(0, |block| block.has_pending);
-        let first = open.find(|(_, record)| record.is_pending()).map(|(offset, _)| offset);
         QueueCounts {
             cursor,
-            first_pending: first.unwrap_or(cursor),
+            first_pending,
             free_bytes: self.free_bytes(limit),
             full_partitions: self.is_full(limit).into(),
             is_breaker_open: self.is_breaker_open(),

@@ -437,13 +437,16 @@ impl OpenRecords {
     }
 
     /// Returns the records of the first blocks that have one which can be delivered at this time.
-    pub(super) fn near_due(&self, now_ms: u64, wall_ms: i64) -> impl Iterator<Item = OpenRecord> {
+    pub(super) fn near_due(
+        &self,
+        now_ms: u64,
+        wall_ms: i64,
+    ) -> impl Iterator<Item = (u64, OpenRecord)> {
         let due = self.due.range(..=(now_ms, u64::MAX)).map(|(_, offset)| *offset);
         let delayed = self.delayed.range(..=(wall_ms, u64::MAX)).map(|(_, offset)| *offset);
         let offsets = due.take(DUE_BLOCKS_MAX).chain(delayed.take(DUE_BLOCKS_MAX));
         let blocks: BTreeSet<u64> = offsets.filter_map(|offset| self.block_at(offset)).collect();
-        let records = blocks.into_iter().flat_map(|key| self.blocks[&key].unpack(&self.contents));
-        records.map(|(_, record)| record)
+        blocks.into_iter().flat_map(|key| self.blocks[&key].unpack(&self.contents))
     }
 
     /// Returns the key of the block that has the record at an offset, if it is open.
