@@ -20,6 +20,7 @@ use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{
     CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
+    Topology,
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
@@ -173,6 +174,8 @@ impl Planned<'_> {
             copies_are_close(state, copies, &topics)?;
             check_subscribers(state, link, &topics)?;
             check_whole_groups(state, origin, &topics)?;
+            check_returning_groups(state, origin, &topics)?;
+            check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
         }
@@ -249,6 +252,64 @@ fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) ->
                  them, or add `--force` to split the group",
                 group.name,
                 missing.join(",")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no group which this cluster had before the topics left would displace a group of the
+/// origin.
+///
+/// DURABILITY: the origin may have recreated the group while this cluster was down. The former
+/// group's filter or start would then skip records that the new one needs.
+fn check_returning_groups(
+    state: &State,
+    origin: &Origin,
+    topics: &[MovingTopic],
+) -> Result<(), Error> {
+    let moving = names_of(state, topics);
+    for group in groups_of(origin)? {
+        if let Some(local) = state.groups().named(&group.name)
+            && local.has_moved_topics
+            && is_name_taken(state, &group)
+            && moving.iter().any(|topic| reads_name(&group, topic))
+        {
+            let kind = if local.mode().is_queue() { "queue" } else { "group" };
+            return Err(Error::Precondition(format!(
+                "this cluster still has a {kind} {0:?} from before its topics moved away, and the \
+                 other cluster now has a different one; run `quipu {kind} delete {0}` here to \
+                 continue with that one, or add `--force` to keep this one",
+                group.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the exchanges which lead to the moving queues will route as they do in the origin.
+///
+/// A move leaves existing exchanges and the bindings between them alone, because queues of this
+/// cluster may depend on them.
+fn check_exchanges(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
+    let topology = Topology::decode(&origin.topology[..])
+        .map_err(|_| Error::Unexpected("the origin sent invalid exchanges"))?;
+    // A bound queue has a topic of its own name.
+    let arriving = topology.leading_to(&names_of(state, topics));
+    for exchange in &arriving.exchanges {
+        let name = &exchange.name;
+        if state.exchanges().get(name).is_some_and(|local| local.check_same(exchange).is_err()) {
+            return Err(Error::Precondition(format!(
+                "exchange {name:?} has other settings here than in the other cluster; run `quipu \
+                 exchange delete {name} --force` here to adopt those, or move with `--force`"
+            )));
+        }
+        let local = state.exchanges().bindings_to(name, true);
+        if let Some(extra) = local.iter().find(|binding| !arriving.bindings.contains(binding)) {
+            return Err(Error::Precondition(format!(
+                "exchange {name:?} has a binding from exchange {:?} here, but not in the other \
+                 cluster; remove it with `quipu exchange unbind`, or add `--force` to keep it",
+                extra.source
             )));
         }
     }

@@ -82,6 +82,27 @@ pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<
     routed
 }
 
+/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link,
+/// and has no bindings in this cluster.
+pub(crate) fn copied_destination<'a>(state: &'a State, address: &Address<'_>) -> Option<&'a Topic> {
+    let copy_of = |queue: &str| state.topic_named(queue).filter(|topic| topic.origin().is_some());
+    if address.exchange.is_empty() {
+        return address
+            .keys
+            .iter()
+            .find_map(|key| copy_of(&stored_name(address.virtual_host, key)));
+    }
+    let exchange = stored_name(address.virtual_host, address.exchange);
+    if state.exchanges().bindings_of(&exchange).next().is_some() {
+        return None;
+    }
+    let topologies = state.links().filter_map(|link| link.topology.as_ref());
+    topologies
+        .flat_map(|topology| &topology.bindings)
+        .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
+        .find_map(|binding| copy_of(&binding.destination))
+}
+
 /// Returns the partition in which a queue stores a published record. The records with the same
 /// `key` and `priority` go to the same partition.
 ///

@@ -79,6 +79,11 @@ impl Entrance<'_> {
         let Self { caller, address, state, checked } = self;
         let routed = publish::route(&state, address, &|name| message.header(name).map(comparable));
         if routed.queues.is_empty() {
+            if let Some(copy) = publish::copied_destination(&state, address) {
+                // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
+                // too early would lose everything that it publishes.
+                return Err(caller.context().read_only_error(&copy.name));
+            }
             add(&caller.context().counters().unroutable, 1);
             return Ok(None);
         }

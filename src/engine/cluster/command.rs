@@ -474,7 +474,8 @@ pub struct OpenMirrors {
     /// In a forced move, the number of skips that become due in each partition.
     #[prost(uint64, tag = "6")]
     pub skips: u64,
-    /// True to remove the Kafka members of groups that come back. False only in older logs.
+    /// True to remove the Kafka members of groups that come back, and the topics that consumer
+    /// groups have left meanwhile. False only in older logs.
     #[prost(bool, tag = "7")]
     pub removes_members: bool,
 }

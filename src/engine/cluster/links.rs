@@ -574,7 +574,7 @@ impl State {
         if *updates_returned_groups {
             let topics: Vec<_> = ids.iter().filter_map(|id| self.topics.get(id)).collect();
             self.groups.adopt_added_topics(&groups, &topics);
-            self.update_returned_groups(&groups, &ids, time_ms);
+            self.update_returned_groups(&groups, &ids, *removes_members, time_ms);
         }
         if *is_forced {
             for id in &ids {
@@ -612,13 +612,19 @@ impl State {
 
     /// Updates the groups that come back with the `opened` topics. `groups` are the groups that the
     /// origin has now.
-    fn update_returned_groups(&mut self, groups: &[Group], opened: &[Id], time_ms: i64) {
+    fn update_returned_groups(
+        &mut self,
+        groups: &[Group],
+        opened: &[Id],
+        unsubscribes_groups: bool,
+        time_ms: i64,
+    ) {
         let topics = opened.iter().filter_map(|id| self.topics.get(id));
         let names: Vec<String> = topics.map(|topic| topic.name.clone()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         for arriving in groups {
             let is_in_use = is_in_use(self, arriving.id, &names);
-            self.groups.update_returned(arriving, &names, is_in_use, time_ms);
+            self.groups.update_returned(arriving, &names, is_in_use, unsubscribes_groups, time_ms);
         }
     }
 

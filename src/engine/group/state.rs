@@ -286,12 +286,14 @@ impl Groups {
         }
     }
 
-    /// Completes [`Self::take_over`] for a group that this cluster has had before.
+    /// Completes [`Self::take_over`] for a group that this cluster has had before. Without
+    /// `unsubscribes_groups`, only a queue loses the topics that it has left meanwhile.
     pub(crate) fn update_returned(
         &mut self,
         arriving: &Group,
         topics: &[&str],
         is_in_use: bool,
+        unsubscribes_groups: bool,
         time_ms: i64,
     ) {
         let Some(known) = self.by_id.get_mut(&arriving.id) else { return };
@@ -302,16 +304,19 @@ impl Groups {
         // DURABILITY: the clients were in the other cluster. If that time counted as idle, the
         // group would expire at once, and a declared queue would take its records with it.
         known.idle_since_ms = known.idle_since_ms.max(time_ms);
-        let GroupKind::Queue(settings) = &mut known.kind else { return };
         if is_in_use {
-            // The rest applies to queues that only the other cluster was serving.
+            // The rest applies to groups that only the other cluster was serving.
             return;
         }
-        settings.failures_max = arriving.settings().failures_max;
-        settings.is_paused = arriving.settings().is_paused;
+        if let GroupKind::Queue(settings) = &mut known.kind {
+            settings.failures_max = arriving.settings().failures_max;
+            settings.is_paused = arriving.settings().is_paused;
+        } else if !unsubscribes_groups || !known.members.is_empty() {
+            return;
+        }
         for topic in topics {
             let has_unsubscribed = arriving.entry_for(topic).is_none();
-            // A queue must keep at least one topic.
+            // A group must keep at least one topic.
             if has_unsubscribed && known.topics.len() > 1 {
                 known.remove_topic(topic);
             }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use quipu::amqp::codec::methods::QueueDeclare;
-use quipu::client::{GroupStart, NewTopic, OffsetSpec};
+use quipu::amqp::codec::methods::{ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare};
+use quipu::client::{Client, GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
+use quipu_testing::amqp::{Confirm, bind, exchange};
 use quipu_testing::queues;
 use tokio::time::{sleep, timeout};
 
@@ -230,4 +231,99 @@ async fn a_forced_move_names_a_group_with_a_topic_that_the_link_leaves_out() {
 
     let promoted = copy.promote_link(links::promotion(true)).await.unwrap();
     assert_eq!(promoted.split_groups, ["billing"]);
+}
+
+/// Starts two clusters that copy each other's topics. The first one owns `orders`.
+async fn start_pair() -> ([Cluster; 2], [Client; 2]) {
+    let clusters: [Cluster; 2] = start().await;
+    let clients = clusters.each_ref().map(Cluster::client);
+    clients[0].create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    (clusters, clients)
+}
+
+async fn assert_move_is_refused(client: &Client, reason: &str) {
+    sleep(2 * SETTLE_TIME).await;
+    let request = api::PromoteLinkRequest { name: LINK.into(), ..Default::default() };
+    let refusal = client.promote_link(request).await.unwrap_err().to_string();
+    assert!(refusal.contains(reason), "{refusal}");
+}
+
+#[apply(simulated)]
+async fn a_group_moves_back_without_the_topic_that_it_has_left() {
+    let (_clusters, [origin, copy]) = start_pair().await;
+    origin.create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    let topics = vec!["orders".into(), "returns".into()];
+    origin.create_group(api::CreateGroupRequest { topics, ..group("billing") }).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    promote(&copy, false).await;
+    let leave =
+        api::UnsubscribeRequest { group: "billing".into(), topic: "returns".into(), force: true };
+    copy.call(leave).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    promote(&origin, false).await;
+    assert_eq!(origin.describe_group("billing").await.unwrap().topics, ["orders"]);
+}
+
+#[apply(simulated)]
+async fn a_move_back_does_not_replace_a_recreated_queue_with_the_former_one() {
+    let (mut clusters, [origin, copy]) = start_pair().await;
+    origin.create_group(queue_of("jobs", &["orders"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    clusters[0].node(1).kill();
+    promote(&copy, true).await;
+    copy.delete_group("jobs", true).await.unwrap();
+    let recreated = copy.create_group(queue_of("jobs", &["orders"])).await.unwrap();
+    clusters[0].start_all().await;
+    assert_move_is_refused(&origin, "`quipu queue delete jobs`").await;
+    origin.delete_group("jobs", false).await.unwrap();
+    promote(&origin, false).await;
+    assert_eq!(origin.describe_group("jobs").await.unwrap().id, recreated.id);
+}
+
+#[apply(simulated)]
+async fn a_move_back_does_not_restore_former_routes() {
+    let (clusters, [origin, copy]) = start_pair().await;
+    let mut first = amqp::connect(&clusters[0], 1).await;
+    amqp::declare_events(&mut first).await;
+    let (source, destination) = ("amq.fanout", "events");
+    let route = ExchangeBind {
+        source: source.into(),
+        destination: destination.into(),
+        ..Default::default()
+    };
+    first.call(route).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    promote(&copy, false).await;
+
+    let mut second = amqp::connect(&clusters[1], 1).await;
+    let unbind = ExchangeUnbind {
+        source: source.into(),
+        destination: destination.into(),
+        ..Default::default()
+    };
+    second.call(unbind).await.unwrap();
+    assert_move_is_refused(&origin, "amq.fanout").await;
+    let delete = ExchangeDelete { exchange: "events".into(), ..Default::default() };
+    second.call(delete.clone()).await.unwrap();
+    second.call(exchange("events", "direct")).await.unwrap();
+    second.call(bind("events", "order.paid", "mails")).await.unwrap();
+    assert_move_is_refused(&origin, "other settings").await;
+
+    first.call(delete).await.unwrap();
+    promote(&origin, false).await;
+    first.call(exchange("events", "direct")).await.unwrap();
+    assert_eq!(first.publish("events", "order.paid", "after").await, Ok(Confirm::Stored));
+}
+
+#[apply(simulated)]
+async fn a_standby_refuses_messages_for_the_queues_that_it_copies() {
+    let [origin, standby] = start().await;
+    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
+    sleep(SETTLE_TIME).await;
+    for (name, key) in [("", "mails"), ("events", "order.paid")] {
+        let mut early = amqp::connect(&standby, 1).await;
+        early.call(exchange("events", "topic")).await.unwrap();
+        assert!(early.publish("", "unknown", "unroutable").await.is_ok());
+        early.publish(name, key, "early").await.unwrap_err();
+    }
 }
