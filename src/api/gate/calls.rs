@@ -3,12 +3,13 @@
 use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{Placement, User};
 use quipu_engine::group::Group;
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::{UnaryRequest, v1 as api};
 
 use crate::access::audit::Change;
-use crate::access::user;
+use crate::access::{dead_letter_queue_in, user};
 use crate::gate::{Authorized, Caller, to};
-use crate::group::{admin, offsets, subscribe};
+use crate::group::{admin, lag, offsets, partitions, subscribe};
 use crate::peer::RequestContext;
 use crate::queue::settle;
 use crate::topic::settings::LAST_MOVE_TASK;
@@ -159,6 +160,22 @@ impl Authorized<to::Manage> {
         let topic = self.name().to_owned();
         let request = api::UnsubscribeRequest { group, topic, force: false };
         request.serve(self.context(), &self.caller, own_call()).await.map(drop)
+    }
+}
+
+impl Authorized<to::DescribeGroup> {
+    /// Counts the dead letters of `source` that this SQS queue shows as its messages. The client
+    /// needs no permission for `source`, whose policy has chosen to send them here.
+    pub async fn dead_letters_from(&self, source: &str) -> Result<u64, Error> {
+        let state = self.state();
+        let policy =
+            state.topic_named(source).and_then(|topic| topic.settings.get(REDRIVE_POLICY_KEY));
+        let target = policy.and_then(|policy| dead_letter_queue_in(policy));
+        let queue = state.groups().named(source).filter(|_| target.as_deref() == Some(self.name()));
+        let Some(queue) = queue else { return Ok(0) };
+        let starts = partitions::starts(queue, &partitions::all(&state, queue));
+        let found = lag::inspect(self.context(), queue.id, starts, own_call()).await;
+        found.into_iter().map(|found| Ok(found?.dead_letters)).sum()
     }
 }
 

@@ -135,6 +135,33 @@ async fn the_cursor_of_a_page_does_not_reveal_a_foreign_topic() {
     assert!(page.next_cursor.is_none(), "{page:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources() {
+    let site = Site::start().await;
+    let admin = admin_token(&site.tls);
+    let operator = create_user(&site.admin, "operator", &[(Read, "dlq"), (Group, "dlq")]).await;
+    let call = async |token, operation, fields| {
+        call_aws(&site.channel, token, "sqs", operation, fields).await
+    };
+    let policy = r#"{"deadLetterTargetArn": "arn:aws:sqs:eu-1:0:dlq", "maxReceiveCount": 1}"#;
+    for (operation, fields) in [
+        ("CreateQueue", json!({"QueueName": "dlq"})),
+        ("SetQueueAttributes", json!({"QueueUrl": "/t", "Attributes": {"RedrivePolicy": policy}})),
+        (
+            "ReceiveMessage",
+            json!({"QueueUrl": "/t", "VisibilityTimeout": 0, "WaitTimeSeconds": 20}),
+        ),
+    ] {
+        assert_eq!(call(&admin, operation, fields).await.0, 200, "{operation}");
+    }
+    let count = json!({"QueueUrl": "/dlq", "AttributeNames": ["ApproximateNumberOfMessages"]});
+    let (_, counted) = call(&operator, "GetQueueAttributes", count).await;
+    assert!(counted.contains(r#""1""#), "{counted}");
+    for (token, status) in [(&operator, 403), (&admin, 200), (&operator, 200)] {
+        assert_eq!(call(token, "PurgeQueue", json!({"QueueUrl": "/dlq"})).await.0, status);
+    }
+}
+
 impl Site {
     async fn start() -> Self {
         let root = temp_dir();

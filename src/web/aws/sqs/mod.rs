@@ -52,7 +52,7 @@ pub(super) static SERVICE: Service = Service {
 
 impl Caller {
     /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a
-    /// request leaves out the ones that its user may not use, and does not fail.
+    /// worker leaves out the ones that it may not use, and does not fail.
     fn sources_of(&self, state: &State, queue: &str) -> Vec<String> {
         self.sources.of(state, queue)
     }

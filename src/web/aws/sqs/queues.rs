@@ -14,6 +14,7 @@ use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
+use tonic::Status;
 
 use super::settings::{self, CREATED, Changes, Settings, tag_key};
 use super::{Caller, Nothing, name_in, number};
@@ -272,16 +273,20 @@ async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, 
         counts[1] += offset.delayed.unwrap_or(0);
         counts[2] += leased;
     }
-    for source in caller.sources_of(&*caller.metadata(name).await?, name) {
-        if caller
-            .user
-            .may(&api::FetchOffsetsRequest { group: source.clone(), ..Default::default() })
-        {
-            counts[0] += dead_letters(caller, &source).await?;
-        }
-    }
+    counts[0] += shown_letters(caller, name).await?.values().sum::<u64>();
     let named = COUNTS.into_iter().zip(counts);
     Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect())
+}
+
+/// Counts the dead letters that a queue shows, by their source queue.
+async fn shown_letters(caller: &Caller, name: &str) -> Result<BTreeMap<String, u64>, Status> {
+    let queue = caller.authorize::<to::DescribeGroup>(Method::DescribeGroup, name).await?;
+    let mut counts = BTreeMap::new();
+    for source in caller.sources_of(&queue.state(), name) {
+        let count = queue.dead_letters_from(&source).await?;
+        counts.insert(source, count);
+    }
+    Ok(counts)
 }
 
 /// Counts the messages that have failed too often in a queue.
@@ -401,6 +406,15 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
 pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
     describe(caller, name).await?;
+    let mut drops = Vec::new();
+    for (source, count) in shown_letters(caller, name).await? {
+        let filter = api::FailedRecordFilter { group: source, ..Default::default() };
+        let letters = api::DropRecordsRequest { filter: Some(filter), ..Default::default() };
+        if count > 0 {
+            caller.check(&letters).await?;
+            drops.push(letters);
+        }
+    }
     // DURABILITY: users know the dead letters of the queue as the messages of another queue, so
     // these stay.
     let has_target =
@@ -421,12 +435,8 @@ pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, 
         }
         request.page_token = reset.next_page_token;
     }
-    for source in caller.sources_of(&*caller.metadata(name).await?, name) {
-        let filter = api::FailedRecordFilter { group: source, ..Default::default() };
-        let letters = api::DropRecordsRequest { filter: Some(filter), ..Default::default() };
-        if caller.user.may(&letters) {
-            caller.call(letters).await?;
-        }
+    for letters in drops {
+        caller.call(letters).await?;
     }
     Ok(Nothing {})
 }
