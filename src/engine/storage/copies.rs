@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use quipu_protocol::types::LogId;
 
 use super::dir::{DataDir, QUARANTINE};
+use super::entry::Kind;
 use super::error::{Error, Result};
 use super::header::Tip;
 use super::inspect::{EntryView, Inspector, Start};
@@ -108,6 +109,7 @@ impl DataDir {
         // The offset after the last entry of a segment. Compacted records have gaps, and reach up
         // to the first segment.
         let mut next_offset = None;
+        let mut next_index = None;
         let mut has_compacted = false;
         let mut reached = None;
         let report = inspector.walk(Start::default(), &mut |entry: &EntryView<'_>| {
@@ -116,7 +118,11 @@ impl DataDir {
             if !header.is_compacted() {
                 let start =
                     next_offset.unwrap_or(if has_compacted { header.base_offset } else { 0 });
-                found.missing.push(start..header.base_offset);
+                let may_skip = matches!(header.kind, Kind::Skip | Kind::Copied);
+                if !may_skip || next_index != Some(header.index) {
+                    found.missing.push(start..header.base_offset);
+                }
+                next_index = Some(header.index + 1);
                 next_offset = Some(header.end_offset());
             }
             if may_go_on() {

@@ -583,6 +583,18 @@ fn the_copy_to_continue_from_is_the_newest_one() {
 }
 
 #[test]
+fn skipped_offsets_are_not_missing_from_a_copy() {
+    let (dir, mut log) = new_log(&SimFs::new());
+    append_at(&mut log, Kind::Records, 100).unwrap();
+    let skip = Entry::new(Kind::Skip, 2, 1, bytes::Bytes::new(), 0);
+    append_all(&mut log, &mut [skip.with_records(1_000_000_001, 0).at_time(100)]).unwrap();
+    append_at(&mut log, Kind::Records, 100).unwrap();
+    log.sync().unwrap();
+    let copy = dir.find_copy(LOG, 1).unwrap().unwrap();
+    assert_eq!(dir.inspect_copy(&copy, &mut || true).unwrap().missing, []);
+}
+
+#[test]
 fn records_that_only_a_log_in_quarantine_has_are_found() {
     let fs = SimFs::new();
     let (dir, mut log) = new_log(&fs);
