@@ -20,6 +20,9 @@ const MERGED_BYTES_MAX: usize = 128 << 10;
 /// The most offsets that one batch covers. No batch spans a skip, and the number fits into the
 /// `i32` that Kafka has for it.
 const OFFSETS_MAX: u64 = crate::skips::SKIP_OFFSETS;
+/// Only records from the same period of this length share a batch, and so an append time. Periods
+/// are fixed, so that repeated passes cannot move a time any further.
+const PERIOD_MS: i64 = 60_000;
 
 /// The offset of the latest record of each key, in limited memory.
 ///
@@ -190,7 +193,10 @@ impl NextBatch {
         let time_bytes = record.event_time_ms.map_or(1 + varint_bytes(append_time), |_| 0);
         let bytes = encoded.len() + time_bytes;
         let is_full = self.records.len() + length_delimited_bytes(bytes) > MERGED_BYTES_MAX;
-        let is_far = |place: &PlacedBatch| offset - place.base_offset >= OFFSETS_MAX;
+        let is_far = |place: &PlacedBatch| {
+            offset - place.base_offset >= OFFSETS_MAX
+                || place.append_time_ms / PERIOD_MS != source.append_time_ms / PERIOD_MS
+        };
         let is_complete = self.place.as_ref().is_some_and(|place| is_full || is_far(place));
         let complete = if is_complete { self.finish() } else { None };
         let place = self.place.get_or_insert_with(|| PlacedBatch {

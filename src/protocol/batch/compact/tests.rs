@@ -70,6 +70,16 @@ fn distant_records_get_separate_batches() {
 }
 
 #[test]
+fn repeated_passes_do_not_make_an_old_record_young() {
+    let mut merged = Vec::new();
+    for source in sources(&vec![vec![Some(1)]; 70], Codec::None) {
+        merged.push(source);
+        merged = merge(&merged, |offset| offset % 5 == 0);
+    }
+    assert!(merged[0].append_time_ms < 60_000, "{}", merged[0].append_time_ms);
+}
+
+#[test]
 fn a_full_table_keeps_what_it_knows() {
     let mut table = KeyTable::new(16 * 100, 0);
     let keys = (0..).take_while(|n: &u64| table.insert(&n.to_le_bytes(), *n).is_ok()).count();
