@@ -20,6 +20,7 @@ use quipu::kafka::messages::groups::{
 use quipu::proto::v1::CreateGroupRequest;
 use quipu_testing::kafka::{Client, settle};
 use quipu_testing::wait_for;
+use tokio::time::sleep;
 
 use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
@@ -541,4 +542,24 @@ async fn lag_begins_with_the_first_commit_in_a_partition() {
         grpc.list_groups("").await.unwrap()[0].lag == Some(100)
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn commits_without_a_member_keep_a_group_from_expiring() {
+    let (cluster, addresses) = start().await;
+    let client = cluster.client();
+    let expiring = CreateGroupRequest {
+        name: GROUP.into(),
+        topics: vec![TOPIC.into()],
+        start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
+        idle_expiry_ms: 10_000,
+        ..Default::default()
+    };
+    let group = client.create_group(expiring).await.unwrap();
+    let mut job = Member { epoch: -1, ..Member::new(&addresses).await };
+    for _ in 0..6 {
+        assert_eq!(job.commit_offset(0, 0).await, 0);
+        sleep(Duration::from_secs(4)).await;
+        assert_eq!(client.describe_group(GROUP).await.unwrap().id, group.id);
+    }
 }

@@ -24,6 +24,7 @@ use quipu_engine::cluster::{State, next_tick};
 use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Assignment, ClassicProtocol, Mode, SetClassicMembers};
 use quipu_engine::wait;
+use quipu_protocol::types::now_ms;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
@@ -42,6 +43,9 @@ use crate::messages::groups::{
     LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse, Subscription,
     SyncGroupRequest, SyncGroupResponse,
 };
+
+/// How often commits without a member restart the idle time of a group within its expiry time.
+const RENEWALS_PER_EXPIRY: u64 = 20;
 
 /// The protocol type of consumers. Other clients, like Kafka Connect, share work that is not
 /// partitions.
@@ -437,10 +441,14 @@ impl Coordinator {
         let state = self.store.state();
         let group = state.groups().named(name).ok_or(NOT_COORDINATOR)?;
         let access = Access::new(group.id, group.generation);
-        if topics.iter().all(|topic| reads_name(group, topic)) {
+        // DURABILITY: a group that only receives commits must not expire with its offsets.
+        let renewal_ms = group.expire_after_idle_ms / RENEWALS_PER_EXPIRY;
+        let needs_renewal =
+            renewal_ms > 0 && group.idle_since_ms.saturating_add_unsigned(renewal_ms) < now_ms();
+        if !needs_renewal && topics.iter().all(|topic| reads_name(group, topic)) {
             return Ok(access);
         }
-        // The group does not read all these topics yet. Add them in a generation without members.
+        // A generation without members adds the missing topics, and restarts the idle time.
         let command = SetClassicMembers {
             group: group.id,
             previous: group.generation,
