@@ -14,9 +14,13 @@ impl Query {
     /// Reads the parameters of an address.
     ///
     /// # Errors
-    /// A parameter is not among `allowed`.
+    /// A parameter is not among `allowed`, or is not UTF-8.
     pub(super) fn of(uri: &Uri, allowed: &[&str]) -> Result<Self, Error> {
-        let parts = uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
+        let text = uri.query().unwrap_or_default();
+        if percent_decode_str(text).decode_utf8().is_err() {
+            return Err(Error::field("a parameter", "UTF-8; use the Produce call for binary keys"));
+        }
+        let parts = text.split('&').filter(|part| !part.is_empty());
         let pairs = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
         let query = Self(pairs.map(|(name, value)| (decode(name), decode(value))).collect());
         match query.0.iter().find(|(name, _)| !allowed.contains(&name.as_str())) {

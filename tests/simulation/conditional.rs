@@ -4,7 +4,7 @@ use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, OffsetSpec, ProducerRecord, ReadPosition,
 };
 use quipu::proto::error::detail_of;
-use quipu::proto::v1::{AddPartitionsRequest, AlterTopicRequest, ProduceRequest, WriteRequest};
+use quipu::proto::v1::{AlterTopicRequest, ProduceRequest, WriteRequest};
 use quipu_testing::http1::post;
 use quipu_testing::load::TOPIC;
 use quipu_testing::stubs::LogServiceClient;
@@ -68,9 +68,31 @@ async fn a_position_that_cannot_be_checked_is_refused() {
     client.delete_records(TOPIC, 0, 731).await.unwrap();
     assert_fails(append(&client, "alice", 730).await, "deleted");
     assert_eq!(append(&client, "alice", 731).await, Ok(731));
-    let add = AddPartitionsRequest { name: TOPIC.into(), partition_count: 7 };
-    client.call(add).await.unwrap();
-    assert_fails(append(&client, "alice", 732).await, "no offset for partition");
+}
+
+#[apply(simulated)]
+async fn partitions_can_be_added_only_before_the_first_record() {
+    let (_cluster, client) = start().await;
+    client.add_partitions(TOPIC, 7).await.unwrap();
+    assert_fails(append(&client, "alice", 0).await, "no offset for partition");
+    let offsets = (0..8).map(|partition| (partition, 0)).collect();
+    let withdrawal = ProduceRequest {
+        unchanged_since: Some(ReadPosition { offsets, ..Default::default() }),
+        ..records(TOPIC, None, &["alice".into()])
+    };
+    let partition = Some(client.call(withdrawal.clone()).await.unwrap().positions[0].partition);
+    client.add_partitions(TOPIC, 8).await.unwrap();
+    let refusal = client.call(withdrawal.clone()).await.unwrap_err().to_string();
+    assert!(refusal.contains("partitions were added"), "{refusal}");
+    let placed = client.call(ProduceRequest { partition, ..withdrawal }).await;
+    assert_eq!(placed.unwrap_err().reason(), ErrorReason::ConditionFailed);
+}
+
+#[apply(simulated)]
+async fn a_key_in_a_url_is_not_altered_to_make_it_text() {
+    let (cluster, _) = start().await;
+    let path = format!("/topics/{TOPIC}?key=%FF&unchanged_since=0:0");
+    assert_eq!(post(cluster.nodes[0].address(), &path, "-30".to_owned()).await.status, 400);
 }
 
 #[apply(simulated)]

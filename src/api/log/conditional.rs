@@ -80,6 +80,14 @@ async fn place(context: &Context, request: &mut ProduceRequest) -> Result<u32, E
             // With an outdated number of partitions, two writers would check different logs.
             context.state(Freshness::Recent).await?;
             let found = context.lookup(&request.topic, &request.topic_id).await?;
+            if !found.topic().additions.is_empty() {
+                return Err(Error::Precondition(format!(
+                    "partitions were added to {}, so the records of a key can be in several \
+                     partitions, and a condition covers only one; let all writers name the key's \
+                     original partition, or continue in a new topic",
+                    request.topic
+                )));
+            }
             key::partition_of(key, found.topic().partitions.len() as u32)
         }
         (None, None) => match Vec::from_iter(position.offsets.keys())[..] {
