@@ -439,9 +439,11 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 	f.must(client.Close())
 }
 
-// connectThrough returns a client whose Produce calls reach the cluster only if produce forwards
-// them.
-func (f *fixture) connectThrough(produce func(forward func() error) error) *quipu.Client {
+// connectThrough returns a client whose calls of one method reach the cluster only if intercept
+// forwards them.
+func (f *fixture) connectThrough(
+	intercepted string, intercept func(forward func() error) error,
+) *quipu.Client {
 	proxy := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		// An empty message keeps all fields as unknown ones.
 		var request, response emptypb.Empty
@@ -454,8 +456,8 @@ func (f *fixture) connectThrough(produce func(forward func() error) error) *quip
 			return cmp.Or(errors.Unwrap(err), err)
 		}
 		var err error
-		if method == pb.LogService_Produce_FullMethodName {
-			err = produce(forward)
+		if method == intercepted {
+			err = intercept(forward)
 		} else {
 			err = forward()
 		}
@@ -482,7 +484,7 @@ func TestARepeatedBatchIsSplitOnlyIfItIsNotStored(t *testing.T) {
 		topic := f.newTopic(1, nil)
 		var calls atomic.Int32
 		queued := make(chan struct{})
-		client := f.connectThrough(func(forward func() error) error {
+		client := f.connectThrough(pb.LogService_Produce_FullMethodName, func(forward func() error) error {
 			if calls.Add(1) != 2 {
 				// The first record waits, so that the next two form one batch.
 				<-queued
@@ -580,6 +582,27 @@ func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
 	mu.Lock()
 	defer mu.Unlock()
 	f.equal(seen, map[string]int{"bad": 1, "panics": 2, "early": 2, "slow": 1})
+}
+
+func TestAJobWhoseHandlerGivesUpAfterTheLeaseIsRedelivered(t *testing.T) {
+	f := setUp(t)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, text("long"))))
+	client := f.connectThrough(pb.QueueService_Extend_FullMethodName, func(func() error) error {
+		return status.Error(codes.PermissionDenied, "refused")
+	})
+	var attempts atomic.Int32
+	handle := func(ctx context.Context, _ *quipu.Job) error {
+		if attempts.Add(1) == 1 {
+			<-ctx.Done()
+		}
+		return nil
+	}
+	f.inBackground(func(ctx context.Context) error {
+		return client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Lease: 5 * time.Second}, handle)
+	})
+	f.waitUntil(func() bool { return f.progress().Lag == 0 })
+	f.equal(attempts.Load() > 1, true)
 }
 
 func TestAJobThatIsSentAgainWithItsHeadersGetsTheNewDelay(t *testing.T) {

@@ -66,7 +66,7 @@ var errLeaseEnded = errors.New("quipu: the lease of the job has ended")
 //
 // If the handler returns nil, the job is finished. After an error or a panic, the job is
 // redelivered after a backoff: see also [Reject] and [RetryAfter]. The handler's context is
-// cancelled if the lease expires, because another worker may then receive the job. It is not
+// cancelled if the lease expires, and the job is then redelivered. That context is not
 // cancelled with the context passed to Work: Work lets the running handlers finish, and then
 // returns nil.
 //
@@ -168,7 +168,8 @@ func (w *worker) run(ctx context.Context, job *Job, leasedAt time.Time) {
 
 	failure := RetryAfter(0)
 	if !hasStopped {
-		failure = w.handle(leased, job)
+		// DURABILITY: after the end of the lease, the handler may return nil without having finished.
+		failure = cmp.Or(w.handle(leased, job), context.Cause(leased))
 	}
 	if failure != nil && !errors.As(failure, new(postponement)) {
 		log.Warn("quipu: a job has failed", "attempt", job.Attempt, "error", failure)

@@ -529,6 +529,16 @@ class Producer:
         self._session.close_sender(self._sender)
 
 
+class _Batches:
+    """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
+
+    def __init__(self, start: Callable[[], Iterator[list[Record]]]) -> None:
+        self._start = start
+
+    def __iter__(self) -> Iterator[list[Record]]:
+        return self._start()
+
+
 class Consumer:
     """A member of a consumer group. Other threads may call `stop` and `commit`.
 
@@ -554,7 +564,7 @@ class Consumer:
         finally:
             self.close()
 
-    def batches(self, max_records: int = 500, max_wait: float = 0) -> Iterator[list[Record]]:
+    def batches(self, max_records: int = 500, max_wait: float = 0) -> Iterable[list[Record]]:
         """Iterates over lists of records. Asking for the next list commits the previous one.
 
         A list is never empty, and can mix partitions. The records of each partition are in order.
@@ -564,6 +574,9 @@ class Consumer:
             max_wait: How long, in seconds, an incomplete list waits for more records.
         """
         check_batch(max_records, max_wait)
+        return _Batches(lambda: self._batches(max_records, max_wait))
+
+    def _batches(self, max_records: int, max_wait: float) -> Iterator[list[Record]]:
         self._member.check_open()
         try:
             while records := self._take(max_records, None, max_wait):
@@ -592,8 +605,8 @@ class Consumer:
 
     @property
     def is_running(self) -> bool:
-        """False after `stop` or `close`. A loop with `poll` ends on this condition."""
-        return self._member.is_running()
+        """False after `close`, or once `poll` has noticed `stop`. Ends a loop with `poll`."""
+        return not self._member.has_ended
 
     def stop(self) -> None:
         """Ends the loop after the current record, which is committed. Safe in a signal handler."""
@@ -602,6 +615,9 @@ class Consumer:
     def close(self) -> None:
         """Waits for the last commits, and leaves the group. Other members take over immediately."""
         self._member.close()
+
+    def __del__(self) -> None:
+        self._member.leave()
 
     def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
         member = self._member

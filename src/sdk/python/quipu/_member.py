@@ -125,6 +125,8 @@ class Member:
         self._is_stopped = False
         self._has_announced_stop = False
         self._is_closed = False
+        self.has_ended = False
+        """True after `close`, or once `take` has finished the last records after `stop`."""
         self._thread = threading.Thread(target=self._run, name="quipu-consumer", daemon=True)
         self._thread.start()
 
@@ -142,6 +144,7 @@ class Member:
             if callback := self._hand_over():
                 return callback
             if self._is_stopped:
+                self.has_ended = True
                 return True
         if self._error:
             raise self._error
@@ -311,14 +314,18 @@ class Member:
         if self._is_closed:
             raise ClosedError("the consumer is closed: create another one with consume")
 
-    def close(self) -> None:
-        """Commits the processed records, and leaves the group."""
+    def leave(self) -> None:
+        """Commits the processed records and leaves the group, without waiting."""
         with self.monitor.lock:
             if not self._is_closed and self._stream:
                 self._commit()
                 self._stream.send(ConsumeRequest(leave=ConsumeLeave()))
-            self._is_closed = self._is_stopped = True
+            self._is_closed = self._is_stopped = self.has_ended = True
             self.monitor.notify()
+
+    def close(self) -> None:
+        """Like `leave`, but waits for the confirmation."""
+        self.leave()
         self._thread.join(self._connection.timeout)
         with self.monitor.lock:
             if self._stream:

@@ -70,6 +70,7 @@ class Job(Record):
         receipt: Identifies the delivery in the calls of the gRPC API.
         is_lost: Becomes True if the lease has expired and another worker may receive the job. A
             long-running handler should check this attribute periodically, and return if it is set.
+            A lost job is never acknowledged, so it is redelivered.
     """
 
     attempt: int = 1

@@ -151,6 +151,9 @@ class Worker:
 
     def _report(self, job: Job, failure: BaseException | None) -> None:
         place = f"job {job.topic}/{job.partition}/{job.offset}"
+        if failure is None and job.is_lost:
+            # DURABILITY: the handler may have returned early, and the node may still accept an ack.
+            failure = TimeoutError("the lease has expired")
         if failure is not None and not isinstance(failure, Retry):
             trace = None if isinstance(failure, Reject) else failure
             log.warning("%s failed in attempt %d: %r", place, job.attempt, failure, exc_info=trace)

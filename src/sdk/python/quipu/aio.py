@@ -22,7 +22,15 @@ import asyncio
 import contextvars
 import inspect
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Mapping,
+)
 from datetime import datetime
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -429,6 +437,16 @@ class Producer:
         self._session.close_sender(self._sender)
 
 
+class _Batches:
+    """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
+
+    def __init__(self, start: Callable[[], AsyncIterator[list[Record]]]) -> None:
+        self._start = start
+
+    def __aiter__(self) -> AsyncIterator[list[Record]]:
+        return self._start()
+
+
 class Consumer:
     """A member of a consumer group: see `quipu.Consumer`."""
 
@@ -446,11 +464,12 @@ class Consumer:
         finally:
             await self.close()
 
-    async def batches(
-        self, max_records: int = 500, max_wait: float = 0
-    ) -> AsyncIterator[list[Record]]:
+    def batches(self, max_records: int = 500, max_wait: float = 0) -> AsyncIterable[list[Record]]:
         """Iterates over lists of records: see `quipu.Consumer.batches`."""
         check_batch(max_records, max_wait)
+        return _Batches(lambda: self._batches(max_records, max_wait))
+
+    async def _batches(self, max_records: int, max_wait: float) -> AsyncIterator[list[Record]]:
         await self._check_open()
         self._has_loop = True
         try:
@@ -471,8 +490,8 @@ class Consumer:
 
     @property
     def is_running(self) -> bool:
-        """False after `stop` or `close`. A loop with `poll` ends on this condition."""
-        return self._member.is_running()
+        """False after `close`, or once `poll` has noticed `stop`. Ends a loop with `poll`."""
+        return not self._member.has_ended
 
     def stop(self) -> None:
         """Ends the loop after the current record, which is committed."""
@@ -481,6 +500,9 @@ class Consumer:
     async def close(self) -> None:
         """Waits for the last commits, and leaves the group."""
         await _in_thread(self._member.close)
+
+    def __del__(self) -> None:
+        self._member.leave()
 
     async def _check_open(self) -> None:
         # After `break` or an exception, asyncio runs the `finally` of a loop only later. Asking for

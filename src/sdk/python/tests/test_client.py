@@ -367,6 +367,28 @@ class ConsumerTest(ClusterTest):
                 break
         self.assertEqual(self.committed(), records[0].offset)
 
+    def test_a_second_loop_over_batches_does_not_commit_the_failed_one(self) -> None:
+        self.fill(30)
+        batches = self.client.consume(self.topic, group=self.group).batches(10)
+        for expected in ConnectionError, quipu.ClosedError:
+            with self.assertRaises(expected):
+                for _ in batches:
+                    raise ConnectionError
+        self.assertEqual(self.committed(), 0)
+
+    def test_an_abandoned_consumer_leaves_its_group(self) -> None:
+        self.fill(1)
+        for _ in range(2):
+            self.assertIsNotNone(self.client.consume(self.topic, group=self.group).poll(20))
+
+    def test_stopping_a_loop_with_poll_commits_its_last_record(self) -> None:
+        self.fill(3)
+        with self.client.consume(self.topic, group=self.group) as consumer:
+            while consumer.is_running:
+                if consumer.poll(1):
+                    consumer.stop()
+        self.assertEqual(self.committed(), 1)
+
     def test_a_consumer_follows_a_reset_and_reports_a_gap(self) -> None:
         self.fill(10)
         gaps = []
@@ -460,6 +482,18 @@ class WorkerTest(ClusterTest):
         self.assertEqual(sorted(seen), [b"bad", b"early", b"early", b"flaky", b"flaky", b"slow"])
         failed = self.client.call(ListFailedRecordsRequest(filter={"group": self.group})).records
         self.assertEqual([record.error for record in failed], ["no such product"])
+
+    def test_a_job_whose_handler_gives_up_after_the_lease_is_redelivered(self) -> None:
+        def handle(job: quipu.Job) -> None:
+            job.is_lost = job.attempt == 1
+            attempts.append(job.attempt)
+
+        attempts: list[int] = []
+        self.client.send(self.topic, "long")
+        self.in_background(lambda it: it.work(self.group, handle))
+        request = FetchOffsetsRequest(group=self.group)
+        wait_until(lambda: attempts and self.client.call(request).offsets[0].lag == 0)
+        self.assertEqual(attempts, [1, 2])
 
     def test_a_job_that_is_sent_again_with_its_headers_gets_the_new_delay(self) -> None:
         self.client.send(self.topic, "in an hour", headers={"deliver-at-ms": "1"}, delay=3600)
