@@ -119,7 +119,8 @@ struct Alter {
     /// until-consumed or forever; can be repeated, and replaces all existing limits
     #[arg(long, value_name = "LIMIT", value_parser = Keep::parse, group = "change")]
     keep: Vec<Keep>,
-    /// Add partitions up to this number; keys may then move to other partitions
+    /// Add partitions up to this number. Keys may then move to other partitions, so conditional
+    /// appends must name their partition from then on
     #[arg(long, value_name = "P", group = "change")]
     partitions: Option<u32>,
     /// Set one of the settings below; can be repeated
@@ -314,6 +315,7 @@ impl Alter {
 impl DeleteRecords {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
+        loss::warn_of_queues(client, name).await;
         let Some((partition, before)) = self.partition.zip(self.before_offset) else {
             assert!(self.all, "the parser requires --all, or a partition with an offset");
             self.confirmation.request(async || loss::of_all_records(client, name).await).await?;

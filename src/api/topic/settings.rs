@@ -121,7 +121,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "max.message.bytes",
         is_in_kafka: true,
-        help: "Maximum size of a record. If unset, setting max.message.bytes above 1MiB raises it",
+        help: "Maximum size of a record batch",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 2MiB",
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.batch_bytes_max, value, BATCH_BYTES_MAX),

@@ -22,27 +22,52 @@ pub(super) async fn print(
     let call = client.list_offsets(topic, args.partitions.clone(), OffsetSpec::Latest);
     let ends = with_topic_hint(client, topic, call).await?;
     announce_held_back(topic, &ends);
-    let first = |end: &PartitionOffset| {
-        let first = skips::rewind(&end.skips, end.offset, count.into()).max(end.log_start_offset);
-        (end.partition, OffsetSpec::Offset(first))
-    };
-    let is_filled = |end: &&PartitionOffset| end.log_start_offset < end.offset;
-    let partitions: Vec<_> = ends.iter().filter(is_filled).map(first).collect();
-    if partitions.is_empty() {
-        return Ok(());
+    let mut unread: Vec<_> =
+        ends.into_iter().filter(|end| end.log_start_offset < end.offset).collect();
+    let mut newest = Newest { count: count as usize, records: BTreeMap::new() };
+    let mut span = u64::from(count);
+    // Compaction and aborted transactions leave offsets without records, so a partition is read
+    // again from further back until it has yielded enough.
+    while !unread.is_empty() {
+        let found = read(client, topic, &unread, span, &mut newest, output).await?;
+        unread.retain(|end| {
+            found.get(&end.partition).is_none_or(|found| *found < u64::from(count))
+                && first_of(end, span) > end.log_start_offset
+        });
+        span = span.saturating_mul(4);
     }
+    newest.records.values().try_for_each(|record| printer.print(record, output))
+}
+
+/// Returns the first of the last `span` offsets of a partition.
+fn first_of(end: &PartitionOffset, span: u64) -> u64 {
+    skips::rewind(&end.skips, end.offset, span).max(end.log_start_offset)
+}
+
+/// Reads the last `span` offsets of partitions. Returns the number of records in each.
+async fn read(
+    client: &Client,
+    topic: &str,
+    ends: &[PartitionOffset],
+    span: u64,
+    newest: &mut Newest,
+    output: &mut Output,
+) -> anyhow::Result<BTreeMap<u32, u64>> {
+    let start = |end: &PartitionOffset| (end.partition, OffsetSpec::Offset(first_of(end, span)));
+    let partitions = ends.iter().map(start).collect();
     let config = ConsumerConfig { partitions, ..ConsumerConfig::new(topic, OffsetSpec::Earliest) };
-    let ends = ends.iter().filter(is_filled).map(|end| (end.partition, end.offset)).collect();
+    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();
     let consumer = client.consumer(config);
     let filter = Filter::default();
     let mut reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };
-    let mut newest = Newest { count: count as usize, records: BTreeMap::new() };
+    let mut found = BTreeMap::new();
     while let Some(event) = reader.next(output).await? {
         if let Event::Record(record) = event {
+            *found.entry(record.partition).or_default() += 1;
             newest.add(record);
         }
     }
-    newest.records.values().try_for_each(|record| printer.print(record, output))
+    Ok(found)
 }
 
 /// The newest records that were read.

@@ -2,7 +2,8 @@
 
 use quipu::batch;
 use quipu::client::{GroupConsumerConfig, ProducerConfig};
-use quipu_testing::{Servers, command, program};
+use quipu_testing::transactions::records;
+use quipu_testing::{Cluster, Servers, command, program};
 
 const GROUP: &str = "billing";
 const SOURCE: &str = "orders";
@@ -59,4 +60,17 @@ async fn the_commands_manage_a_group() {
     assert!(quipu(&["group", "describe", GROUP]).await.contains("0 members"));
     quipu(&["group", "delete", GROUP, "--yes"]).await;
     cluster.stop(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_records_of_a_compacted_topic_are_found_across_its_gaps() {
+    let mut nodes = Cluster::new(1);
+    nodes.node(1).set("--storage-compaction-delay=500ms");
+    nodes.start_all().await;
+    let settings = ["--config=cleanup.policy=compact", "--config=max.compaction.lag.ms=1000"];
+    nodes.run(&[&["topic", "create", "table"][..], &settings].concat());
+    let keys = Vec::from_iter("abcdddddddddddddd".chars().map(String::from));
+    nodes.client().call(records("table", Some(0), &keys)).await.unwrap();
+    nodes.wait_for_output(&["consume", "table", "--until-end", "-o", "%o,"], "2,16,").await;
+    assert_eq!(nodes.try_run(&["consume", "table", "--last", "3", "-o", "%k"]).stdout, b"bcd");
 }
