@@ -275,10 +275,11 @@ fn check_returning_groups(
             && is_name_taken(state, &group)
             && moving.iter().any(|topic| reads_name(&group, topic))
         {
-            let kind = if local.mode().is_queue() { "queue" } else { "group" };
+            let delete =
+                if local.mode().is_queue() { "quipu queue delete" } else { "quipu group delete" };
             return Err(Error::Precondition(format!(
-                "this cluster still has a {kind} {0:?} from before its topics moved away, and the \
-                 other cluster now has a different one; run `quipu {kind} delete {0}` here to \
+                "this cluster still has a group {0:?} from before its topics moved away, and the \
+                 other cluster now has a different one; run `{delete} {0}` here to \
                  continue with that one, or add `--force` to keep this one",
                 group.name
             )));
