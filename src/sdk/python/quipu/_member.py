@@ -125,8 +125,6 @@ class Member:
         self._is_stopped = False
         self._has_announced_stop = False
         self._is_closed = False
-        self.has_ended = False
-        """True after `close`, or once `take` has finished the last records after `stop`."""
         self._thread = threading.Thread(target=self._run, name="quipu-consumer", daemon=True)
         self._thread.start()
 
@@ -144,7 +142,6 @@ class Member:
             if callback := self._hand_over():
                 return callback
             if self._is_stopped:
-                self.has_ended = True
                 return True
         if self._error:
             raise self._error
@@ -305,6 +302,11 @@ class Member:
         """Returns False after `stop` or `close`."""
         return not self._is_stopped
 
+    def needs_poll(self) -> bool:
+        """Like `is_running`, but stays True until `take` has finished the record to commit."""
+        has_record = self.options.commits == "auto" and bool(self._in_hand)
+        return self.is_running() or (has_record and not self._is_closed)
+
     def is_closed(self) -> bool:
         """Returns True after `close`, also after that of the connection."""
         return self._is_closed or self._connection.closed.is_set()
@@ -320,7 +322,7 @@ class Member:
             if not self._is_closed and self._stream:
                 self._commit()
                 self._stream.send(ConsumeRequest(leave=ConsumeLeave()))
-            self._is_closed = self._is_stopped = self.has_ended = True
+            self._is_closed = self._is_stopped = True
             self.monitor.notify()
 
     def close(self) -> None:

@@ -490,8 +490,11 @@ class Consumer:
 
     @property
     def is_running(self) -> bool:
-        """False after `close`, or once `poll` has noticed `stop`. Ends a loop with `poll`."""
-        return not self._member.has_ended
+        """False after `stop` or `close`. A loop with `poll` ends on this condition.
+
+        With automatic commits, it stays True for the one `poll` that commits the current record.
+        """
+        return self._member.needs_poll()
 
     def stop(self) -> None:
         """Ends the loop after the current record, which is committed."""

@@ -381,6 +381,13 @@ class ConsumerTest(ClusterTest):
         for _ in range(2):
             self.assertIsNotNone(self.client.consume(self.topic, group=self.group).poll(20))
 
+    def test_a_manual_consumer_stops_without_another_poll(self) -> None:
+        self.fill(1)
+        with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
+            consumer.poll(60)
+            consumer.stop()
+            self.assertFalse(consumer.is_running)
+
     def test_stopping_a_loop_with_poll_commits_its_last_record(self) -> None:
         self.fill(3)
         with self.client.consume(self.topic, group=self.group) as consumer:
