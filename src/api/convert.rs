@@ -113,6 +113,9 @@ pub enum OffsetSpec {
     Offset(u64),
     /// The first record appended at this time or later.
     Time(i64),
+    /// The end of the records appended before this time. Later than [`Self::Time`] if the log
+    /// passes this time twice, because a clock was set back.
+    EndTime(i64),
 }
 
 impl From<OffsetSpec> for api::OffsetSpec {
@@ -128,6 +131,7 @@ impl From<OffsetSpec> for api::OffsetSpec {
             }
             OffsetSpec::Offset(offset) => Spec::Offset(offset),
             OffsetSpec::Time(time_ms) => Spec::TimeMs(time_ms),
+            OffsetSpec::EndTime(time_ms) => Spec::EndTimeMs(time_ms),
         };
         Self { spec: Some(spec), allow_future_time: true }
     }
@@ -171,6 +175,7 @@ pub fn parse_offset_spec(
         },
         Spec::Offset(offset) => Ok(OffsetSpec::Offset(offset)),
         Spec::TimeMs(time_ms) => check_time(time_ms, given.allow_future_time).map(OffsetSpec::Time),
+        Spec::EndTimeMs(time_ms) => Ok(OffsetSpec::EndTime(time_ms)),
         Spec::Group(_) => Err(expected()),
     }
 }

@@ -184,6 +184,7 @@ fn parse_end(
     match parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end }))? {
         // A client that has stored a record must find it in its replay.
         OffsetSpec::Readable => Ok(Some(OffsetSpec::Acknowledged)),
+        OffsetSpec::Time(time_ms) => Ok(Some(OffsetSpec::EndTime(time_ms))),
         end => Ok(Some(end)),
     }
 }

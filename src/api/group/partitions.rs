@@ -123,6 +123,7 @@ pub(crate) fn parse_start_offset(
         OffsetSpec::Readable | OffsetSpec::Acknowledged => StartOffset::Latest(true),
         OffsetSpec::Offset(offset) => StartOffset::Offset(offset),
         OffsetSpec::Time(time_ms) => StartOffset::TimeMs(time_ms),
+        OffsetSpec::EndTime(_) => return Err(Error::field(field, "a start, not `end_time_ms`")),
     })
 }
 

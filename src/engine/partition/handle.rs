@@ -736,6 +736,17 @@ impl Handle {
         self.reader().offset_after(time_ms, EARLIEST_TIME_MS..end_ms, access)
     }
 
+    /// Like [`Self::offset_after`], but also searches behind newer records, whose clock may have
+    /// been fast. Waits for the disk.
+    ///
+    /// DURABILITY: retention must not use this offset. The later clock may have been the wrong one.
+    ///
+    /// # Errors
+    /// As [`LogReader::offset_after`].
+    pub fn end_of_older(&self, time_ms: i64) -> storage::Result<Option<u64>> {
+        self.reader().offset_after(time_ms, EARLIEST_TIME_MS..time_ms, Access::Blocking)
+    }
+
     /// Returns the offset of the first record on the disk that is not older than `time_ms`, or
     /// `None` if there is none. The record can wait behind an open transaction.
     ///

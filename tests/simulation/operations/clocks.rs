@@ -3,15 +3,17 @@
 use std::time::{Duration, SystemTime};
 
 use quipu::client::{Client, OffsetSpec};
-use quipu::proto::v1::CreateTopicRequest;
+use quipu::proto::v1::consume_request::Message as Request;
+use quipu::proto::v1::consume_response::Message as Response;
+use quipu::proto::v1::{self as api, CreateTopicRequest, FindProblemsRequest};
 use quipu_testing::load::TOPIC;
+use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::{Load, leader, wait_for};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::kernel;
 use crate::operations::retention::wait_for_retention;
-use quipu::proto::v1::FindProblemsRequest;
 
 const NODES: u64 = 3;
 const WRONG: u64 = 2;
@@ -126,6 +128,38 @@ async fn records_from_the_future_do_not_change_the_times_of_later_records() {
     let end = produce(&client).await;
     let found = client.list_offsets(TOPIC, vec![0], OffsetSpec::TimeMs(now_ms)).await.unwrap();
     assert!(found[0].offset == corrected && end > corrected, "{found:?}");
+}
+
+#[apply(simulated)]
+async fn a_record_from_a_fast_clock_does_not_end_a_read_early() {
+    let mut cluster = Cluster::start(NODES).await;
+    cluster.create_topic(1, 3).await;
+    let client = cluster.client();
+    let all = [1, 2, 3];
+    restart(&mut cluster, &all, 2 * 60 * 60).await;
+    produce(&client).await;
+    restart(&mut cluster, &all, 0).await;
+    let expected = produce(&client).await;
+    sleep(Duration::from_secs(1)).await;
+    let at = |spec| Some(api::OffsetSpec::from(spec));
+    let assign = api::ConsumeAssign {
+        topic: TOPIC.to_owned(),
+        start: at(OffsetSpec::Earliest),
+        end: at(OffsetSpec::TimeMs(quipu_protocol::types::now_ms())),
+        ..Default::default()
+    };
+    // A day later, the wrong time no longer lies in the future.
+    restart(&mut cluster, &all, DAY_SECONDS).await;
+    produce(&client).await;
+    let request = api::ConsumeRequest { message: Some(Request::Assign(assign)) };
+    for id in all {
+        let mut log =
+            LogServiceClient::new(quipu_testing::tls::channel(cluster.node(id).address()));
+        let stream = log.consume(tokio_stream::once(request.clone())).await.unwrap();
+        let first = stream.into_inner().message().await.unwrap().unwrap().message;
+        let Some(Response::Assigned(assigned)) = first else { panic!("{first:?}") };
+        assert_eq!(assigned.assignments[0].end_offset, Some(expected));
+    }
 }
 
 /// Produces records and returns the log end offset.

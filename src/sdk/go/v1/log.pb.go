@@ -930,6 +930,7 @@ type OffsetSpec struct {
 	//	*OffsetSpec_Offset
 	//	*OffsetSpec_TimeMs
 	//	*OffsetSpec_Group
+	//	*OffsetSpec_EndTimeMs
 	Spec isOffsetSpec_Spec `protobuf_oneof:"spec"`
 	// Accepts a `time_ms` more than 10 s ahead of the server's clock. Starting at such a time skips
 	// all existing records.
@@ -1011,6 +1012,15 @@ func (x *OffsetSpec) GetGroup() string {
 	return ""
 }
 
+func (x *OffsetSpec) GetEndTimeMs() int64 {
+	if x != nil {
+		if x, ok := x.Spec.(*OffsetSpec_EndTimeMs); ok {
+			return x.EndTimeMs
+		}
+	}
+	return 0
+}
+
 func (x *OffsetSpec) GetAllowFutureTime() bool {
 	if x != nil {
 		return x.AllowFutureTime
@@ -1043,6 +1053,13 @@ type OffsetSpec_Group struct {
 	Group string `protobuf:"bytes,4,opt,name=group,proto3,oneof"`
 }
 
+type OffsetSpec_EndTimeMs struct {
+	// The offset after the last record that was appended before this time, in milliseconds since
+	// the Unix epoch. It differs from `time_ms` only where a clock was set back. The end of a read
+	// always has this meaning. Not for requests about groups.
+	EndTimeMs int64 `protobuf:"varint,6,opt,name=end_time_ms,json=endTimeMs,proto3,oneof"`
+}
+
 func (*OffsetSpec_Boundary) isOffsetSpec_Spec() {}
 
 func (*OffsetSpec_Offset) isOffsetSpec_Spec() {}
@@ -1050,6 +1067,8 @@ func (*OffsetSpec_Offset) isOffsetSpec_Spec() {}
 func (*OffsetSpec_TimeMs) isOffsetSpec_Spec() {}
 
 func (*OffsetSpec_Group) isOffsetSpec_Spec() {}
+
+func (*OffsetSpec_EndTimeMs) isOffsetSpec_Spec() {}
 
 // Request of Fetch.
 type FetchRequest struct {
@@ -3754,13 +3773,14 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\bproduced\x18\x02 \x01(\v2\x19.quipu.v1.ProduceResponseH\x00R\bproduced\x12-\n" +
 	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailH\x00R\x05error\x12\x1c\n" +
 	"\tthrottled\x18\x04 \x01(\bR\tthrottledB\t\n" +
-	"\aoutcome\"\xc2\x01\n" +
+	"\aoutcome\"\xe4\x01\n" +
 	"\n" +
 	"OffsetSpec\x123\n" +
 	"\bboundary\x18\x01 \x01(\x0e2\x15.quipu.v1.LogBoundaryH\x00R\bboundary\x12\x18\n" +
 	"\x06offset\x18\x02 \x01(\x04H\x00R\x06offset\x12\x19\n" +
 	"\atime_ms\x18\x03 \x01(\x03H\x00R\x06timeMs\x12\x16\n" +
-	"\x05group\x18\x04 \x01(\tH\x00R\x05group\x12*\n" +
+	"\x05group\x18\x04 \x01(\tH\x00R\x05group\x12 \n" +
+	"\vend_time_ms\x18\x06 \x01(\x03H\x00R\tendTimeMs\x12*\n" +
 	"\x11allow_future_time\x18\x05 \x01(\bR\x0fallowFutureTimeB\x06\n" +
 	"\x04spec\"\xad\x02\n" +
 	"\fFetchRequest\x12\x14\n" +
@@ -4169,6 +4189,7 @@ func file_quipu_v1_log_proto_init() {
 		(*OffsetSpec_Offset)(nil),
 		(*OffsetSpec_TimeMs)(nil),
 		(*OffsetSpec_Group)(nil),
+		(*OffsetSpec_EndTimeMs)(nil),
 	}
 	file_quipu_v1_log_proto_msgTypes[8].OneofWrappers = []any{}
 	file_quipu_v1_log_proto_msgTypes[13].OneofWrappers = []any{}

@@ -162,18 +162,20 @@ class ProduceStreamResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., produced: _Optional[_Union[ProduceResponse, _Mapping]] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., throttled: bool = ...) -> None: ...
 
 class OffsetSpec(_message.Message):
-    __slots__ = ("boundary", "offset", "time_ms", "group", "allow_future_time")
+    __slots__ = ("boundary", "offset", "time_ms", "group", "end_time_ms", "allow_future_time")
     BOUNDARY_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
+    END_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     ALLOW_FUTURE_TIME_FIELD_NUMBER: _ClassVar[int]
     boundary: LogBoundary
     offset: int
     time_ms: int
     group: str
+    end_time_ms: int
     allow_future_time: bool
-    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., allow_future_time: bool = ...) -> None: ...
+    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., allow_future_time: bool = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches")
