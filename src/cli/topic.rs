@@ -317,7 +317,6 @@ impl DeleteRecords {
         let name = &self.name;
         let Some((partition, before)) = self.partition.zip(self.before_offset) else {
             assert!(self.all, "the parser requires --all, or a partition with an offset");
-            loss::warn_of_queues(client, name).await;
             self.confirmation.request(async || loss::of_all_records(client, name).await).await?;
             let records = with_topic_hint(client, name, client.delete_all_records(name)).await?;
             let text = format!("deleted {} of {name}", count(records, "record"));

@@ -1,10 +1,15 @@
 //! Open records: those that a queue has passed and that are not finished. The leader of their
 //! partition lists them.
 
-use quipu_engine::partition::{DeliveryId, GroupId, Handle, QueueRef};
-use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};
+use quipu_engine::group::subscription::reads_name;
+use quipu_engine::partition::{DeliveryId, GroupId, Handle, QueueRef, SETTLED_MAX, Settlement};
+use quipu_protocol::proto::internal::{
+    ListOpenRequest, ListOpenResponse, OpenRecord, OpenRecordKind,
+};
 use quipu_protocol::types::LogId;
 
+use super::settle;
+use crate::commands::execute_one;
 use crate::context::{Context, Route};
 use crate::error::Error;
 use crate::leaders::{Kind, send_to_leader};
@@ -74,6 +79,39 @@ async fn list_here(
         record.is_deleted = record.offset < log_start && record.record.is_none();
     }
     Ok(ListOpenResponse { records, cursor })
+}
+
+/// Discards the records before `end` that the queues of a topic have copied out of the log.
+pub(crate) async fn discard_kept(
+    context: &Context,
+    topic: &str,
+    log: LogId,
+    end: u64,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let request = ListOpenRequest {
+        count_max: SETTLED_MAX as u32,
+        kind: OpenRecordKind::Kept.into(),
+        ..ListOpenRequest::default()
+    };
+    for queue in state.groups().iter() {
+        if !queue.mode().is_queue() || !reads_name(queue, topic) {
+            continue;
+        }
+        // A record that was redelivered in between survives the command, and is listed again.
+        loop {
+            let mut kept = list(context, queue.id, log, request.clone(), call).await?;
+            kept.retain(|record| record.offset < end);
+            if kept.is_empty() {
+                break;
+            }
+            let ids = kept.iter().map(delivery_id);
+            let discard = settle::command(queue, ids, Settlement::DISCARD_MISSING, "");
+            execute_one(context, log, discard, call).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Serves the request of another node, for a partition that this node leads.

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::log::offsets::wait_for_transactions;
 use crate::lookup::owner_of;
 use crate::peer::{self, ReplicaStatus, RequestContext};
+use crate::queue::open::discard_kept;
 use crate::tasks::join_limited;
 use crate::topic::settings::Settings;
 
@@ -154,7 +155,7 @@ pub async fn delete_all_records(
     Ok(api::DeleteAllRecordsResponse { records: deleted.iter().sum() })
 }
 
-/// Deletes the records of a partition below an offset.
+/// Deletes the records of a partition below an offset, including the copies that queues keep.
 ///
 /// # Errors
 /// The topic is read-only, the offset is after the high watermark, or the partition has no leader.
@@ -179,6 +180,7 @@ pub async fn delete_records(
             let deleted = handle.delete_records(request.before_offset).await;
             let log_start_offset =
                 deleted.map_err(|error| context.explain_refusal(&request.name, error.into()))?;
+            discard_kept(context, &request.name, target.log, request.before_offset, call).await?;
             Ok(api::DeleteRecordsResponse { log_start_offset })
         }
         Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,

@@ -4,9 +4,7 @@ use quipu_api::topic_settings::canonical_name;
 use quipu_client::{Client, Error, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
-use quipu_protocol::proto::v1::{
-    ErrorReason, GroupMode, MirrorState, MirroredPartition, Partition,
-};
+use quipu_protocol::proto::v1::{ErrorReason, MirrorState, MirroredPartition, Partition};
 use quipu_protocol::skips;
 use quipu_protocol::types::{Unit, now_ms};
 
@@ -37,21 +35,6 @@ pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Opti
         loss += " The queue of that name owns the topic, and is deleted too unless it has others.";
     }
     Ok(Some(loss))
-}
-
-/// Names the queues of a topic, because a queue copies old unfinished records out of the log.
-pub(super) async fn warn_of_queues(client: &Client, topic: &str) {
-    // If the cluster is unavailable, the deletion itself reports that.
-    for group in client.list_groups("").await.unwrap_or_default() {
-        let is_queue = matches!(group.mode(), GroupMode::Queue | GroupMode::KeyedQueue);
-        if is_queue && group.topics.iter().any(|entry| subscription::matches(entry, topic)) {
-            eprintln!(
-                "queue {0} may keep its own copies of unfinished records and dead letters; \
-                 `quipu queue reset {0} --from latest` discards all its records",
-                group.name
-            );
-        }
-    }
 }
 
 /// Returns the partitions of a topic as its link sees them. Empty unless a link copies the topic.
@@ -101,7 +84,10 @@ pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Op
 pub(super) async fn of_all_records(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
     let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
     let records = topic.partitions.iter().map(|partition| records_before(partition, u64::MAX));
-    Ok(Some(format!("{} of {name} will be deleted.", count(records.sum(), "record"))))
+    let records = count(records.sum(), "record");
+    Ok(Some(format!(
+        "{records} of {name} will be deleted. Its queues, if any, lose their dead letters."
+    )))
 }
 
 /// Describes the loss of the records of a partition before an offset.

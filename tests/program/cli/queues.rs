@@ -316,13 +316,3 @@ async fn a_change_that_drops_waiting_records_needs_a_confirmation() {
     attempt(&cluster, "queue alter jobs --ttl 2h --max-length 1 --reject-new").unwrap();
     attempt(&cluster, "queue alter jobs --ttl 1s --yes").unwrap();
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn deleting_records_names_the_queues_that_may_still_deliver_them() {
-    let (nodes, client) = start(1, 1).await;
-    let topic = &client.describe_group(QUEUE).await.unwrap().topics[0];
-    let deleted = nodes.try_run(&["topic", "delete-records", topic, "--all", "--yes"]);
-    let remedy = format!("`quipu queue reset {QUEUE} --from latest`");
-    assert!(String::from_utf8_lossy(&deleted.stderr).contains(&remedy), "{deleted:?}");
-    nodes.run(&["queue", "reset", QUEUE, "--from", "latest", "--yes"]);
-}

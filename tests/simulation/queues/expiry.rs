@@ -68,8 +68,8 @@ async fn records_expire_without_a_worker() {
     }
 }
 
-#[apply(simulated)]
-async fn a_dead_letter_has_a_trace_after_retention_has_deleted_its_offset() {
+/// Starts a queue that has copied its dead letter at offset 0 out of the log.
+async fn start_with_kept_letter() -> (Cluster, Client) {
     let cluster = Cluster::start_with(1, |config| {
         config.storage.segment_bytes = 16 << 10;
         config.retention_interval = Duration::from_secs(1);
@@ -90,6 +90,24 @@ async fn a_dead_letter_has_a_trace_after_retention_has_deleted_its_offset() {
         total(&client, QUEUE, |offset| offset.log_start_offset).await > Some(0)
     })
     .await;
+    (cluster, client)
+}
+
+#[apply(simulated)]
+async fn deleting_records_also_deletes_the_copies_in_their_queues() {
+    let (_cluster, client) = start_with_kept_letter().await;
+    for (before, left) in [(0, 1), (1, 0)] {
+        client.delete_records(TOPIC, 0, before).await.unwrap();
+        assert_eq!(
+            total(&client, QUEUE, quipu::proto::v1::GroupOffset::dead_letters).await,
+            Some(left)
+        );
+    }
+}
+
+#[apply(simulated)]
+async fn a_dead_letter_has_a_trace_after_retention_has_deleted_its_offset() {
+    let (_cluster, client) = start_with_kept_letter().await;
     let trace = client
         .call(TraceRecordRequest { topic: TOPIC.to_owned(), ..Default::default() })
         .await
