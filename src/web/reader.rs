@@ -115,7 +115,7 @@ impl Format {
 }
 
 /// Selects the records of a response.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Selection {
     pub format: Format,
     /// The position of an earlier response that this one continues.
@@ -166,6 +166,9 @@ pub(super) struct Reader {
     unwritten: Option<Unwritten>,
     /// The newest records, until the partitions were read to their ends.
     newest: Option<Newest>,
+    /// How many more of the newest records each partition should yield. Omits the partitions that
+    /// have yielded enough, or are read from their log start.
+    lacking: BTreeMap<u32, usize>,
     /// The ends that the partitions had when the response began.
     ends: BTreeMap<u32, u64>,
     next: Position,
@@ -220,6 +223,7 @@ impl Reader {
             client,
             threads,
             unwritten: None,
+            lacking: BTreeMap::new(),
             ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
             next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect()),
             unmarked: 0,
@@ -227,7 +231,13 @@ impl Reader {
             out: Vec::new(),
             has_ended: false,
         };
-        for Assignment { partition, next_offset, high_watermark, .. } in assigned {
+        for Assignment { partition, next_offset, high_watermark, log_start_offset, .. } in assigned
+        {
+            if let Some(count) = reader.selection.newest
+                && log_start_offset < next_offset
+            {
+                reader.lacking.insert(partition, count);
+            }
             reader.put_held_back(partition, next_offset.max(high_watermark));
             let from_offset = reader.selection.from.0.get(&partition).copied();
             if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
@@ -242,32 +252,54 @@ impl Reader {
         Ok(reader)
     }
 
+    /// Reads ahead until each partition has yielded enough of the newest records. Returns `None`
+    /// if the read must begin further back.
+    pub(super) async fn with_enough_newest(mut self) -> Result<Option<Self>, Status> {
+        // While following, new records accumulate in `out`, which must stay bounded.
+        while !self.lacking.is_empty() && self.newest.is_some() && self.out.len() < CHUNK_BYTES {
+            if self.has_ended {
+                break;
+            }
+            self = self.step().await.ok_or_else(|| Status::unavailable("the node stops"))?;
+        }
+        if self.newest.is_none() && !self.lacking.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self))
+    }
+
     /// Returns the next part of the response, and the reader for the rest. `None` at the end.
     pub(super) async fn next(mut self) -> Option<(Bytes, Self)> {
         while self.out.is_empty() && !self.has_ended {
-            let Some(unwritten) = self.unwritten.take() else {
-                self.receive().await;
-                continue;
-            };
-            let bytes = unwritten.bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
-            let threads = self.threads.clone();
-            let write = move || {
-                if let Err(error) = self.write_chunk(unwritten) {
-                    self.fail(&error.into());
-                }
-                self
-            };
-            self = threads.convert(bytes, write).await.ok()?;
-            // A search can go on for long without a record.
-            if self.mark_at.is_some_and(|at| at <= Instant::now()) {
-                self.mark();
-            }
+            self = self.step().await?;
         }
         let out = std::mem::take(&mut self.out);
         if out.is_empty() {
             return None;
         }
         Some((self.client.hold(out.into()), self))
+    }
+
+    /// Receives a message or writes a chunk of records. Returns `None` if the node stops.
+    async fn step(mut self) -> Option<Self> {
+        let Some(unwritten) = self.unwritten.take() else {
+            self.receive().await;
+            return Some(self);
+        };
+        let bytes = unwritten.bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
+        let threads = self.threads.clone();
+        let write = move || {
+            if let Err(error) = self.write_chunk(unwritten) {
+                self.fail(&error.into());
+            }
+            self
+        };
+        self = threads.convert(bytes, write).await.ok()?;
+        // A search can go on for long without a record.
+        if self.mark_at.is_some_and(|at| at <= Instant::now()) {
+            self.mark();
+        }
+        Some(self)
     }
 
     /// Waits for the next message, or for the time of the next position.
@@ -338,6 +370,12 @@ impl Reader {
     fn write(&mut self, partition: u32, record: &StoredRecord) -> Result<(), Error> {
         let offset = record.offset;
         let is_new = offset >= self.ends.get(&partition).copied().unwrap_or(0);
+        if !is_new && let Some(lacking) = self.lacking.get_mut(&partition) {
+            *lacking -= 1;
+            if *lacking == 0 {
+                self.lacking.remove(&partition);
+            }
+        }
         let key = (record.append_time_ms, partition, offset);
         let is_too_old =
             !is_new && self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));

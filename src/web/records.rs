@@ -147,6 +147,7 @@ async fn produce(
 }
 
 /// The first records of a response.
+#[derive(Clone)]
 enum Start {
     /// So many of the newest ones.
     Newest(usize),
@@ -223,7 +224,7 @@ async fn consume(
     let format =
         if accepted.starts_with(b"text/event-stream") { Format::Events } else { Format::Lines };
     let partitions = query.numbers("partition")?;
-    let start = match start {
+    let mut start = match start {
         // The newest records that match can be anywhere.
         Start::Newest(_) if text.is_some() || filter.is_some() => {
             Start::At(Spec::Boundary(LogBoundary::Earliest.into()))
@@ -237,8 +238,6 @@ async fn consume(
     } else {
         acknowledged_ends(port.clone(), head, topic.clone(), partitions.clone(), &start).await?
     };
-    let request = assign(port.clone(), head, topic, partitions, start).await?;
-    let request = ConsumeAssign { add_new_partitions, ..request };
     let selection = Selection {
         format,
         from,
@@ -249,7 +248,24 @@ async fn consume(
         filter,
         follows,
     };
-    let reader = Reader::open(port, head, request, selection, client, threads).await?;
+    let reader = loop {
+        let request =
+            assign(port.clone(), head, topic.clone(), partitions.clone(), start.clone()).await?;
+        let request = ConsumeAssign { add_new_partitions, ..request };
+        let selection = selection.clone();
+        let opening =
+            Reader::open(port.clone(), head, request, selection, client.clone(), threads.clone());
+        let reader = opening.await?;
+        let Start::Newest(span) = &mut start else { break reader };
+        if let Some(reader) = reader.with_enough_newest().await? {
+            break reader;
+        }
+        // Compaction and aborted transactions leave offsets without records.
+        match span.checked_mul(4) {
+            Some(wider) => *span = wider,
+            None => start = Start::At(Spec::Boundary(LogBoundary::Earliest.into())),
+        }
+    };
     let chunks = stream::unfold(reader, |reader| async {
         let (chunk, reader) = reader.next().await?;
         Some((Ok::<_, Status>(Frame::data(chunk)), reader))

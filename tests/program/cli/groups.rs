@@ -3,7 +3,7 @@
 use quipu::batch;
 use quipu::client::{GroupConsumerConfig, ProducerConfig};
 use quipu_testing::transactions::records;
-use quipu_testing::{Cluster, Servers, command, program};
+use quipu_testing::{Cluster, Servers, command, http1, program};
 
 const GROUP: &str = "billing";
 const SOURCE: &str = "orders";
@@ -73,4 +73,6 @@ async fn the_last_records_of_a_compacted_topic_are_found_across_its_gaps() {
     nodes.client().call(records("table", Some(0), &keys)).await.unwrap();
     nodes.wait_for_output(&["consume", "table", "--until-end", "-o", "%o,"], "2,16,").await;
     assert_eq!(nodes.try_run(&["consume", "table", "--last", "3", "-o", "%k"]).stdout, b"bcd");
+    let body = http1::get(nodes.node(1).addresses.clients, "/topics/table?last=3").await.body;
+    assert_eq!(body.matches(r#""key":"#).count(), 3, "{body}");
 }
