@@ -175,6 +175,7 @@ impl Planned<'_> {
             check_subscribers(state, link, &topics)?;
             check_whole_groups(state, origin, &topics)?;
             check_returning_groups(state, origin, &topics)?;
+            check_deleted_queues(state, origin, &topics)?;
             check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
@@ -288,6 +289,35 @@ fn check_returning_groups(
     Ok(())
 }
 
+/// Checks that no queue would resume here although the origin does not have it.
+///
+/// If this cluster never saw the queue in the origin, it cannot tell whether the queue was deleted
+/// there or never copied. A deleted queue would deliver all records again.
+fn check_deleted_queues(
+    state: &State,
+    origin: &Origin,
+    topics: &[MovingTopic],
+) -> Result<(), Error> {
+    let moving = names_of(state, topics);
+    for queue in state.groups().iter() {
+        if !queue.mode().is_queue() || queue.is_local() || queue.has_moved {
+            continue;
+        }
+        if !rules::is_own_group(state, queue)
+            && moving.iter().any(|topic| reads_name(queue, topic))
+            && origin.groups.iter().all(|group| group.name != queue.name)
+        {
+            return Err(Error::Precondition(format!(
+                "this cluster still has a queue {0:?} that the other cluster has deleted or never \
+                 received; run `quipu queue delete {0}` here, or add `--force` to keep the queue, \
+                 which may deliver finished records again",
+                queue.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that the exchanges which lead to the moving queues will route as they do in the origin.
 ///
 /// A move leaves existing exchanges and the bindings between them alone, because queues of this
@@ -308,9 +338,10 @@ fn check_exchanges(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Re
         let local = state.exchanges().bindings_to(name, true);
         if let Some(extra) = local.iter().find(|binding| !arriving.bindings.contains(binding)) {
             return Err(Error::Precondition(format!(
-                "exchange {name:?} has a binding from exchange {:?} here, but not in the other \
-                 cluster; remove it with `quipu exchange unbind`, or add `--force` to keep it",
-                extra.source
+                "exchange {name:?} has a binding from exchange {0:?} here, but not in the other \
+                 cluster; run `quipu exchange unbind {0} --exchange {name} --key {1:?}` here, or \
+                 add `--force` to keep it",
+                extra.source, extra.key
             )));
         }
     }

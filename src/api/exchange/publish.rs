@@ -82,9 +82,12 @@ pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<
     routed
 }
 
-/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link,
-/// and has no bindings in this cluster.
-pub(crate) fn copied_destination<'a>(state: &'a State, address: &Address<'_>) -> Option<&'a Topic> {
+/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link.
+pub(crate) fn copied_destination<'a>(
+    state: &'a State,
+    address: &Address<'_>,
+    header: &HeaderLookup<'_>,
+) -> Option<&'a Topic> {
     let copy_of = |queue: &str| state.topic_named(queue).filter(|topic| topic.origin().is_some());
     if address.exchange.is_empty() {
         return address
@@ -93,14 +96,10 @@ pub(crate) fn copied_destination<'a>(state: &'a State, address: &Address<'_>) ->
             .find_map(|key| copy_of(&stored_name(address.virtual_host, key)));
     }
     let exchange = stored_name(address.virtual_host, address.exchange);
-    if state.exchanges().bindings_of(&exchange).next().is_some() {
-        return None;
-    }
     let topologies = state.links().filter_map(|link| link.topology.as_ref());
     topologies
-        .flat_map(|topology| &topology.bindings)
-        .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
-        .find_map(|binding| copy_of(&binding.destination))
+        .flat_map(|topology| topology.route(&exchange, address.keys, header).queues)
+        .find_map(copy_of)
 }
 
 /// Returns the partition in which a queue stores a published record. The records with the same

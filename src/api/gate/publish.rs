@@ -77,9 +77,10 @@ impl Entrance<'_> {
     /// Finds the partitions for a message. Returns `None` if no queue receives it.
     pub fn route(self, message: &Message) -> Result<Option<Destinations>, Error> {
         let Self { caller, address, state, checked } = self;
-        let routed = publish::route(&state, address, &|name| message.header(name).map(comparable));
+        let header = |name: &str| message.header(name).map(comparable);
+        let routed = publish::route(&state, address, &header);
         if routed.queues.is_empty() {
-            if let Some(copy) = publish::copied_destination(&state, address) {
+            if let Some(copy) = publish::copied_destination(&state, address, &header) {
                 // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
                 // too early would lose everything that it publishes.
                 return Err(caller.context().read_only_error(&copy.name));

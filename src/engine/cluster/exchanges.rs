@@ -229,6 +229,16 @@ impl Binding {
         Self { users: Vec::new(), ..self.clone() }
     }
 
+    /// Returns true if the binding passes a record on from an exchange of this kind.
+    fn matches(&self, kind: ExchangeKind, keys: &[&str], header: &HeaderLookup<'_>) -> bool {
+        match kind {
+            ExchangeKind::Direct => keys.contains(&&*self.key),
+            ExchangeKind::Fanout => true,
+            ExchangeKind::Topic => keys.iter().any(|key| matches_words(&self.key, key)),
+            ExchangeKind::Headers => self.matches_headers(header),
+        }
+    }
+
     /// Returns true if the headers of a record match the arguments.
     fn matches_headers(&self, header: &HeaderLookup<'_>) -> bool {
         let rule = self.arguments.get(MATCH_ARGUMENT).map_or("all", String::as_str);
@@ -251,7 +261,47 @@ impl Binding {
 /// Returns the value of a record's header, as a binding would have it in its arguments.
 pub type HeaderLookup<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
+impl<'a> Route<'a> {
+    /// Follows a record from `exchange` on. `visit` returns an exchange with its matching bindings.
+    fn walk(
+        exchange: &str,
+        visit: impl Fn(&str) -> Option<(&'a Exchange, Vec<&'a Binding>)>,
+    ) -> Self {
+        let mut route = Self::default();
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![exchange];
+        while let Some(name) = pending.pop() {
+            if !visited.insert(name) {
+                continue;
+            }
+            // An alternate exchange need not exist.
+            let Some((exchange, matching)) = visit(name) else { continue };
+            route.is_delayed |= exchange.is_delayed;
+            if matching.is_empty() {
+                pending.push(&exchange.alternate);
+            }
+            for binding in matching {
+                if binding.is_to_exchange {
+                    pending.push(&binding.destination);
+                } else {
+                    route.queues.insert(&binding.destination);
+                }
+            }
+        }
+        route
+    }
+}
+
 impl Topology {
+    /// Like [`Exchanges::route`], but scans the lists.
+    pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
+        Route::walk(exchange, |name| {
+            let exchange = self.exchanges.iter().find(|exchange| exchange.name == name)?;
+            let own = self.bindings.iter().filter(|binding| binding.source == name);
+            Some((exchange, own.filter(|it| it.matches(exchange.kind(), keys, header)).collect()))
+        })
+    }
+
     /// Returns `None` for an empty topology, which commands and checkpoints leave out.
     pub fn unless_empty(self) -> Option<Self> {
         if self.exchanges.is_empty() { None } else { Some(self) }
@@ -347,29 +397,10 @@ impl Exchanges {
     ///
     /// Each exchange sees the record once, so bindings may form a cycle.
     pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
-        let mut route = Route::default();
-        let mut visited = BTreeSet::new();
-        let mut pending = vec![exchange];
-        while let Some(name) = pending.pop() {
-            // An alternate exchange need not exist.
-            let Some(exchange) = self.by_name.get(name) else { continue };
-            if !visited.insert(name) {
-                continue;
-            }
-            route.is_delayed |= exchange.is_delayed;
-            let matching = self.matching(exchange, keys, header);
-            if matching.is_empty() {
-                pending.push(&exchange.alternate);
-            }
-            for binding in matching {
-                if binding.is_to_exchange {
-                    pending.push(&binding.destination);
-                } else {
-                    route.queues.insert(&binding.destination);
-                }
-            }
-        }
-        route
+        Route::walk(exchange, |name| {
+            let exchange = self.by_name.get(name)?;
+            Some((exchange, self.matching(exchange, keys, header)))
+        })
     }
 
     /// Returns the bindings of an exchange that match a record, some of them maybe twice.

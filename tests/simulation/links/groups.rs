@@ -5,7 +5,7 @@ use std::time::Duration;
 use quipu::amqp::codec::methods::{ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare};
 use quipu::client::{Client, GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
-use quipu_testing::amqp::{Confirm, bind, exchange};
+use quipu_testing::amqp::{Confirm, bind, durable, exchange};
 use quipu_testing::queues;
 use tokio::time::{sleep, timeout};
 
@@ -326,4 +326,40 @@ async fn a_standby_refuses_messages_for_the_queues_that_it_copies() {
         assert!(early.publish("", "unknown", "unroutable").await.is_ok());
         early.publish(name, key, "early").await.unwrap_err();
     }
+}
+
+#[apply(simulated)]
+async fn a_standby_follows_the_routes_of_its_origin_before_it_drops_a_message() {
+    let [origin, standby] = start().await;
+    let mut owner = amqp::connect(&origin, 1).await;
+    amqp::declare_events(&mut owner).await;
+    let route = ExchangeBind {
+        source: "amq.fanout".into(),
+        destination: "events".into(),
+        ..Default::default()
+    };
+    owner.call(route).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    for name in ["events", "amq.fanout"] {
+        let mut early = amqp::connect(&standby, 1).await;
+        early.call(exchange("events", "topic")).await.unwrap();
+        early.declare(durable("local", Default::default())).await.unwrap();
+        early.call(bind("events", "user.*", "local")).await.unwrap();
+        assert!(early.publish(name, "unknown", "unroutable").await.is_ok());
+        early.publish(name, "order.paid", "early").await.unwrap_err();
+    }
+}
+
+#[apply(simulated)]
+async fn a_move_back_does_not_revive_a_queue_that_was_deleted_during_an_outage() {
+    let (mut clusters, [origin, copy]) = start_pair().await;
+    origin.create_group(queue_of("jobs", &["orders"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    clusters[0].node(1).kill();
+    promote(&copy, true).await;
+    copy.delete_group("jobs", true).await.unwrap();
+    clusters[0].start_all().await;
+    assert_move_is_refused(&origin, "`quipu queue delete jobs`").await;
+    origin.delete_group("jobs", false).await.unwrap();
+    promote(&origin, false).await;
 }
