@@ -171,8 +171,11 @@ impl Authorized<to::DescribeGroup> {
         let policy =
             state.topic_named(source).and_then(|topic| topic.settings.get(REDRIVE_POLICY_KEY));
         let target = policy.and_then(|policy| dead_letter_queue_in(policy));
-        let queue = state.groups().named(source).filter(|_| target.as_deref() == Some(self.name()));
-        let Some(queue) = queue else { return Ok(0) };
+        if target.as_deref() != Some(self.name()) {
+            // Only the policy entitles the client to see the source's dead letters.
+            return Ok(0);
+        }
+        let Some(queue) = state.groups().named(source) else { return Ok(0) };
         let starts = partitions::starts(queue, &partitions::all(&state, queue));
         let found = lag::inspect(self.context(), queue.id, starts, own_call()).await;
         found.into_iter().map(|found| Ok(found?.dead_letters)).sum()
