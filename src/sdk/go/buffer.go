@@ -18,6 +18,8 @@ type partition struct {
 	isRevoked, isPaused                              bool
 	messages                                         []*message
 	bytes                                            int
+	// lastArrival is the number of its latest message, counted over all partitions.
+	lastArrival uint64
 }
 
 func (p *partition) name() TopicPartition {
@@ -51,6 +53,7 @@ type message struct {
 // buffer has the messages of all partitions, which take turns.
 type buffer struct {
 	count, bytes int
+	arrivals     uint64
 	// ready are the partitions that have messages.
 	ready []*partition
 	// served is the partition whose records were taken last.
@@ -61,6 +64,8 @@ func (b *buffer) add(p *partition, added *message) {
 	if len(p.messages) == 0 {
 		b.ready = append(b.ready, p)
 	}
+	b.arrivals++
+	p.lastArrival = b.arrivals
 	p.messages = append(p.messages, added)
 	p.bytes += added.bytes
 	b.bytes += added.bytes

@@ -242,9 +242,11 @@ func (m *member) grantCredit() {
 	if m.stream == nil || m.hasLeft {
 		return
 	}
+	isTopicFull := m.fullTopics()
 	pause, resume := &pb.ConsumePause{}, &pb.ConsumeResume{}
 	for id, p := range m.assigned {
-		isFull := p.bytes >= partitionBytes && m.buffer.count >= m.config.MaxRecords
+		isFull := m.buffer.count >= m.config.MaxRecords &&
+			(p.bytes >= partitionBytes || isTopicFull[p.assignment.Topic])
 		if isFull && !p.isPaused {
 			pause.AssignmentIds = append(pause.AssignmentIds, id)
 		} else if !isFull && p.isPaused {
@@ -256,6 +258,10 @@ func (m *member) grantCredit() {
 		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Pause{Pause: pause}})
 	}
 	if len(resume.AssignmentIds) > 0 {
+		// The node reads in this order, and the topic may be full again after a few partitions.
+		slices.SortFunc(resume.AssignmentIds, func(a, b uint64) int {
+			return cmp.Compare(m.assigned[a].lastArrival, m.assigned[b].lastArrival)
+		})
 		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Resume{Resume: resume}})
 	}
 	credit := &pb.ConsumeCredit{}
@@ -266,6 +272,23 @@ func (m *member) grantCredit() {
 		m.usedCredit -= credit.Bytes
 		m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Credit{Credit: credit}})
 	}
+}
+
+// fullTopics reports which topics occupy more of the buffer than remains free for other topics.
+func (m *member) fullTopics() map[string]bool {
+	sizes := map[string]int{}
+	for _, p := range m.assigned {
+		sizes[p.assignment.Topic] += p.bytes
+	}
+	if len(sizes) == 1 {
+		return nil
+	}
+	free := max(bufferBytes-m.buffer.bytes, 0)
+	isFull := map[string]bool{}
+	for topic, size := range sizes {
+		isFull[topic] = size > free
+	}
+	return isFull
 }
 
 // markProcessed prepares the manual commit of an offset.

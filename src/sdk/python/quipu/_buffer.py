@@ -41,6 +41,8 @@ class Partition:
     is_paused: bool = False
     messages: deque[_Message] = field(default_factory=deque)
     bytes: int = 0
+    last_arrival: int = 0
+    """The number of its latest message, counted over all partitions."""
 
     @property
     def name(self) -> TopicPartition:
@@ -63,6 +65,7 @@ class Buffer:
         self.ready: OrderedDict[Partition, None] = OrderedDict()
         """The partitions that have messages."""
         self._served: Partition | None = None
+        self._arrivals = 0
 
     def add(self, partition: Partition, content: ConsumeData | Gap) -> None:
         """Appends a message."""
@@ -72,6 +75,8 @@ class Buffer:
             records = records_of(content, partition.generation)
             count = sum(stored.record_count for stored in content.batches)
             message = _Message(records, count, content.credit_used_bytes, content.next_offset)
+        self._arrivals += 1
+        partition.last_arrival = self._arrivals
         partition.messages.append(message)
         partition.bytes += message.bytes
         self.bytes += message.bytes

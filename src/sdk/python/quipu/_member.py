@@ -13,6 +13,7 @@ import os
 import socket
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -216,21 +217,36 @@ class Member:
         """Asks for further records. Even without bytes, this is a sign of life."""
         if not self._stream or self._is_closed:
             return
+        full_topics = self._full_topics()
         paused: list[int] = []
         resumed: list[int] = []
         for assignment_id, partition in self._assigned.items():
-            is_full = partition.bytes >= _PARTITION_BYTES and self._buffer.count >= wanted
+            is_full = self._buffer.count >= wanted and (
+                partition.bytes >= _PARTITION_BYTES or partition.assignment.topic in full_topics
+            )
             if is_full != partition.is_paused:
                 partition.is_paused = is_full
                 (paused if is_full else resumed).append(assignment_id)
         if paused:
             self._stream.send(ConsumeRequest(pause=ConsumePause(assignment_ids=paused)))
         if resumed:
+            # The node reads in this order, and the topic may be full again after a few partitions.
+            resumed.sort(key=lambda it: self._assigned[it].last_arrival)
             self._stream.send(ConsumeRequest(resume=ConsumeResume(assignment_ids=resumed)))
         credit = self._used_credit if self._buffer.bytes < _BUFFER_BYTES else 0
         if credit >= _CREDIT_BYTES // 4 or time.monotonic() >= self._stream.sent_at + _TURN:
             self._used_credit -= credit
             self._stream.send(ConsumeRequest(credit=ConsumeCredit(bytes=credit)))
+
+    def _full_topics(self) -> set[str]:
+        """Returns the topics that occupy more of the buffer than remains free for other topics."""
+        sizes: Counter[str] = Counter()
+        for partition in self._assigned.values():
+            sizes[partition.assignment.topic] += partition.bytes
+        if len(sizes) == 1:
+            return set()
+        free = max(_BUFFER_BYTES - self._buffer.bytes, 0)
+        return {topic for topic, size in sizes.items() if size > free}
 
     def begin_commit(self, record: Record | None) -> Callable[[], bool]:
         """Commits up to a record, or all taken records. The result waits for the confirmation."""

@@ -20,10 +20,12 @@ from unittest import mock
 import quipu
 import quipu.aio
 from quipu._buffer import Buffer, Partition
+from quipu._member import Member, Options
 from quipu._records import hash_key
+from quipu._session import group_request
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
-from quipu.v1.log_pb2 import ConsumeGap, ConsumeResponse, ProduceRequest
+from quipu.v1.log_pb2 import Assignment, ConsumeData, ConsumeGap, ConsumeResponse, ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import (
     AddPartitionsRequest,
@@ -436,6 +438,24 @@ class ConsumerTest(ClusterTest):
         buffer.take(partitions[0], 1)
         buffer.rotate()
         self.assertEqual(list(buffer.ready), partitions[1:])
+
+    def test_a_backlog_pauses_only_its_topic_and_resumes_with_the_unserved_partitions(self) -> None:
+        group = group_request(self.group, ["backlog", "quiet"], "earliest")
+        with mock.patch.object(Member, "_run"):
+            member = Member(mock.Mock(), group, Options("auto", print))
+        sent = []
+        member._stream = mock.Mock(send=sent.append, sent_at=0)
+        for number, topic in enumerate(["backlog"] * 100 + ["quiet"]):
+            member._assign(Assignment(assignment_id=number, topic=topic))
+        data = ConsumeData(credit_used_bytes=1 << 20, batches=[{"record_count": 1}])
+        for number in range(17):
+            member._buffer.add(member._assigned[number], data)
+        member._grant_credit(1)
+        self.assertEqual(sent[0].pause.assignment_ids, list(range(100)))
+        sent.clear()
+        member._buffer.drop(member._assigned[0])
+        member._grant_credit(1)
+        self.assertEqual(sent[0].resume.assignment_ids, [*range(17, 100), *range(17)])
 
     def test_a_replay_has_a_start_and_an_end(self) -> None:
         self.fill(5)
