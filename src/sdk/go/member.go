@@ -296,7 +296,6 @@ func (m *member) markProcessed(p *partition, offset uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p.markProcessed(offset)
-	wake(m.idle)
 	if p.commitError != nil && p.commitError != error(errMoved) {
 		// The failed commit is sent again.
 		p.commitError, p.committed = nil, p.confirmed
@@ -458,6 +457,9 @@ func (m *member) run() {
 
 // waitUntilIdle lets a member that hangs leave its partitions to other members.
 func (m *member) waitUntilIdle() {
+	m.mu.Lock()
+	m.loseFormer()
+	m.mu.Unlock()
 	select {
 	case <-m.idle: // This sign of life is older than the timeout.
 	default:

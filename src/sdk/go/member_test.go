@@ -1,6 +1,8 @@
 package quipu
 
 import (
+	"context"
+	"errors"
 	"slices"
 	"testing"
 
@@ -40,5 +42,20 @@ func TestABacklogPausesOnlyItsTopicAndResumesWithTheUnservedPartitions(t *testin
 	m.grantCredit()
 	if len(call.resumed) != quiet || !slices.Equal(call.resumed[quiet-served:], arrivals) {
 		t.Fatalf("resumed %v, expected all paused assignments, ending with %v", call.resumed, arrivals)
+	}
+}
+
+func TestACommitOfAMemberThatHangsFailsWithoutJoiningAgain(t *testing.T) {
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	p := &partition{taken: 1, returned: 1}
+	m := &member{former: []*partition{p}, idle: make(chan struct{}, 1), staying: ended}
+	m.waitUntilIdle()
+	m.markProcessed(p, 1)
+	if len(m.idle) > 0 {
+		t.Error("the commit has woken the member")
+	}
+	if err := m.confirm(ended, p, 1); !errors.Is(err, ErrConflict) {
+		t.Errorf("found %v, expected ErrConflict", err)
 	}
 }

@@ -121,7 +121,7 @@ class Member:
         # After this time without a message, other members may have the partitions.
         self._lease = self._lease_ends_at = math.inf
         self._error: Exception | None = None
-        # True from a processing timeout until the application calls the member again.
+        # True from a processing timeout until the application asks for records again.
         self._is_hanging = False
         self._is_stopped = False
         self._has_announced_stop = False
@@ -136,7 +136,9 @@ class Member:
 
         The caller holds the lock. After False, it calls again within `next_poll` seconds.
         """
-        self._note_activity()
+        if self._is_hanging:
+            self._is_hanging = False
+            self.monitor.notify()
         self.finish()
         now = time.monotonic()
         if self._revoked or self._releasing or self._is_stopped:
@@ -156,11 +158,6 @@ class Member:
             self._commit()
             self._grant_credit(count)
         return taken
-
-    def _note_activity(self) -> None:
-        if self._is_hanging:
-            self._is_hanging = False
-            self.monitor.notify()
 
     def next_poll(self, max_wait: float) -> float:
         """Returns the seconds after which `take` is due even if no message arrives."""
@@ -254,7 +251,6 @@ class Member:
             raise InvalidArgumentError("commit needs a consumer with auto_commit=False")
         with self.monitor.lock:
             self.check_open()
-            self._note_activity()
             partitions = self._partitions()
             if record is None:
                 failure, self._has_lost_records = _MOVED if self._has_lost_records else "", False
@@ -405,6 +401,7 @@ class Member:
                         # A member that hangs must leave the partitions to other members.
                         with self.monitor.lock:
                             self._is_hanging = True
+                            self._lose_former()
                             self.monitor.notify()
                         self.monitor.wait(lambda: self._is_closed or not self._is_hanging)
                     elif retries.wait(error) and self._is_closed and self._former:

@@ -430,6 +430,19 @@ class ConsumerTest(ClusterTest):
                 self.assertEqual(other.poll(60).offset, 0)
         self.assertEqual(sum("processing_timeout" in line for line in logs.output), 1)
 
+    def test_a_commit_of_a_member_that_hangs_fails_without_joining_again(self) -> None:
+        self.fill(1)
+        hanging = self.client.consume(
+            self.topic, group=self.group, auto_commit=False, processing_timeout=1
+        )
+        with self.assertLogs("quipu", "WARNING") as logs, hanging:
+            record = hanging.poll(60)
+            wait_until(lambda: hanging._member._is_hanging)
+            self.assertFalse(hanging.commit(record))
+            self.assertIn("has moved", logs.output[-1])
+            self.assertIsNone(hanging._member._stream)
+            self.assertEqual(hanging.poll(60).offset, 0)
+
     def test_a_partition_that_runs_empty_does_not_cost_the_next_one_its_turn(self) -> None:
         buffer = Buffer()
         partitions = [Partition(mock.Mock(), 0, 0, 0, 0, 0, 0) for _ in range(3)]
