@@ -377,10 +377,13 @@ class Client:
                 began = time.monotonic()
                 for count, record in enumerate(records, 1):
                     _call_blocking(handler, record, transaction)
-                    if record is records[-1] or transaction._is_full():
+                    is_stopped = not member.is_running()
+                    if is_stopped or record is records[-1] or transaction._is_full():
                         size = next_transform_size(count, time.monotonic() - began)
                         if not self._session.commit_with_offsets(transaction, member, record):
                             break
+                        if is_stopped:
+                            return  # Asking for more would commit the rest of `records`.
                         transaction = self.transaction()
 
     def request(

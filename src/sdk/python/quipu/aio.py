@@ -333,11 +333,14 @@ class Client:
                 for count, record in enumerate(records, 1):
                     with session.handling():
                         await handler(record, transaction)
-                    if record is records[-1] or transaction._is_full():
+                    is_stopped = not consumer._member.is_running()
+                    if is_stopped or record is records[-1] or transaction._is_full():
                         size = next_transform_size(count, time.monotonic() - began)
                         commit = session.commit_with_offsets
                         if not await _in_thread(commit, transaction, consumer._member, record):
                             break
+                        if is_stopped:
+                            return  # Asking for more would commit the rest of `records`.
                         transaction = self.transaction()
 
     async def request(

@@ -639,6 +639,19 @@ class TransactionTest(ClusterTest):
             self.client.transform(self.topic, copy, group=self.group)
         self.assertEqual(self.values(results), [b"%d" % number for number in range(300)])
 
+    def test_a_stopped_transform_commits_its_current_record_and_no_later_one(self) -> None:
+        with self.client.transaction() as transaction:
+            for number in range(5):
+                transaction.send(self.topic, str(number))
+
+        def handle(record: quipu.Record, _: quipu.Transaction) -> None:
+            if record.offset == 2:
+                self.client.stop()
+
+        with mock.patch("quipu._client.next_transform_size", return_value=500):
+            self.client.transform(self.topic, handle, group=self.group)
+        self.assertEqual(self.committed(), 3)
+
     def test_a_transform_does_not_continue_in_a_group_that_was_created_again(self) -> None:
         self.fill(1)
         results = self.new_topic()
@@ -734,6 +747,20 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 await consumer.poll(1)
         offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
         self.assertEqual(offsets.offsets[0].next_offset, 50)
+
+    async def test_a_stopped_transform_commits_its_current_record_and_no_later_one(self) -> None:
+        async with self.client.transaction() as transaction:
+            for number in range(5):
+                transaction.send(self.topic, str(number))
+
+        async def handle(record: quipu.Record, _: quipu.aio.Transaction) -> None:
+            if record.offset == 2:
+                self.client.stop()
+
+        with mock.patch("quipu.aio.next_transform_size", return_value=500):
+            await self.client.transform(self.topic, handle, group=self.topic)
+        offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
+        self.assertEqual(offsets.offsets[0].next_offset, 3)
 
     async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
         async with self.client.follow(self.topic) as records:
