@@ -112,6 +112,15 @@ class _OpeningRecords(_Opening[R]):
                 yield record
 
 
+class _OpeningReader(_OpeningRecords["Reader"]):
+    @property
+    def position(self) -> ReadPosition:
+        """The position of the reader that `async for` has opened: see `quipu.Reader.position`."""
+        if not hasattr(self, "_opened"):
+            raise AttributeError("the reader has no position yet: iterate over it first")
+        return self._opened.position
+
+
 def connect(
     servers: str | Iterable[str] | None = None,
     *,
@@ -254,10 +263,10 @@ class Client:
         end: Start = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
-    ) -> _OpeningRecords[Reader]:
+    ) -> _OpeningReader:
         """Reads stored records, for `async for`: see `quipu.Client.replay`."""
         connection = self._session.connection
-        return _OpeningRecords(
+        return _OpeningReader(
             lambda: Reader(Cursor(connection, topic, start, end, partitions, key))
         )
 
@@ -268,10 +277,10 @@ class Client:
         start: Start | Mapping[int, int] = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
-    ) -> _OpeningRecords[Reader]:
+    ) -> _OpeningReader:
         """Like `replay`, but without an end. "latest" is the time at which the reader is opened."""
         connection = self._session.connection
-        return _OpeningRecords(
+        return _OpeningReader(
             lambda: Reader(
                 self._session.until_stop(Cursor(connection, topic, start, None, partitions, key))
             )

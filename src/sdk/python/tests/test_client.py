@@ -762,6 +762,12 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
         self.assertEqual(offsets.offsets[0].next_offset, 3)
 
+    async def test_a_replay_has_a_position_without_being_awaited(self) -> None:
+        await self.client.send(self.topic, "1", key="alice")
+        history = self.client.replay(self.topic, key="alice")
+        self.assertEqual([it.value async for it in history], [b"1"])
+        self.assertEqual(history.position, {0: 1})
+
     async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
         async with self.client.follow(self.topic) as records:
             with self.assertRaises(asyncio.TimeoutError):
