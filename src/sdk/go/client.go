@@ -164,6 +164,9 @@ func (c *Client) topologyAt(n *node) *pb.GetTopologyResponse {
 //
 // Close does not wait for the handlers of workers. To let them finish, cancel the context of
 // [Client.Work], and wait until Work returns.
+//
+// Close does not wait for OnRevoke either, so a commit in that callback can fail. Cancel the context
+// of a consumer with ManualCommit, and wait until its loop ends, before you call Close.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.stop()
