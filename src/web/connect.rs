@@ -25,6 +25,7 @@ use tonic_types::pb;
 
 use super::call::{self, Port};
 use super::query::Query;
+use super::records::IDEMPOTENCY_KEY;
 use super::{TextThreads, receive, respond};
 
 /// Maximum size of a message in JSON, which needs more bytes for payloads.
@@ -115,6 +116,12 @@ async fn serve(
     }
     let input = kind.input();
     let (encoding, response) = if head.method == Method::POST {
+        if head.uri.query().is_some_and(|query| !query.is_empty()) {
+            return Err(Error::field("a parameter", "a field in the body of the request").into());
+        }
+        if matches!(method, proto::Method::Produce) && head.headers.contains_key(IDEMPOTENCY_KEY) {
+            return Err(Error::field(IDEMPOTENCY_KEY, "left out; set `message_id` instead").into());
+        }
         let Some(encoding) = Encoding::of(&head.headers) else {
             let text = "use application/json or application/proto\n";
             return Ok(respond(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text));

@@ -40,7 +40,7 @@ const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The header with the last position that a browser has received.
 const LAST_EVENT_ID: &str = "last-event-id";
 /// The header with the id of a message, which is stored once although it is sent twice.
-const IDEMPOTENCY_KEY: &str = "idempotency-key";
+pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The headers of a request that become headers of its record. A webhook gets them back.
 const STORED_HEADERS: [&str; 3] = ["content-type", "traceparent", "tracestate"];
 /// The content types that curl and browsers send for any body, also for JSON. They are not stored.

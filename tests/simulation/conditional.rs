@@ -5,7 +5,7 @@ use quipu::client::{
 };
 use quipu::proto::error::detail_of;
 use quipu::proto::v1::{AlterTopicRequest, ProduceRequest, WriteRequest};
-use quipu_testing::http1::post;
+use quipu_testing::http1::{self, post};
 use quipu_testing::load::TOPIC;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
@@ -93,6 +93,19 @@ async fn a_key_in_a_url_is_not_altered_to_make_it_text() {
     let (cluster, _) = start().await;
     let path = format!("/topics/{TOPIC}?key=%FF&unchanged_since=0:0");
     assert_eq!(post(cluster.nodes[0].address(), &path, "-30".to_owned()).await.status, 400);
+}
+
+#[apply(simulated)]
+async fn the_produce_call_refuses_options_outside_its_body() {
+    let (cluster, _) = start().await;
+    let body = format!(r#"{{"topic": "{TOPIC}", "batch": {{"records": [{{"key": "aw=="}}]}}}}"#);
+    for (query, header, status) in
+        [("", "", 200), ("?unchanged_since=0:0", "", 400), ("", "Idempotency-Key: 1\r\n", 400)]
+    {
+        let path = format!("/quipu.v1.LogService/Produce{query}");
+        let request = http1::request("POST", &path, header, body.as_bytes());
+        assert_eq!(http1::send(cluster.nodes[0].address(), &request).await.status, status);
+    }
 }
 
 #[apply(simulated)]
