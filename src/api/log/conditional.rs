@@ -35,7 +35,8 @@ pub async fn produce(
 ) -> Result<ProduceResponse, Error> {
     // A conflict reveals that a key exists.
     caller.check(&Need::new(Permission::Read, Object::Name, &request.topic)).await?;
-    caller.throttle().wait_to_read(call.time_left()).await?;
+    // The refusal must reach the client before its deadline, or the outcome would be unknown.
+    caller.throttle().wait_to_read(call.time_left() / 2).await?;
     let partition = place(context, &mut request).await?;
     let stored = produce_to_partition(context, request, call).await;
     let scanned_bytes = match &stored {
