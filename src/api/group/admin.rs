@@ -72,6 +72,14 @@ pub async fn create(
         if state.groups().named(&group.name).is_some() {
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
+        if group.mode().is_queue()
+            && let Some(link) = state.topic_named(&group.name).and_then(|it| state.link_of(it))
+            && link.groups.iter().any(|copied| copied.name == group.name)
+        {
+            // DURABILITY: applications declare their queues whenever they start. On a standby, the
+            // new queue would displace the origin's queue in a move, and skip its backlog.
+            return Err(context.read_only_error(&group.name));
+        }
         if request.own_topic.is_none() {
             check_topics(&state, &group)?;
         }

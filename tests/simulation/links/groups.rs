@@ -363,3 +363,17 @@ async fn a_move_back_does_not_revive_a_queue_that_was_deleted_during_an_outage()
     origin.delete_group("jobs", false).await.unwrap();
     promote(&origin, false).await;
 }
+
+#[apply(simulated)]
+async fn a_standby_refuses_to_declare_a_queue_that_it_copies() {
+    let (_clusters, [origin, copy]) = start_pair().await;
+    let queue = origin.create_group(queues::with_own_topic("jobs")).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    // SQS's CreateQueue sends the second request if the first one finds a topic.
+    for request in [queues::with_own_topic("jobs"), queue_of("jobs", &["jobs"])] {
+        let refusal = copy.create_group(request).await.unwrap_err();
+        assert_eq!(refusal.reason(), api::ErrorReason::ReadOnlyMirror);
+    }
+    promote(&copy, false).await;
+    assert_eq!(copy.describe_group("jobs").await.unwrap().id, queue.id);
+}
