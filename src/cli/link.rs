@@ -299,6 +299,7 @@ impl Promote {
                 let mut lines = vec![missing(&checked)];
                 lines.extend(abort_warning(&checked));
                 lines.extend(split_warning(&checked));
+                lines.extend(conflict_warning(&checked));
                 Ok(Some(lines.join(".\n") + "."))
             };
             self.confirmation.request(loss).await?;
@@ -318,11 +319,8 @@ impl Promote {
                 let command = format!("`quipu queue alter {queue} --webhook URL --secret FILE`");
                 output.line(&format!("the records of {queue} wait for {command}"))?;
             }
-            if !promoted.existing_groups.is_empty() {
-                let groups = promoted.existing_groups.join(", ");
-                output.line(&format!(
-                    "this cluster keeps its own groups of the same name: {groups}"
-                ))?;
+            if let Some(warning) = conflict_warning(&promoted) {
+                output.line(&warning)?;
             }
         }
         anyhow::ensure!(
@@ -361,6 +359,18 @@ fn missing(promoted: &PromoteLinkResponse) -> String {
     } else {
         missing
     }
+}
+
+/// Names the groups of the origin that a local group displaces, if there are any.
+fn conflict_warning(promoted: &PromoteLinkResponse) -> Option<String> {
+    if promoted.existing_groups.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "this cluster keeps its own groups of the same name: {}; they do not adopt the other \
+         cluster's offsets, so they can skip or repeat records",
+        promoted.existing_groups.join(", ")
+    ))
 }
 
 /// Names the groups that may run in both clusters after a move, if there are any.

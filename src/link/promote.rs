@@ -4,8 +4,8 @@
 //! # Invariants
 //! * A planned move includes all topics of a consumer group or none. Otherwise, members in both
 //!   clusters would receive the same records.
-//! * A topic with `retention=subscribed` moves only together with its subscribers, because the new
-//!   owner would otherwise delete unfinished records.
+//! * A topic that deletes consumed records moves only together with its subscribers, because the
+//!   new owner would otherwise delete unfinished records.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -172,9 +172,9 @@ impl Planned<'_> {
         }
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
+            check_returning_groups(state, origin, &topics)?;
             check_subscribers(state, link, &topics)?;
             check_whole_groups(state, origin, &topics)?;
-            check_returning_groups(state, origin, &topics)?;
             check_deleted_queues(state, origin, &topics)?;
             check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
@@ -204,14 +204,14 @@ impl Planned<'_> {
     }
 }
 
-/// Checks that each subscriber of a topic with `retention=subscribed` can continue here.
+/// Checks that each subscriber of a topic that deletes consumed records can continue here.
 ///
 /// DURABILITY: without its subscriber, such a topic deletes the records that the subscriber has not
 /// finished.
 fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
     for moving in topics {
         let Some(topic) = state.topic(moving.id) else { continue };
-        if !topic.config.needs_subscribers {
+        if !topic.config.is_kept_until_consumed {
             continue;
         }
         if let Some(group) = existing_groups(state, link).find(|group| reads(group, topic)) {

@@ -377,3 +377,16 @@ async fn a_standby_refuses_to_declare_a_queue_that_it_copies() {
     promote(&copy, false).await;
     assert_eq!(copy.describe_group("jobs").await.unwrap().id, queue.id);
 }
+
+#[apply(simulated)]
+async fn a_topic_that_deletes_consumed_records_does_not_move_without_its_group() {
+    let (_clusters, [origin, copy]) = start_pair().await;
+    origin.create_topic(NewTopic::new("jobs").config("retention", "consumed")).await.unwrap();
+    let queue = origin.create_group(queue_of("billing", &["jobs"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    copy.create_group(queue_of("billing", &["jobs"])).await.unwrap();
+    assert_move_is_refused(&copy, "cannot move with jobs").await;
+    copy.delete_group("billing", false).await.unwrap();
+    promote(&copy, false).await;
+    assert_eq!(copy.describe_group("billing").await.unwrap().id, queue.id);
+}
