@@ -189,6 +189,9 @@ async fn find_moment(
         )));
     }
     let moment = history.at(time_ms, is_selected).await?.ok_or_else(no_backup)?;
+    if request.time_ms == 0 && request.topics.iter().any(|name| is_pattern(name)) {
+        check_not_deleted(history, &moment).await?;
+    }
     let is_coordinator = |log: &LogId| moment.partition_name(*log).starts_with(TRANSACTIONS_TOPIC);
     if deleted_ms.is_some()
         && now_ms() - time_ms < UPLOAD_DELAY_MS
@@ -199,6 +202,24 @@ async fn find_moment(
         return Err(Error::Precondition(text.to_owned()));
     }
     Ok(moment)
+}
+
+/// Fails if a topic of the moment has been deleted since.
+///
+/// DURABILITY: the latest complete time lags by up to a minute, so such a topic would come back
+/// without its last records.
+async fn check_not_deleted(history: &History, moment: &Moment) -> Result<(), Error> {
+    let Some(newest) = history.before(i64::MAX).await? else { return Ok(()) };
+    for topic in &moment.topics {
+        if newest.metadata.state.topic_named(&topic.name).is_none() {
+            return Err(Error::Precondition(format!(
+                "{0} was deleted, and a pattern would restore it without its last records; name \
+                 it with --topics {0}, or choose a --time",
+                topic.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the time just before the deletion of a named topic, if the request means that time.

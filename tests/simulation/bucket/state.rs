@@ -458,6 +458,17 @@ async fn a_restore_names_the_priorities_of_a_queue_that_it_would_leave_out() {
 }
 
 #[apply(simulated)]
+async fn a_pattern_does_not_restore_a_deleted_topic_without_its_last_records() {
+    let site = Site::start(1).await;
+    sleep(Duration::from_secs(5)).await;
+    wait_for_backup(&site.client).await;
+    produce(&site.client, TOPIC, 0..3).await;
+    site.client.delete_topic(TOPIC).await.unwrap();
+    let request = RestoreRequest { topics: vec![format!("{TOPIC}*")], ..of_topic(0) };
+    expect_refusal(site.client.call(request).await, "without its last records");
+}
+
+#[apply(simulated)]
 async fn a_queue_whose_topic_is_left_out_does_not_block_its_exchange() {
     let site = Site::start(1).await;
     let mut client = amqp::connect(&site.cluster, 1).await;
