@@ -230,12 +230,11 @@ pub(super) fn existing_topics(state: &State, link: &Link, origin: &Origin) -> Ve
 
 /// Returns the topics of the origin that match neither the copied nor the excluded topics.
 pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
-    let everything = ["*".to_owned()];
     let named = [&link.topics[..], &link.excluded_topics[..], &link.deleted_topics[..]].concat();
     let mut names = Vec::new();
     for topic in &origin.topics {
         let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
-        if is_owned && is_linked(&everything, &named, &topic.name) {
+        if is_owned && !convert::is_internal(&topic.name) && !is_linked(&named, &[], &topic.name) {
             names.push(topic.name.clone());
         }
     }

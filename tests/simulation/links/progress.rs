@@ -204,6 +204,16 @@ async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
 }
 
 #[apply(simulated)]
+async fn a_topic_that_no_pattern_can_match_is_listed_as_not_copied() {
+    let origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
+    origin.client().create_topic(NewTopic::new("__state")).await.unwrap();
+    let client = mirror.client();
+    client.create_link(link_to(&origin, &["*"])).await.unwrap();
+    wait_for_link(&client, "not listed", |link| link.other_topics == ["__state"]).await;
+}
+
+#[apply(simulated)]
 async fn changes_of_a_link_at_the_same_time_undo_none_of_them() {
     const TOPICS: usize = 12;
     let origin = Cluster::start(1).await;
