@@ -330,7 +330,11 @@ impl History {
                 None => gone_ms = middle,
             }
         }
-        let Some(moment) = self.at(exists_ms, |other| other.id == topic.id).await? else {
+        // The priorities of a queue are deleted together, but each leader uploads at its own time.
+        let is_related = |other: &Topic| {
+            other.id == topic.id || (topic.owner.is_some() && other.owner == topic.owner)
+        };
+        let Some(moment) = self.at(exists_ms, is_related).await? else {
             return Ok(None);
         };
         let uploads = moment.rows.values().map(|last| last.row.complete_ms + LEADERSHIP_DELAY_MS);

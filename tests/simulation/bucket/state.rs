@@ -469,6 +469,20 @@ async fn a_pattern_does_not_restore_a_deleted_topic_without_its_last_records() {
 }
 
 #[apply(simulated)]
+async fn all_priorities_of_a_deleted_queue_are_complete_at_its_deletion() {
+    let site = Site::start(3).await;
+    site.keep_history().await;
+    for name in ["jobs", "mails", "tasks"] {
+        let mut client = amqp::connect(&site.cluster, 1).await;
+        client.declare(durable(name, Table::default().with("x-max-priority", 3))).await.unwrap();
+        wait_for_backup(&site.client).await;
+        client.call(QueueDelete { queue: name.to_owned(), ..Default::default() }).await.unwrap();
+        let topics = vec![name.to_owned(), format!("{name}.priority-*")];
+        restore(&site.client, RestoreRequest { topics, ..of_topic(now_ms()) }).await;
+    }
+}
+
+#[apply(simulated)]
 async fn a_queue_whose_topic_is_left_out_does_not_block_its_exchange() {
     let site = Site::start(1).await;
     let mut client = amqp::connect(&site.cluster, 1).await;
