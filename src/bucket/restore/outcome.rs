@@ -304,6 +304,14 @@ impl Outcome<'_> {
                     "renamed topics get no groups, and keep their records without a time limit",
                     name,
                 );
+                for group in self.state.groups().iter() {
+                    if group.mode() != Mode::Link && subscription::reads_name(group, name) {
+                        notes.add(
+                            "these present groups match a new name, and can repeat its records",
+                            &format!("{} in {name}", group.name),
+                        );
+                    }
+                }
                 if topic.config.is_kept_until_consumed {
                     notes.add(
                         "queues move old dead letters, delayed records and retries out of their \

@@ -558,3 +558,15 @@ async fn a_renamed_topic_of_a_queue_has_a_note_about_unfinished_records() {
     let notes = restore(&site.client, request).await.notes;
     assert!(notes.iter().any(|note| note.contains("dead letters")), "{notes:?}");
 }
+
+#[apply(simulated)]
+async fn a_restore_names_the_groups_that_match_a_new_name() {
+    let site = Site::start(1).await;
+    let pattern = format!("*{TOPIC}");
+    create_group(&site.client, "jobs", GroupMode::Queue, &[&pattern], OffsetSpec::Earliest).await;
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    let request = RestoreRequest { rename: "old.*".to_owned(), ..of_topic(time_ms) };
+    let notes = restore(&site.client, request).await.notes;
+    assert!(notes.iter().any(|note| note.contains("jobs in old.")), "{notes:?}");
+}
