@@ -13,6 +13,7 @@ use quipu_engine::cluster::command::Id;
 use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{METADATA_BYTES_MAX, NO_START, OffsetCommit};
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::types::LogId;
 
 use super::classic::{subscribed_topics, uuid_of};
@@ -71,7 +72,26 @@ pub(crate) async fn commit(
     client: Client,
     mut request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let stored = match store(&client, &mut request).await {
+    // A revoked topic is checked and refused separately, so that the other offsets are stored.
+    let may_read =
+        |topic: &OffsetCommitRequestTopic| client.caller.has(Permission::Read, &topic.name);
+    let (readable, others): (Vec<_>, Vec<_>) = request.topics.drain(..).partition(may_read);
+    let mut response = OffsetCommitResponse::default();
+    for topics in [readable, others] {
+        if !topics.is_empty() {
+            let part = OffsetCommitRequest { topics, ..request.clone() };
+            response.topics.extend(commit_topics(&client, part).await);
+        }
+    }
+    response
+}
+
+/// Commits the offsets of a request, or none of them if a permission is missing.
+async fn commit_topics(
+    client: &Client,
+    mut request: OffsetCommitRequest,
+) -> Vec<OffsetCommitResponseTopic> {
+    let stored = match store(client, &mut request).await {
         Ok(stored) => stored,
         Err(code) => {
             let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
@@ -88,7 +108,7 @@ pub(crate) async fn commit(
         let partitions = partitions.collect();
         OffsetCommitResponseTopic { name: topic.name, partitions }
     });
-    OffsetCommitResponse { topics: topics.collect(), ..OffsetCommitResponse::default() }
+    topics.collect()
 }
 
 /// Checks that a client may use the group of a request, and read its topics.

@@ -686,6 +686,30 @@ async fn a_waiting_request_ends_when_its_user_loses_a_permission_or_the_token() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_denied_topic_does_not_block_the_commits_of_other_topics() {
+    let root = temp_dir();
+    let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
+    let admin = client(&cluster, Some(&tls));
+    admin.create_topic(NewTopic::new("kept")).await.unwrap();
+    let token = create_user(&admin, "shop", &[(Read, "kept"), (Group, GROUP)]).await;
+    let mut client = Client::connect_with_tls(address, &tls).await;
+    client.log_in(&token).await;
+    let topics = ["kept", TOPIC].map(|name| OffsetCommitRequestTopic {
+        name: name.to_owned(),
+        partitions: vec![OffsetCommitRequestPartition::default()],
+    });
+    let request = OffsetCommitRequest {
+        group_id: GROUP.to_owned(),
+        topics: topics.into(),
+        ..Default::default()
+    };
+    let done: OffsetCommitResponse = call(&mut client, Api::OffsetCommit, 7, &request).await;
+    let codes: Vec<_> = done.topics.iter().map(|topic| topic.partitions[0].error_code).collect();
+    assert_eq!(codes, [0, 29]);
+    assert_eq!(admin.describe_group(GROUP).await.unwrap().topics, ["kept"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn clients_without_a_login_are_served_and_listed_while_the_cluster_changes_to_tls() {
     let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Optional).await;
