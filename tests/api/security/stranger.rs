@@ -140,6 +140,7 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     let site = Site::start().await;
     let admin = admin_token(&site.tls);
     let operator = create_user(&site.admin, "operator", &[(Read, "dlq"), (Group, "dlq")]).await;
+    let worker = create_user(&site.admin, "worker", &[(Read, "t"), (Group, "t")]).await;
     let call = async |token, operation, fields| {
         call_aws(&site.channel, token, "sqs", operation, fields).await
     };
@@ -157,6 +158,8 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     let count = json!({"QueueUrl": "/dlq", "AttributeNames": ["ApproximateNumberOfMessages"]});
     let (_, counted) = call(&operator, "GetQueueAttributes", count).await;
     assert!(counted.contains(r#""1""#), "{counted}");
+    let task = json!({"SourceArn": "arn:aws:sqs:eu-1:0:dlq"});
+    assert_eq!(call(&worker, "StartMessageMoveTask", task).await.0, 403);
     for (token, status) in [(&operator, 403), (&admin, 200), (&operator, 200)] {
         assert_eq!(call(token, "PurgeQueue", json!({"QueueUrl": "/dlq"})).await.0, status);
     }

@@ -10,9 +10,10 @@ use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
 use quipu_api::topic::settings::LAST_MOVE_TASK;
 use quipu_engine::cluster::State;
+use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1::{
-    Delivery, DescribeGroupRequest, DropRecordsRequest, FailedRecord, FailedRecordFilter,
-    ListFailedRecordsRequest, RedriveRecordsRequest,
+    Delivery, DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
+    RedriveRecordsRequest,
 };
 use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use serde::{Deserialize, Serialize};
@@ -91,16 +92,12 @@ pub(super) async fn move_messages(
     request: StartMoveTask,
 ) -> Result<MoveTask, Fault> {
     let name = name_in_arn(&request.source_arn);
-    let worker = caller.authorize_worker(name).await?;
+    let worker = caller.authorize::<to::UseGroup>(Method::RedriveRecords, name).await?;
     let sources = caller.sources_of(&worker.state(), name);
     let target = request.destination_arn.as_deref().map(name_in_arn);
     let selected: Vec<&String> =
         sources.iter().filter(|source| target.is_none_or(|target| target == *source)).collect();
     if selected.is_empty() {
-        // The error below names the source queues, so the user must be allowed to see this queue.
-        caller
-            .check(&DescribeGroupRequest { group: name.to_owned(), ..Default::default() })
-            .await?;
         let message = match target {
             Some(target) => format!(
                 "the dead letters of {name:?} can only return to {sources:?}, not to {target:?}"
