@@ -35,6 +35,7 @@ impl NamesObject for api::DescribeGroupRequest {}
 impl NamesObject for api::AlterGroupRequest {}
 impl NamesObject for api::DeleteGroupRequest {}
 impl NamesObject for api::DropRecordsRequest {}
+impl NamesObject for api::RedriveRecordsRequest {}
 impl NamesObject for api::DeleteExchangeRequest {}
 impl NamesObject for api::BindRequest {}
 impl NamesObject for api::UnbindRequest {}

@@ -139,7 +139,9 @@ async fn the_cursor_of_a_page_does_not_reveal_a_foreign_topic() {
 async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources() {
     let site = Site::start().await;
     let admin = admin_token(&site.tls);
-    let operator = create_user(&site.admin, "operator", &[(Read, "dlq"), (Group, "dlq")]).await;
+    let operator =
+        create_user(&site.admin, "operator", &[(Read, "dlq"), (Group, "dlq"), (Group, "own")])
+            .await;
     let worker = create_user(&site.admin, "worker", &[(Read, "t"), (Group, "t")]).await;
     let call = async |token, operation, fields| {
         call_aws(&site.channel, token, "sqs", operation, fields).await
@@ -147,6 +149,7 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     let policy = r#"{"deadLetterTargetArn": "arn:aws:sqs:eu-1:0:dlq", "maxReceiveCount": 1}"#;
     for (operation, fields) in [
         ("CreateQueue", json!({"QueueName": "dlq"})),
+        ("CreateQueue", json!({"QueueName": "own", "Attributes": {"RedrivePolicy": policy}})),
         ("SetQueueAttributes", json!({"QueueUrl": "/t", "Attributes": {"RedrivePolicy": policy}})),
         (
             "ReceiveMessage",
@@ -159,7 +162,9 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     let (_, counted) = call(&operator, "GetQueueAttributes", count).await;
     assert!(counted.contains(r#""1""#), "{counted}");
     let task = json!({"SourceArn": "arn:aws:sqs:eu-1:0:dlq"});
-    assert_eq!(call(&worker, "StartMessageMoveTask", task).await.0, 403);
+    for token in [&worker, &operator] {
+        assert_eq!(call(token, "StartMessageMoveTask", task.clone()).await.0, 403);
+    }
     for (token, status) in [(&operator, 403), (&admin, 200), (&operator, 200)] {
         assert_eq!(call(token, "PurgeQueue", json!({"QueueUrl": "/dlq"})).await.0, status);
     }

@@ -17,6 +17,7 @@ use quipu_protocol::proto::v1::{
 };
 use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use serde::{Deserialize, Serialize};
+use tonic::Status;
 
 use super::queues::{OfQueue, describe};
 use super::settings::Settings;
@@ -107,15 +108,18 @@ pub(super) async fn move_messages(
         return Err(Fault::new(FaultKind::UnsupportedOperation, message));
     }
     let started_timestamp = now_ms();
-    let redrive = |source: &String| {
+    let queue = caller.authorize::<to::DescribeGroup>(Method::DescribeGroup, name).await?;
+    let mut requests = Vec::new();
+    for source in selected {
         let filter = FailedRecordFilter { group: source.clone(), ..Default::default() };
-        RedriveRecordsRequest { filter: Some(filter), ..Default::default() }
-    };
-    let mut requests: Vec<_> = selected.into_iter().map(redrive).collect();
-    // If the user may use no source at all, the first call fails and says which permission is
-    // missing.
-    if requests.iter().any(|request| caller.user.may(request)) {
-        requests.retain(|request| caller.user.may(request));
+        let request = RedriveRecordsRequest { filter: Some(filter), ..Default::default() };
+        // Another user's source may be left out only if it has nothing to move.
+        if caller.user.may(&request)
+            || queue.dead_letters_from(source).await.map_err(Status::from)? > 0
+        {
+            caller.check(&request).await?;
+            requests.push(request);
+        }
     }
     let mut moved = 0;
     let mut expired = 0;
