@@ -24,7 +24,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, StoredGroup, to_groups};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, PRIORITY_INFIX, StoredGroup, to_groups};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::skips;
@@ -230,7 +230,8 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
 /// Checks that each consumer group moves with all of its topics, or with none.
 ///
 /// A split group runs in both clusters, and members in both would get the same records. A queue may
-/// be split, because it delivers the records of each topic only in the owner of that topic.
+/// be split, because it delivers the records of each topic only in the owner of that topic. The
+/// priorities of an AMQP queue stay together, because its clients know them as one queue.
 fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
     let moving = names_of(state, topics);
     let mut staying = Vec::new();
@@ -241,6 +242,17 @@ fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) ->
         }
     }
     for group in groups_of(origin)? {
+        let name = group.name.as_str();
+        if group.priority_max() > 0
+            && moving.contains(name)
+            && staying.iter().any(|topic| reads_name(&group, topic))
+        {
+            return Err(Error::Precondition(format!(
+                "queue {name:?} keeps the messages of its other priorities in further topics; add \
+                 '{name}{PRIORITY_INFIX}*' to the link and move these topics too, or add `--force` \
+                 to leave their messages behind"
+            )));
+        }
         if !is_moving_group(state, &group, &moving) {
             continue;
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quipu::amqp::codec::Table;
 use quipu::amqp::codec::methods::{ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare};
 use quipu::client::{Client, GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{self as api, GroupMode};
@@ -389,4 +390,17 @@ async fn a_topic_that_deletes_consumed_records_does_not_move_without_its_group()
     copy.delete_group("billing", false).await.unwrap();
     promote(&copy, false).await;
     assert_eq!(copy.describe_group("billing").await.unwrap().id, queue.id);
+}
+
+#[apply(simulated)]
+async fn a_queue_does_not_move_without_its_priorities() {
+    let [origin, standby] = start().await;
+    let queue = durable("jobs", Table::default().with("x-max-priority", 2));
+    amqp::connect(&origin, 1).await.declare(queue).await.unwrap();
+    sleep(2 * SETTLE_TIME).await;
+    let copy = standby.client();
+    let part = api::PromoteLinkRequest { topics: vec!["jobs".into()], ..links::promotion(false) };
+    let refusal = copy.promote_link(part).await.unwrap_err().to_string();
+    assert!(refusal.contains("jobs.priority-*"), "{refusal}");
+    promote(&copy, false).await;
 }
