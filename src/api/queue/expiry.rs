@@ -113,7 +113,11 @@ impl Expiry {
         // DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees
         // on the time, no record expires.
         let Some(time) = self.time.get_or_init(|| clock::read(&self.node).ok()) else {
-            return false;
+            // After an outage, ages are unknown until the cluster has recorded the time. A record's
+            // own deadline needs only agreeing clocks. The margin covers both grace periods.
+            let Some(at_ms) = times.expires_at_ms else { return false };
+            let end_ms = at_ms.saturating_add(DELIVERY_MS);
+            return clock::read_confirmed(&self.node).is_ok_and(|now_ms| end_ms <= now_ms);
         };
         if self.spared_until_ms(append_time_ms, times).is_some_and(|end_ms| time.now_ms < end_ms) {
             return false;

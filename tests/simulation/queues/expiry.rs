@@ -7,14 +7,17 @@ use quipu::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, FailedRecordFilter, FindProblemsRequest, GroupMode,
     RedriveRecordsRequest, TraceRecordRequest,
 };
+use quipu::types::now_ms;
 use quipu_testing::queues::{
-    QUEUE, TOPIC, ack, create_group, create_topic, next, receive, reject_one, send, send_one,
+    QUEUE, TOPIC, ack, create_group, create_topic, next, receive, receive_now, reject_one, send,
+    send_one,
 };
-use quipu_testing::subscriptions::{group, total, wait_for_lag};
+use quipu_testing::subscriptions::{group, send_with, total, wait_for_lag};
 use quipu_testing::wait_for;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::kernel;
 
 async fn set_ttl(client: &Client, ttl_ms: u64) {
     let request =
@@ -39,6 +42,16 @@ async fn a_redrive_leaves_expired_dead_letters_alone() {
     set_ttl(&client, 0).await;
     assert_eq!(client.call(redrive).await.unwrap().records, 1);
     assert_eq!(next(&client, QUEUE).await.offset, 0);
+}
+
+#[apply(simulated)]
+async fn a_record_expires_before_the_cluster_has_recorded_an_outage() {
+    let (cluster, client) = super::start(1, 1).await;
+    let deadline = (now_ms() + 60_000).to_string();
+    send_with(&client, TOPIC, 0..1, ("expires-at-ms", deadline.as_bytes())).await;
+    // To the cluster, an outage looks like a clock jump.
+    kernel::set_clock_offset(cluster.nodes[0].host, 3_600_000);
+    assert_eq!(receive_now(&client, QUEUE).await, None);
 }
 
 #[apply(simulated)]
