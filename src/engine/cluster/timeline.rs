@@ -26,7 +26,7 @@ pub struct ClockJump {
 }
 
 impl ClockJump {
-    fn end_ms(self) -> i64 {
+    pub(super) fn end_ms(self) -> i64 {
         self.from_ms.saturating_add(self.by_ms)
     }
 

@@ -228,11 +228,15 @@ impl Topic {
     /// Returns the time at which a record was stored that reaches the age `age_ms` at `now_ms`.
     pub fn time_before(&self, timeline: &Timeline, now_ms: i64, age_ms: u64) -> i64 {
         let in_cluster = timeline.time_before(now_ms, age_ms);
-        match self.downtime {
-            // The two can cover the same period, so they are not added.
-            Some(downtime) => in_cluster.min(downtime.skip(now_ms.saturating_sub_unsigned(age_ms))),
-            None => in_cluster,
+        let Some(downtime) = self.downtime else { return in_cluster };
+        // The downtime includes the jumps before the restore, so only later ones are added.
+        let mut time_ms = now_ms.saturating_sub_unsigned(age_ms);
+        for jump in timeline.jumps.iter().rev() {
+            if jump.end_ms() > downtime.end_ms() {
+                time_ms = jump.skip(time_ms);
+            }
         }
+        in_cluster.min(downtime.skip(time_ms))
     }
 
     /// Returns true if this cluster accepts the records of the topic.

@@ -243,6 +243,23 @@ async fn the_records_of_a_restored_topic_do_not_age_while_the_topic_is_gone() {
 }
 
 #[apply(simulated)]
+async fn an_outage_does_not_age_the_records_of_a_restored_topic() {
+    let site = Site::start(1).await;
+    site.keep_history().await;
+    site.set(TOPIC, "retention.ms", "120000").await;
+    produce(&site.client, TOPIC, 0..50).await;
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    site.client.delete_topic(TOPIC).await.unwrap();
+    sleep(Duration::from_secs(180)).await;
+    restore(&site.client, of_topic(time_ms)).await;
+    // To the cluster, an outage looks like a clock jump.
+    kernel::set_clock_offset(site.cluster.nodes[0].host, 3_600_000);
+    sleep(Duration::from_secs(40)).await;
+    assert_eq!(site.earliest().await, 0);
+}
+
+#[apply(simulated)]
 async fn a_topic_that_is_deleted_just_after_a_burst_is_restored_with_the_whole_burst() {
     let site = Site::start(1).await;
     let client = &site.client;
