@@ -481,7 +481,13 @@ pub(super) fn config_of(source: &Topic, name: &str) -> TopicConfig {
 /// in the former cluster are added.
 pub(super) fn downtime_start_ms(moment: &Moment, source: &Topic) -> i64 {
     let age_ms = source.retention().ms.unwrap_or(0);
-    source
-        .time_before(moment.metadata.timeline(), moment.time_ms, age_ms)
-        .saturating_add_unsigned(age_ms)
+    let timeline = moment.metadata.timeline();
+    let mut time_ms = moment.time_ms;
+    if let Some(last_ms) = timeline.last_ms
+        && !timeline.is_continued_by(time_ms)
+    {
+        // The moment lies in an outage, which the cluster recorded only afterwards.
+        time_ms = time_ms.min(last_ms);
+    }
+    source.time_before(timeline, time_ms, age_ms).saturating_add_unsigned(age_ms)
 }

@@ -260,6 +260,24 @@ async fn an_outage_does_not_age_the_records_of_a_restored_topic() {
 }
 
 #[apply(simulated)]
+async fn a_restore_to_a_time_in_an_outage_does_not_age_the_records() {
+    let mut site = Site::start(1).await;
+    site.keep_history().await;
+    site.set(TOPIC, "retention.ms", "120000").await;
+    produce(&site.client, TOPIC, 0..50).await;
+    wait_for_backup(&site.client).await;
+    site.cluster.node(1).stop().await;
+    sleep(Duration::from_secs(300)).await;
+    let time_ms = now_ms();
+    sleep(Duration::from_secs(120)).await;
+    site.cluster.start_all().await;
+    wait_for_backup(&site.client).await;
+    let copy = restore_copy(time_ms).await;
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(content(&copy.client(), TOPIC).await[&0].len(), 50);
+}
+
+#[apply(simulated)]
 async fn a_topic_that_is_deleted_just_after_a_burst_is_restored_with_the_whole_burst() {
     let site = Site::start(1).await;
     let client = &site.client;
