@@ -207,6 +207,21 @@ async fn a_full_queue_drops_its_oldest_messages_or_refuses_new_ones() {
 }
 
 #[apply(simulated)]
+async fn a_burst_above_the_maximum_length_is_refused_only_when_consumers_are_busy() {
+    let refusing = Table::default().with("x-max-length", 5).with("x-overflow", "reject-publish");
+    let (cluster, mut client) = start(3, refusing).await;
+    let mut consumer = connect(&cluster, 2).await;
+    consumer.consume(JOBS, 20).await.unwrap();
+    let burst: Vec<_> =
+        (0..40).flat_map(|_| message("", JOBS, Properties::default(), "a")).collect();
+    client.send(&burst).await.unwrap();
+    for n in 0..40 {
+        let expected = if n < 25 { Confirm::Stored } else { Confirm::Refused };
+        assert_eq!(client.confirm().await, Ok(expected), "message {n}");
+    }
+}
+
+#[apply(simulated)]
 async fn clients_declare_and_delete_a_queue_at_the_same_time() {
     let cluster = &Cluster::start(3).await;
     let clients = (0..6_u64).map(|n| async move {

@@ -19,12 +19,13 @@ use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::{Id, sequence_after};
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::counters::add;
 use crate::limits::BATCH_BYTES;
 use crate::log::produce::produce;
 use crate::peer::{Backoff, CallError, CallSource, RequestContext};
+use crate::queue::expiry::GRACE;
 use crate::queue::length;
 use crate::{Context, Error};
 
@@ -33,6 +34,8 @@ use crate::{Context, Error};
 const STORE_TIME_MAX: Duration = Duration::from_secs(60);
 /// The time after which a lane without records ends.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The interval at which a lane checks whether consumers have made room in their queue.
+const ROOM_POLL: Duration = Duration::from_millis(5);
 /// Size of a batch with several records, in bytes.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_RECORDS_MAX: usize = 10_000;
@@ -89,6 +92,8 @@ struct Lane {
     /// The identity of the next batch. `None` before the first batch, and after a batch that the
     /// partition may or may not have.
     producer: Option<api::ProducerSequence>,
+    /// The time until which consumers may take the last batch before their queue counts as full.
+    spared_until: Instant,
 }
 
 impl Default for Publisher {
@@ -115,6 +120,7 @@ impl Publisher {
                     publisher: self.clone(),
                     target,
                     producer: None,
+                    spared_until: Instant::now(),
                 };
                 tokio::spawn(
                     context.runner().guard("publisher", lane.run(waiting.arrived.clone())),
@@ -201,8 +207,32 @@ impl Lane {
 
     /// Stores records, and tells each sender its outcome.
     async fn store_all(&mut self, mut batch: Vec<Copy>) {
-        let rejected = batch.split_off(self.room().await.min(batch.len()));
-        self.finish(rejected, &Err(Error::QueueTooLong));
+        while !batch.is_empty() {
+            let room = self.room().await;
+            if self.is_drained(room) {
+                // The consumers keep up, so a batch above the maximum length is stored in parts.
+                let rest = batch.split_off(room.min(batch.len()));
+                self.store_accepted(batch).await;
+                self.spared_until = Instant::now() + GRACE;
+                batch = rest;
+            } else if room < batch.len() && Instant::now() < self.spared_until {
+                sleep(ROOM_POLL).await;
+            } else {
+                let rejected = batch.split_off(room.min(batch.len()));
+                self.finish(rejected, &Err(Error::QueueTooLong));
+                return self.store_accepted(batch).await;
+            }
+        }
+    }
+
+    /// Returns true if the queue limits its length, has consumers, and is empty with this `room`.
+    fn is_drained(&self, room: usize) -> bool {
+        let state = self.context.node().state();
+        length::rejecting(&state, self.target.topic)
+            .is_some_and(|(queue, max)| queue.has_consumers() && room as u64 >= max.max(1))
+    }
+
+    async fn store_accepted(&mut self, batch: Vec<Copy>) {
         if batch.is_empty() {
             return;
         }

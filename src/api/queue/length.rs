@@ -138,7 +138,7 @@ pub(super) async fn check_redrive(
 }
 
 /// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
-fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
+pub(crate) fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
     let queue = state.owner_of(state.topic(topic)?)?;
     let MaxLength { records, rejects_new } = queue.settings().max_length?;
     rejects_new.then_some((queue, records))
