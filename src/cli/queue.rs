@@ -284,6 +284,7 @@ impl Alter {
             dead_letter_route: settings.dead_letter_route(),
         };
         confirmation.request(async || loss_of_change(client, &known, &request).await).await?;
+        confirmation.request(async || Ok(loss_of_key(&known, &request))).await?;
         let altered = client.alter_group(request).await?;
         let verb = match (pause, resume) {
             (true, _) => "paused",
@@ -312,6 +313,19 @@ async fn loss_of_change(
         return group::loss_of_waiting(client, &queue.name, "exceed the new limit").await;
     }
     Ok(None)
+}
+
+/// Describes the risk of a new dead-letter exchange that omits the present routing key.
+fn loss_of_key(queue: &Group, change: &AlterGroupRequest) -> Option<String> {
+    let key = queue.dead_letter_route.as_ref()?.routing_key.as_ref()?;
+    let new = change.dead_letter_route.as_ref()?;
+    if new.exchange.is_empty() || new.routing_key.is_some() {
+        return None;
+    }
+    Some(format!(
+        "Dead letters will no longer use the routing key {key:?}, and are dropped unless their own \
+         keys match a binding. To keep the key, repeat it with --dead-letter-key."
+    ))
 }
 
 impl Purge {

@@ -316,3 +316,15 @@ async fn a_change_that_drops_waiting_records_needs_a_confirmation() {
     attempt(&cluster, "queue alter jobs --ttl 2h --max-length 1 --reject-new").unwrap();
     attempt(&cluster, "queue alter jobs --ttl 1s --yes").unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removing_a_dead_letter_key_needs_a_confirmation() {
+    let cluster = Cluster::start(1).await;
+    let run = |line| attempt(&cluster, line);
+    run("queue create parked").unwrap();
+    run("exchange bind amq.direct --queue parked --key failed").unwrap();
+    run("queue create jobs --dead-letter-exchange amq.direct --dead-letter-key failed").unwrap();
+    let error = run("queue alter jobs --dead-letter-exchange amq.direct").unwrap_err();
+    assert!(error.contains("--dead-letter-key"), "{error}");
+    run("queue alter jobs --dead-letter-exchange amq.direct --yes").unwrap();
+}
