@@ -897,6 +897,20 @@ async fn a_time_to_live_of_zero_spares_a_message_whose_consumer_joined_during_it
 }
 
 #[apply(simulated)]
+async fn the_time_to_live_of_a_migrated_queue_starts_after_the_delay() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    let request = CreateGroupRequest {
+        ttl_ms: 5_000,
+        returned_first: true,
+        ..queues::with_own_topic("mails")
+    };
+    cluster.client().create_group(request).await.unwrap();
+    publish_delayed(&mut client, "mails", 20_000.0).await;
+    client.consume("mails", 1).await.unwrap();
+    timeout(Duration::from_secs(30), client.delivery()).await.unwrap().unwrap();
+}
+
+#[apply(simulated)]
 async fn a_priority_queue_gets_its_share_of_a_global_prefetch_count() {
     let (_cluster, mut client) = start(3, Table::default()).await;
     client.declare(durable("urgent", Table::default().with("x-max-priority", 5))).await.unwrap();

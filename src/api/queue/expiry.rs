@@ -70,7 +70,8 @@ impl Expiry {
             ttl_ms: queue.settings().ttl_ms,
             consumed_since_ms: queue.consumers().map(|consumer| consumer.joined_ms).min(),
             ready_since_ms: None,
-            begins_after_delay: queue.settings().declaration.is_some(),
+            begins_after_delay: queue.settings().declaration.is_some()
+                || queue.settings().returns_first,
             time: OnceLock::new(),
         }
     }
