@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from ._connection import Connection, File, Token
-from ._errors import NoReplyError
+from ._errors import ConflictError, NoReplyError
 from ._member import Member, OnRevoke, Options, check_batch
 from ._pool import Pool
 from ._producer import Compression, Delivery, Sender
@@ -552,6 +552,7 @@ class Consumer:
 
     def __init__(self, member: Member) -> None:
         self._member = member
+        self._has_loop = False
 
     def __enter__(self) -> Consumer:
         return self
@@ -560,7 +561,7 @@ class Consumer:
         self.close()
 
     def __iter__(self) -> Iterator[Record]:
-        self._member.check_open()
+        self._begin_loop()
         try:
             while records := self._take(1, None):
                 yield records[0]
@@ -580,7 +581,7 @@ class Consumer:
         return _Batches(lambda: self._batches(max_records, max_wait))
 
     def _batches(self, max_records: int, max_wait: float) -> Iterator[list[Record]]:
-        self._member.check_open()
+        self._begin_loop()
         try:
             while records := self._take(max_records, None, max_wait):
                 yield records
@@ -624,6 +625,17 @@ class Consumer:
 
     def __del__(self) -> None:
         self._member.leave()
+
+    def _begin_loop(self) -> None:
+        # The first loop may run in another thread, or a traceback may keep its generator alive.
+        with self._member.monitor.lock:
+            self._member.check_open()
+            if self._has_loop:
+                raise ConflictError(
+                    "a second loop would commit the unfinished records of the first one: "
+                    "call consume for each thread and each retry"
+                )
+            self._has_loop = True
 
     def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
         member = self._member

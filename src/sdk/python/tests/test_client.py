@@ -378,6 +378,15 @@ class ConsumerTest(ClusterTest):
                     raise ConnectionError
         self.assertEqual(self.committed(), 0)
 
+    def test_a_second_loop_is_refused_while_the_first_one_is_suspended(self) -> None:
+        self.fill(3)
+        with self.client.consume(self.topic, group=self.group) as consumer:
+            values = (record.value for record in consumer)
+            next(values)
+            for second in consumer, consumer.batches():
+                self.assertRaises(quipu.ConflictError, next, iter(second))
+        self.assertEqual(self.committed(), 0)
+
     def test_an_abandoned_consumer_leaves_its_group(self) -> None:
         self.fill(1)
         for _ in range(2):
