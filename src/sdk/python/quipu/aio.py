@@ -107,7 +107,9 @@ R = TypeVar("R", "Consumer", "Reader")
 
 class _OpeningRecords(_Opening[R]):
     async def __aiter__(self) -> AsyncIterator[Record]:
-        async with self as source:
+        # Each loop closes its own source, because a concurrent loop can replace `_opened`.
+        async with _Opening(self._create) as source:
+            self._opened = source
             async for record in source:
                 yield record
 

@@ -777,6 +777,16 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([it.value async for it in history], [b"1"])
         self.assertEqual(history.position, {0: 1})
 
+    async def test_the_end_of_one_loop_does_not_truncate_another(self) -> None:
+        for value in "cup", "pot":
+            await self.client.send(self.topic, value)
+        history = self.client.replay(self.topic)
+        loops = aiter(history), aiter(history)
+        for loop in loops:
+            await anext(loop)
+        for loop in loops:
+            self.assertEqual([it.value async for it in loop], [b"pot"])
+
     async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
         async with self.client.follow(self.topic) as records:
             with self.assertRaises(asyncio.TimeoutError):
