@@ -185,7 +185,16 @@ func (c *Client) newAssign(
 // readStream reads one stream. It returns nil at the end of the records, or if yield returns false.
 func (r *cursor) readStream(ctx context.Context, yield func(*Record, error) bool) error {
 	if len(r.positions) > 0 {
-		r.assign.Partitions = slices.Collect(maps.Values(r.positions))
+		r.assign.Partitions = nil
+		for _, position := range r.positions {
+			// The offset of a finished partition may have been deleted since.
+			if position.End == nil || position.Start.GetOffset() < position.End.GetOffset() {
+				r.assign.Partitions = append(r.assign.Partitions, position)
+			}
+		}
+		if len(r.assign.Partitions) == 0 {
+			return nil
+		}
 	}
 	s, err := r.client.openStream(ctx, &pb.ConsumeRequest{
 		Message: &pb.ConsumeRequest_Assign{Assign: r.assign},

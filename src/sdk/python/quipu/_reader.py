@@ -136,7 +136,13 @@ class Cursor:
     def _open(self) -> None:
         if self._positions:
             del self._assign.partitions[:]
-            self._assign.partitions.extend(self._positions.values())
+            for position in self._positions.values():
+                # The offset of a finished partition may have been deleted since.
+                if not position.HasField("end") or position.start.offset < position.end.offset:
+                    self._assign.partitions.append(position)
+            if not self._assign.partitions:
+                self.close()
+                return
         self._stream = self._connection.open_stream(ConsumeRequest(assign=self._assign))
         if self.is_closed:
             self._stream.cancel()

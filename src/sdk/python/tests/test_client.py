@@ -494,6 +494,15 @@ class ConsumerTest(ClusterTest):
         self.assertEqual(offsets(start={0: 9}), [9])
         self.assertEqual(offsets(start="latest"), [])
 
+    def test_a_replay_does_not_resume_a_finished_partition(self) -> None:
+        self.fill(1)
+        records = self.client.replay(self.topic)
+        next(records)
+        self.fill(1)
+        self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=2))
+        records._cursor._responses = None  # The stream has broken.
+        self.assertEqual(list(records), [])
+
     def test_a_follower_reads_partitions_that_are_added(self) -> None:
         self.fill(3)
         with self.client.follow(self.topic) as records:
