@@ -56,7 +56,8 @@ func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[*Rec
 // When the context ends or the client is closed, the loop ends without an error.
 //
 // Follow resolves the start offsets before it returns, so by default the loop receives every record
-// sent after the call.
+// sent after the call. After break or return, another loop over the same iterator continues with
+// the next record. To retry a failed record, call Follow again with the same Position.
 func (c *Client) Follow(ctx context.Context, config ReaderConfig) iter.Seq2[*Record, error] {
 	r, startErr := c.subscribe(ctx, config)
 	return func(yield func(*Record, error) bool) {
