@@ -71,21 +71,20 @@ async fn a_position_that_cannot_be_checked_is_refused() {
 }
 
 #[apply(simulated)]
-async fn partitions_can_be_added_only_before_the_first_record() {
+async fn a_condition_must_name_its_partition_once_partitions_were_added() {
     let (_cluster, client) = start().await;
     client.add_partitions(TOPIC, 7).await.unwrap();
-    assert_fails(append(&client, "alice", 0).await, "no offset for partition");
-    let offsets = (0..8).map(|partition| (partition, 0)).collect();
-    let withdrawal = ProduceRequest {
-        unchanged_since: Some(ReadPosition { offsets, ..Default::default() }),
-        ..records(TOPIC, None, &["alice".into()])
+    let withdrawal = |partition| ProduceRequest {
+        unchanged_since: Some("0:0".parse().unwrap()),
+        ..records(TOPIC, partition, &["alice".into()])
     };
-    let partition = Some(client.call(withdrawal.clone()).await.unwrap().positions[0].partition);
-    client.add_partitions(TOPIC, 8).await.unwrap();
-    let refusal = client.call(withdrawal.clone()).await.unwrap_err().to_string();
+    let refusal = client.call(withdrawal(None)).await.unwrap_err().to_string();
     assert!(refusal.contains("partitions were added"), "{refusal}");
-    let placed = client.call(ProduceRequest { partition, ..withdrawal }).await;
-    assert_eq!(placed.unwrap_err().reason(), ErrorReason::ConditionFailed);
+    let unread = client.call(withdrawal(Some(1))).await.unwrap_err().to_string();
+    assert!(unread.contains("no offset for partition"), "{unread}");
+    client.call(withdrawal(Some(0))).await.unwrap();
+    let repeated = client.call(withdrawal(Some(0))).await;
+    assert_eq!(repeated.unwrap_err().reason(), ErrorReason::ConditionFailed);
 }
 
 #[apply(simulated)]

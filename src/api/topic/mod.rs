@@ -384,7 +384,8 @@ pub(crate) async fn add_partitions_on(
 /// Returns the new value of [`Topic::additions`] for a topic that has `count` partitions so far.
 ///
 /// Keyed queues need the log ends at each addition of partitions to keep the order of each key. An
-/// addition is left out if all records before its log ends were deleted.
+/// earlier addition is left out if all records before its log ends were deleted. The new one always
+/// counts, because running producers keep using the former number of partitions for a while.
 async fn additions(
     context: &Context,
     name: &str,
@@ -398,13 +399,13 @@ async fn additions(
     });
     let offsets = look_up(context, name, targets.collect(), call).await?;
     let mut additions = found.topic().additions.clone();
-    // Records in and behind an open transaction were also placed by the former partitions.
-    let log_ends = offsets.iter().map(|found| found.offset).collect();
-    additions.push(PartitionAddition { log_ends });
     additions.retain(|addition| {
         let mut logs = offsets.iter().zip(&addition.log_ends);
         logs.any(|(found, end)| found.log_start_offset < *end)
     });
+    // Records in and behind an open transaction were also placed by the former partitions.
+    let log_ends = offsets.iter().map(|found| found.offset).collect();
+    additions.push(PartitionAddition { log_ends });
     let first = additions.len().saturating_sub(ADDITIONS_MAX);
     Ok(additions.split_off(first))
 }

@@ -403,8 +403,7 @@ type ProduceRequest struct {
 	//
 	// All records of the batch must have the same key. The caller also needs read permission. To make
 	// the call safe to retry, set `message_id`, or a `producer` with a new epoch. Not available in
-	// ProduceStream and Write. Once partitions have been added to a topic that contained records,
-	// `partition` is required.
+	// ProduceStream and Write. Once partitions have been added to a topic, `partition` is required.
 	UnchangedSince *ReadPosition `protobuf:"bytes,11,opt,name=unchanged_since,json=unchangedSince,proto3" json:"unchanged_since,omitempty"`
 	// Stores nothing, and succeeds if an earlier attempt stored the batch. Set only by nodes.
 	IsLookup      bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
