@@ -111,6 +111,7 @@ pub async fn create(
     let copied: Vec<_> = selected(&link, &origin.topics)
         .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
         .collect();
+    promote::check_priorities(&origin, &copied.iter().map(|topic| &*topic.name).collect())?;
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
         partition_count: copied

@@ -176,6 +176,7 @@ impl Planned<'_> {
             check_subscribers(state, link, &topics)?;
             check_whole_groups(state, origin, &topics)?;
             check_deleted_queues(state, origin, &topics)?;
+            check_priorities(origin, &names_of(state, &topics))?;
             check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
@@ -230,8 +231,7 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
 /// Checks that each consumer group moves with all of its topics, or with none.
 ///
 /// A split group runs in both clusters, and members in both would get the same records. A queue may
-/// be split, because it delivers the records of each topic only in the owner of that topic. The
-/// priorities of an AMQP queue stay together, because its clients know them as one queue.
+/// be split, because it delivers the records of each topic only in the owner of that topic.
 fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) -> Result<(), Error> {
     let moving = names_of(state, topics);
     let mut staying = Vec::new();
@@ -242,17 +242,6 @@ fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) ->
         }
     }
     for group in groups_of(origin)? {
-        let name = group.name.as_str();
-        if group.priority_max() > 0
-            && moving.contains(name)
-            && staying.iter().any(|topic| reads_name(&group, topic))
-        {
-            return Err(Error::Precondition(format!(
-                "queue {name:?} keeps the messages of its other priorities in further topics; add \
-                 '{name}{PRIORITY_INFIX}*' to the link and move these topics too, or add `--force` \
-                 to leave their messages behind"
-            )));
-        }
         if !is_moving_group(state, &group, &moving) {
             continue;
         }
@@ -265,6 +254,26 @@ fn check_whole_groups(state: &State, origin: &Origin, topics: &[MovingTopic]) ->
                  them, or add `--force` to split the group",
                 group.name,
                 missing.join(",")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a selection of topics includes all priorities of its AMQP queues, which clients know
+/// as one queue.
+pub(super) fn check_priorities(origin: &Origin, selected: &BTreeSet<&str>) -> Result<(), Error> {
+    let groups = groups_of(origin)?;
+    for topic in &origin.topics {
+        let Some((queue, _)) = topic.name.rsplit_once(PRIORITY_INFIX) else { continue };
+        if matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed)
+            && selected.contains(queue)
+            && !selected.contains(topic.name.as_str())
+            && groups.iter().any(|group| group.name == queue && group.priority_max() > 0)
+        {
+            return Err(Error::Precondition(format!(
+                "queue {queue:?} keeps the messages of its other priorities in further topics; \
+                 the link must copy '{queue}{PRIORITY_INFIX}*', and a move must include them"
             )));
         }
     }
