@@ -545,6 +545,17 @@ async fn a_dead_letter_keeps_its_bcc_keys_until_a_route_replaces_them() {
 }
 
 #[apply(simulated)]
+async fn a_message_for_the_prefixed_name_of_a_queue_is_not_dropped() {
+    let cluster = Cluster::start(1).await;
+    cluster.client().create_group(queues::with_own_topic("shop.mails")).await.unwrap();
+    let address = cluster.nodes[0].address();
+    let mut shop = Client::connect_to_virtual_host(address, "shop").await.unwrap();
+    shop.send(&message("", "shop.mails", Properties::default(), "replayed")).await.unwrap();
+    let refusal = format!("{:?}", shop.get("mails").await.unwrap_err());
+    assert!(refusal.contains("instead of"), "{refusal}");
+}
+
+#[apply(simulated)]
 async fn a_dead_letter_stays_in_its_virtual_host() {
     let cluster = Cluster::start(1).await;
     let mut other = connect(&cluster, 1).await;

@@ -16,7 +16,7 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
 use tokio::time::timeout_at;
 
-use super::names::stored_name;
+use super::names::{name_of, stored_name};
 use super::publisher::{Publisher, Target};
 use crate::counters::add;
 use crate::limits::quota::Throttle;
@@ -100,6 +100,26 @@ pub(crate) fn copied_destination<'a>(
     topologies
         .flat_map(|topology| topology.route(&exchange, address.keys, header).queues)
         .find_map(copy_of)
+}
+
+/// Fails if an unroutable address names a queue of its virtual host by its name in the cluster.
+///
+/// DURABILITY: `x-death` shows that name for a queue that was not declared with AMQP, so a replayed
+/// dead letter would be confirmed and dropped.
+pub(crate) fn check_unprefixed(state: &State, address: &Address<'_>) -> Result<(), Error> {
+    if address.virtual_host.is_empty() || !address.exchange.is_empty() {
+        return Ok(());
+    }
+    let prefix = format!("{}.", address.virtual_host);
+    for key in address.keys {
+        if let Some(name) = key.strip_prefix(&prefix)
+            && state.groups().named(key).is_some_and(|queue| name_of(queue) == *key)
+        {
+            let text = format!("in this virtual host, publish to {name:?} instead of {key:?}");
+            return Err(Error::Precondition(text));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the partition in which a queue stores a published record. The records with the same

@@ -85,6 +85,7 @@ impl Entrance<'_> {
                 // too early would lose everything that it publishes.
                 return Err(caller.context().read_only_error(&copy.name));
             }
+            publish::check_unprefixed(&state, address)?;
             add(&caller.context().counters().unroutable, 1);
             return Ok(None);
         }
