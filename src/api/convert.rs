@@ -175,7 +175,9 @@ pub fn parse_offset_spec(
         },
         Spec::Offset(offset) => Ok(OffsetSpec::Offset(offset)),
         Spec::TimeMs(time_ms) => check_time(time_ms, given.allow_future_time).map(OffsetSpec::Time),
-        Spec::EndTimeMs(time_ms) => Ok(OffsetSpec::EndTime(time_ms)),
+        Spec::EndTimeMs(time_ms) => {
+            check_time(time_ms, given.allow_future_time).map(OffsetSpec::EndTime)
+        }
         Spec::Group(_) => Err(expected()),
     }
 }

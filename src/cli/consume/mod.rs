@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
 use quipu_protocol::batch::split_schema_id;
-use quipu_protocol::proto::v1::PartitionOffset;
+use quipu_protocol::proto::v1::offset_spec::Spec;
+use quipu_protocol::proto::v1::{self as api, PartitionOffset};
 
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
@@ -226,7 +227,17 @@ pub(super) async fn find_ends(
     partitions: Vec<u32>,
     end: OffsetSpec,
 ) -> anyhow::Result<BTreeMap<u32, u64>> {
-    let found = with_topic_hint(client, topic, client.list_offsets(topic, partitions, end)).await?;
+    let mut spec = api::OffsetSpec::from(end);
+    if let Some(Spec::TimeMs(time_ms)) = spec.spec {
+        spec.spec = Some(Spec::EndTimeMs(time_ms));
+    }
+    let request = api::ListOffsetsRequest {
+        topic: topic.to_owned(),
+        partitions,
+        spec: Some(spec),
+        ..Default::default()
+    };
+    let found = with_topic_hint(client, topic, client.call(request)).await?.offsets;
     let end_of = |at: &PartitionOffset| match end {
         OffsetSpec::Latest => at.offset.max(at.acknowledged_end),
         _ => at.offset,
