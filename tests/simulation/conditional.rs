@@ -1,7 +1,9 @@
 //! Conditional appends, and retries of requests that a node refuses by now.
 
+use std::time::Duration;
+
 use quipu::client::{
-    Client, ConsumerConfig, Error, ErrorReason, OffsetSpec, ProducerRecord, ReadPosition,
+    Client, ConsumerConfig, Error, ErrorReason, NewTopic, OffsetSpec, ProducerRecord, ReadPosition,
 };
 use quipu::proto::error::detail_of;
 use quipu::proto::v1::{AlterTopicRequest, ProduceRequest, WriteRequest};
@@ -167,4 +169,31 @@ async fn a_retry_finds_its_first_attempt_although_a_limit_refuses_it_now() {
         let refusal = detail_of(&node.produce(message("second")).await.unwrap_err());
         assert_eq!((refusal.reason(), refusal.is_not_stored), (ErrorReason::RecordTooLarge, true));
     }
+}
+
+#[apply(simulated)]
+async fn a_replay_fails_if_compaction_replaces_its_unread_records() {
+    let cluster = Cluster::start_with(1, |it| it.compaction.delay = Duration::from_secs(1)).await;
+    let client = cluster.client();
+    let topic = NewTopic::new(TOPIC).config("cleanup.policy", "compact");
+    client.create_topic(topic.config("max.compaction.lag.ms", "1000")).await.unwrap();
+    let write_all = async || {
+        for key in 'a'..='z' {
+            let key = key.to_string().repeat(10_000);
+            client.call(records(TOPIC, Some(0), &[key])).await.unwrap();
+        }
+    };
+    write_all().await;
+    let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
+    let mut replay = client.replay(ConsumerConfig { credit_bytes: 64 << 10, ..config });
+    replay.next().await.unwrap();
+    write_all().await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let error = loop {
+        match replay.next().await {
+            Ok(event) => assert!(event.is_some(), "the replay has ended without an error"),
+            Err(error) => break error,
+        }
+    };
+    assert!(error.to_string().contains("overtaken"), "{error}");
 }

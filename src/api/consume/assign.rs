@@ -21,6 +21,7 @@ struct Wanted {
     target: PartitionRef,
     start: OffsetSpec,
     end: Option<OffsetSpec>,
+    expects_all_keys: bool,
 }
 
 /// Looks up the partitions of a request, and the offsets at which reading begins and ends.
@@ -43,6 +44,7 @@ pub(super) async fn assign(
             high_watermark: start.high_watermark,
             log_start_offset: start.log_start_offset,
             end_offset,
+            expects_all_keys: wanted.expects_all_keys,
         };
         assigned.push((wanted.target, position));
     }
@@ -170,7 +172,9 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         if all.iter().any(|other| other.target.partition == target.partition) {
             return Err(Error::field("partitions", "different from each other"));
         }
-        all.push(Wanted { target, start, end });
+        // A resumed replay names the end offsets that it got at first, and repeats the common end.
+        let expects_all_keys = [end, common_end].contains(&Some(OffsetSpec::Acknowledged));
+        all.push(Wanted { target, start, end, expects_all_keys });
     }
     Ok(all)
 }

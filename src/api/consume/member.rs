@@ -481,6 +481,7 @@ impl Member {
             high_watermark: progress.high_watermark,
             log_start_offset: progress.log_start_offset,
             end_offset: None,
+            expects_all_keys: false,
         };
         let assignment = api::Assignment {
             assignment_id,

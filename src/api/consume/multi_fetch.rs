@@ -61,6 +61,8 @@ pub(super) struct Position {
     pub(super) log_start_offset: u64,
     /// The offset at which reading ends. `None` to wait for new records forever.
     pub(super) end_offset: Option<u64>,
+    /// True if the reader asked for the latest end, and so expects a record for each key.
+    pub(super) expects_all_keys: bool,
 }
 
 impl Position {
@@ -375,6 +377,15 @@ impl MultiFetcher {
     /// Returns `None` if the read has made no progress, or if the partition was removed meanwhile.
     fn deliver(&mut self, key: u64, (found, filter): Found) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
+        if part.position.expects_all_keys && Some(found.compacted_end) > part.position.end_offset {
+            // DURABILITY: records after the end may have replaced unread ones.
+            part.at = ReadState::Failed;
+            return Some(FetchEvent::Failed(Error::Precondition(format!(
+                "compaction of {}/{} has overtaken this read, which could therefore miss keys; \
+                 replay again from the reader's position, or raise min.compaction.lag.ms",
+                part.topic, part.target.partition
+            ))));
+        }
         part.failing_since = None;
         let position = &mut part.position;
         // Reads can come from different replicas, and a replica that lags has a lower value.

@@ -255,7 +255,7 @@ async fn fetch_local(
         // Without batches, the client continues after records that are not shown.
         let has_more = fetched.next_offset > params.offset;
         if has_more || is_late || context.is_draining() {
-            return Ok(respond(context, params, &fetched));
+            return Ok(respond(context, params, &handle, &fetched));
         }
         tokio::select! {
             _ = timeout_at(params.wait_until, wait_for_more(&handle, params.offset)) => {}
@@ -377,7 +377,12 @@ fn map_retention_race(error: FetchError, requested: u64) -> Error {
 
 /// Builds the response from the batches that fit into one message, and counts them in the metrics.
 /// The response has only stored batches: `serve` converts them to single records if necessary.
-fn respond(context: &Context, params: &ReadParams, fetched: &Fetched) -> FetchResponse {
+fn respond(
+    context: &Context,
+    params: &ReadParams,
+    handle: &Handle,
+    fetched: &Fetched,
+) -> FetchResponse {
     let (batches, next_offset) = take_up_to(fetched, RESPONSE_BYTES_MAX);
     let bytes = batches.iter().map(|batch| batch.payload().len() as u64).sum();
     let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
@@ -390,6 +395,7 @@ fn respond(context: &Context, params: &ReadParams, fetched: &Fetched) -> FetchRe
         high_watermark: fetched.high_watermark,
         log_start_offset: fetched.log_start,
         is_skip: fetched.is_skip,
+        compacted_end: handle.reader().compacted_end(),
     }
 }
 

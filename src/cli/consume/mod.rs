@@ -185,7 +185,10 @@ async fn consume(
         Some(end) => Some(find_ends(client, topic, args.partitions.clone(), end).await?),
         None => None,
     };
-    let mut consumer = client.consumer(args.config(topic));
+    let mut consumer = match args.end() {
+        Some(OffsetSpec::Latest) => client.replay(args.config(topic)).into_consumer(),
+        _ => client.consumer(args.config(topic)),
+    };
     let started = match consumer.start().await {
         Ok(started) => started.collect::<Vec<_>>(),
         Err(error @ Error::OffsetOutOfRange(_)) if args.partitions.is_empty() => {

@@ -70,12 +70,13 @@ pub(super) async fn export(
     let disk = OsFs::new();
     let created = disk.open(&partial, OpenMode::Create);
     let created = created.with_context(|| format!("cannot create {}", partial.display()))?;
-    let consumer = client.consumer(ConsumerConfig {
+    let replay = client.replay(ConsumerConfig {
         partitions: starts,
         ..ConsumerConfig::new(&args.name, OffsetSpec::Earliest)
     });
     let filter = Filter::default();
-    let reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };
+    let reader =
+        Reader { consumer: replay.into_consumer(), ends: Some(ends), left: u64::MAX, filter };
     let records = match write_records(reader, &created, output).await {
         Ok(records) => records,
         Err(error) => {

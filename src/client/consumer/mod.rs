@@ -179,6 +179,9 @@ impl Consumer {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
+            if self.has_received_all() {
+                return std::future::pending().await;
+            }
             self.advance().await?;
         }
     }
@@ -221,6 +224,11 @@ impl Consumer {
     /// committed.
     pub fn high_watermark(&self, partition: u32) -> Option<u64> {
         self.positions.get(&partition).map(|position| position.high_watermark)
+    }
+
+    fn has_received_all(&self) -> bool {
+        let is_at_end = |at: &Position| at.end_offset.is_some_and(|end| at.next_offset >= end);
+        !self.positions.is_empty() && self.positions.values().all(is_at_end)
     }
 
     /// Receives and handles one message, or recovers from a lost connection.

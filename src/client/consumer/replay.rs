@@ -18,21 +18,22 @@ impl Replay {
     /// Returns the next record or gap, or `None` at the end. Cancel safe.
     ///
     /// # Errors
-    /// Like [`Consumer::next`].
+    /// Like [`Consumer::next`]. [`Error::FailedPrecondition`] if compaction has overtaken the
+    /// replay.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
-        while self.0.events.is_empty() && !self.has_received_all() {
+        while self.0.events.is_empty() && !self.0.has_received_all() {
             self.0.advance().await?;
         }
         Ok(self.0.try_next())
     }
 
+    /// Returns the underlying consumer, which waits forever once it has reached the end.
+    pub fn into_consumer(self) -> Consumer {
+        self.0
+    }
+
     /// Returns the position after the returned records, for [`Client::send_if_unchanged`].
     pub fn position(&self) -> ReadPosition {
         self.0.read_position()
-    }
-
-    fn has_received_all(&self) -> bool {
-        let positions = &self.0.positions;
-        !positions.is_empty() && positions.values().all(|at| Some(at.next_offset) >= at.end_offset)
     }
 }

@@ -91,7 +91,8 @@ async fn withdraw(
 /// Returns the withdrawals that each event of an account lists.
 async fn read(client: &Client, account: &'static str) -> (Vec<Vec<String>>, ReadPosition) {
     let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
-    let mut replay = client.replay(ConsumerConfig { key: Some(account.into()), ..config });
+    let config = ConsumerConfig { key: Some(account.into()), ..config };
+    let mut replay = client.replay(config.clone());
     let mut events = Vec::new();
     loop {
         match replay.next().await {
@@ -101,6 +102,10 @@ async fn read(client: &Client, account: &'static str) -> (Vec<Vec<String>>, Read
             }
             Ok(None) => return (events, replay.position()),
             Err(error) if error.is_retriable() => {}
+            Err(error) if error.to_string().contains("has overtaken this read") => {
+                events.clear();
+                replay = client.replay(config.clone());
+            }
             other => panic!("{other:?}"),
         }
     }

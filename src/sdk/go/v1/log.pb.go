@@ -1206,7 +1206,10 @@ type FetchResponse struct {
 	LogStartOffset uint64 `protobuf:"varint,5,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// True if the requested offset is in a skipped range, which ends at `next_offset`: see
 	// ConsumeGap.
-	IsSkip        bool `protobuf:"varint,7,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
+	IsSkip bool `protobuf:"varint,7,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
+	// The offset up to which the replica has compacted the partition, or 0. A record before it may
+	// have replaced earlier records of its key.
+	CompactedEnd  uint64 `protobuf:"varint,8,opt,name=compacted_end,json=compactedEnd,proto3" json:"compacted_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1288,6 +1291,13 @@ func (x *FetchResponse) GetIsSkip() bool {
 		return x.IsSkip
 	}
 	return false
+}
+
+func (x *FetchResponse) GetCompactedEnd() uint64 {
+	if x != nil {
+		return x.CompactedEnd
+	}
+	return 0
 }
 
 // The records to read from one partition.
@@ -3794,7 +3804,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"end_offset\x18\b \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12%\n" +
 	"\x0estored_batches\x18\t \x01(\bR\rstoredBatchesB\r\n" +
-	"\v_end_offset\"\x98\x02\n" +
+	"\v_end_offset\"\xbd\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x120\n" +
 	"\arecords\x18\x06 \x03(\v2\x16.quipu.v1.StoredRecordR\arecords\x12/\n" +
@@ -3803,7 +3813,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"nextOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12(\n" +
 	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\x12\x17\n" +
-	"\ais_skip\x18\a \x01(\bR\x06isSkip\"\x88\x01\n" +
+	"\ais_skip\x18\a \x01(\bR\x06isSkip\x12#\n" +
+	"\rcompacted_end\x18\b \x01(\x04R\fcompactedEnd\"\x88\x01\n" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +

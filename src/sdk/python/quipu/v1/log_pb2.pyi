@@ -200,7 +200,7 @@ class FetchRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: bool = ..., end_offset: _Optional[int] = ..., stored_batches: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip")
+    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip", "compacted_end")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -208,6 +208,7 @@ class FetchResponse(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     IS_SKIP_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_END_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     records: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredRecord]
     batches: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredBatch]
@@ -215,7 +216,8 @@ class FetchResponse(_message.Message):
     high_watermark: int
     log_start_offset: int
     is_skip: bool
-    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: bool = ...) -> None: ...
+    compacted_end: int
+    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: bool = ..., compacted_end: _Optional[int] = ...) -> None: ...
 
 class PartitionStart(_message.Message):
     __slots__ = ("partition", "start", "end")
