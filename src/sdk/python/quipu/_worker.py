@@ -38,6 +38,8 @@ class Worker:
         """Each job that has no outcome yet, and the time at which its lease last began."""
         self._finished: set[str] = set()
         """The receipts of running jobs that a transaction has acknowledged."""
+        self._handlers: set[Future[object]] = set()
+        """Keeps running handlers alive, because an event loop references its tasks only weakly."""
         self._reports = Pool("quipu-worker-report", concurrency, idle=None, daemon=True)
         self._is_stopping = False
         self._is_receiving = True
@@ -128,6 +130,7 @@ class Worker:
             return
 
         def on_done(handled: Future[object]) -> None:
+            self._handlers.discard(handled)
             if not handled.cancelled():
                 failure = handled.exception()
             elif self._is_stopping:
@@ -140,7 +143,9 @@ class Worker:
             self._reports.submit(lambda: self._report(job, failure))
 
         try:
-            run(job).add_done_callback(on_done)
+            handling = run(job)
+            self._handlers.add(handling)
+            handling.add_done_callback(on_done)
         except RuntimeError as error:  # The event loop has ended, or no thread can start.
             self._fail(error)
             self._report(job, Retry(0))

@@ -1,6 +1,7 @@
 """Tests against the cluster in QUIPU_SERVER. `bash tests/run system sdk::` starts one."""
 
 import asyncio
+import gc
 import hashlib
 import os
 import pickle
@@ -11,6 +12,7 @@ import threading
 import time
 import unittest
 import uuid
+import weakref
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from itertools import chain, islice, repeat
@@ -802,6 +804,28 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 await asyncio.wait_for(anext(records), 0.1)
             await self.client.send(self.topic, "late")
             self.assertEqual((await anext(records)).value, b"late")
+
+    async def test_a_waiting_handler_is_not_garbage_collected(self) -> None:
+        await self.client.create_queue(self.topic, self.topic)
+        await self.client.send(self.topic, "cup")
+        waits = asyncio.Queue()
+
+        async def handle(_: quipu.Job) -> None:
+            # Like the reader of a TCP stream, this event is reachable only from its task.
+            event = asyncio.Event()
+            waits.put_nowait(weakref.ref(event))
+            await event.wait()
+
+        worker = asyncio.create_task(self.client.work(self.topic, handle))
+        # A lost handler would block `close`.
+        self.addCleanup(self.client._session.connection.close)
+        event = await waits.get()
+        await asyncio.sleep(0.1)
+        gc.collect()
+        self.assertIsNotNone(event())
+        event().set()
+        self.client.stop()
+        await worker
 
     async def test_a_handler_that_awaits_a_cancelled_task_has_failed(self) -> None:
         await self.client.create_queue(self.topic, self.topic, keyed=True, max_attempts=1)
