@@ -71,6 +71,7 @@ class _Opening(Generic[C]):
 
     def __init__(self, create: Callable[[], C]) -> None:
         self._create = create
+        self._is_entered = False
 
     def __await__(self) -> Generator[Any, None, C]:
         return self._open().__await__()
@@ -86,9 +87,11 @@ class _Opening(Generic[C]):
 
     async def __aenter__(self) -> C:
         self._opened = await self
+        self._is_entered = True
         return self._opened
 
     async def __aexit__(self, *_: object) -> None:
+        self._is_entered = False
         await self._opened.close()
 
 
@@ -107,6 +110,11 @@ R = TypeVar("R", "Consumer", "Reader")
 
 class _OpeningRecords(_Opening[R]):
     async def __aiter__(self) -> AsyncIterator[Record]:
+        if self._is_entered:
+            # A second follower would skip the records stored since the block began.
+            async for record in self._opened:
+                yield record
+            return
         # Each loop closes its own source, because a concurrent loop can replace `_opened`.
         async with _Opening(self._create) as source:
             self._opened = source

@@ -798,6 +798,12 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         for loop in loops:
             self.assertEqual([it.value async for it in loop], [b"pot"])
 
+    async def test_a_loop_reads_the_follower_that_its_block_has_opened(self) -> None:
+        events = self.client.follow(self.topic)
+        async with events:
+            await self.client.send(self.topic, "cup")
+            self.assertEqual((await asyncio.wait_for(anext(aiter(events)), 30)).value, b"cup")
+
     async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
         async with self.client.follow(self.topic) as records:
             with self.assertRaises(asyncio.TimeoutError):
