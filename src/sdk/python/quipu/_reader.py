@@ -132,6 +132,10 @@ class Cursor:
                 raise
             if not self._retries.wait(error):
                 raise self._retries.give_up(error) from None
+        except BaseException:
+            # Ctrl-C or a timeout may have ended the generator of the stream, or dropped a message.
+            self._responses = None
+            raise
 
     def _open(self) -> None:
         if self._positions:
@@ -173,8 +177,10 @@ class Cursor:
             self._positions[gap.assignment_id].start.offset = gap.to_offset
             self._finished[gap.assignment_id] = gap.to_offset
         if response.HasField("data"):
+            # An interrupted generator would silently omit its remaining records.
+            records = iter(list(records_of(response.data)))
             self._positions[response.data.partition].start.offset = response.data.next_offset
-            self._records = records_of(response.data)
+            self._records = records
             if not response.data.batches:
                 self._finished[response.data.partition] = response.data.next_offset
         for assignment in response.assigned.assignments:

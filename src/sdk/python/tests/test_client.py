@@ -505,6 +505,13 @@ class ConsumerTest(ClusterTest):
         records._cursor._responses = None  # The stream has broken.
         self.assertEqual(list(records), [])
 
+    def test_a_replay_continues_after_an_interruption(self) -> None:
+        self.fill(3)
+        records = self.client.replay(self.topic)
+        with mock.patch("quipu._records.Record", side_effect=KeyboardInterrupt):
+            self.assertRaises(KeyboardInterrupt, next, records)
+        self.assertEqual([record.offset for record in records], [0, 1, 2])
+
     def test_a_follower_reads_partitions_that_are_added(self) -> None:
         self.fill(3)
         with self.client.follow(self.topic) as records:
