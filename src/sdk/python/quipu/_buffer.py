@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
+from ._errors import ClosedError
 from ._records import Gap, Record, TopicPartition, records_of
 from .v1.log_pb2 import Assignment, ConsumeData
 
@@ -92,6 +93,9 @@ class Buffer:
             partition.taken = partition.returned = records[-1].offset + 1
             message.count -= len(records)
             self.count -= len(records)
+        elif message.count:
+            # An exception from a signal handler has finished the generator.
+            raise ClosedError("the consumer was interrupted: create another one with consume")
         if not message.count:
             partition.taken = message.next_offset
             partition.messages.popleft()

@@ -389,6 +389,14 @@ class ConsumerTest(ClusterTest):
                 self.assertRaises(quipu.ConflictError, next, iter(second))
         self.assertEqual(self.committed(), 0)
 
+    def test_a_poll_fails_after_an_interruption_has_dropped_records(self) -> None:
+        self.fill(3)
+        with self.client.consume(self.topic, group=self.group) as consumer:
+            with mock.patch("quipu._records.Record", side_effect=KeyboardInterrupt):
+                self.assertRaises(KeyboardInterrupt, consumer.poll, 60)
+            self.assertRaises(quipu.ClosedError, consumer.poll, 60)
+        self.assertEqual(self.committed(), 0)
+
     def test_an_abandoned_consumer_leaves_its_group(self) -> None:
         self.fill(1)
         for _ in range(2):
