@@ -201,6 +201,25 @@ impl Context {
         self.0.shutdown.stage() >= Stage::Draining
     }
 
+    /// Checks that this node hears from the leader of the metadata, or from most nodes. Otherwise,
+    /// it must not tell a waiting client that there are no records, because other nodes may
+    /// have some.
+    ///
+    /// # Errors
+    /// [`Error::NoLeader`], after which clients try another node.
+    pub(crate) fn check_not_cut_off(&self) -> Result<(), Error> {
+        let liveness = self.node().liveness();
+        if self.node().metadata_leader().is_some_and(|leader| liveness.is_heard(leader)) {
+            return Ok(());
+        }
+        let state = self.node().state();
+        let heard_count = state.nodes().filter(|node| liveness.is_heard(node.node_id())).count();
+        if 2 * heard_count <= state.nodes().len() {
+            return Err(Error::NoLeader);
+        }
+        Ok(())
+    }
+
     pub fn bucket(&self) -> &BucketAccess {
         &self.0.bucket
     }

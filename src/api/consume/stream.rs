@@ -300,7 +300,15 @@ impl Running {
                 self.leave().await;
                 return Err(Error::SessionExpired);
             }
-            () = sleep_until(heartbeat_at), if is_idle => self.send_heartbeat(),
+            () = sleep_until(heartbeat_at), if is_idle => {
+                // A slow client may first read the records that this node has.
+                if self.unsent.is_none()
+                    && self.feed.positions().all(|(_, at)| at.next_offset >= at.high_watermark)
+                {
+                    self.stream.context.check_not_cut_off()?;
+                }
+                self.send_heartbeat();
+            }
             Some(()) = OptionFuture::from(self.throttled_until.map(sleep_until)) => {
                 self.throttled_until = None;
             }

@@ -92,6 +92,7 @@ pub async fn receive(
             return Ok(response);
         }
         if Instant::now() >= until {
+            context.check_not_cut_off()?;
             if !group.settings().is_paused {
                 response.queue_full = full::explain(context, &request.group, wait, call).await;
             }

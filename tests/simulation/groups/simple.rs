@@ -139,6 +139,23 @@ async fn a_slow_member_gets_records_of_all_its_partitions_in_turn() {
 }
 
 #[apply(simulated)]
+async fn a_node_that_is_cut_off_ends_the_stream_of_an_idle_member() {
+    let cluster = with_backlog(1, 1).await;
+    let log = WorkLog::default();
+    let mut join = join();
+    let channel = channel(cluster.nodes[0].address());
+    let member = log.consume(channel, &mut join, Duration::ZERO, || false);
+    let cut = async {
+        sleep(Duration::from_secs(5)).await;
+        for other in &cluster.nodes[1..] {
+            kernel::network(|network| network.cut(other.host, cluster.nodes[0].host));
+        }
+    };
+    let (ended, ()) = tokio::join!(timeout(Duration::from_secs(30), member), cut);
+    assert_eq!(ended.expect("the stream ends").unwrap_err().code(), Code::Unavailable);
+}
+
+#[apply(simulated)]
 async fn a_planned_stop_of_a_node_repeats_no_record() {
     let mut cluster = with_backlog(2, 1_000).await;
     let log = WorkLog::default();

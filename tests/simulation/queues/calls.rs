@@ -10,6 +10,8 @@ use crate::cluster::Cluster;
 use quipu_testing::queues::{
     QUEUE, TOPIC, ack, create_group, create_topic, receive, receive_now, reject_one, send,
 };
+use quipu_testing::stubs::QueueServiceClient;
+use quipu_testing::tls::channel;
 
 /// A worker repeats the call after it has finished some of its records.
 #[apply(simulated)]
@@ -31,6 +33,18 @@ async fn an_extension_is_short_and_ignores_finished_records() {
     let others = ReceiveRequest { group, wait_ms: Some(3_000), ..ReceiveRequest::default() };
     assert_eq!(client.call(others).await.unwrap().deliveries, []);
     ack(&client, &jobs[1]).await;
+}
+
+#[apply(simulated)]
+async fn a_node_without_peers_does_not_report_an_empty_queue() {
+    let (mut cluster, _client) = super::start(3, 1).await;
+    let mut stub = QueueServiceClient::new(channel(cluster.node(1).address()));
+    let group = QUEUE.to_owned();
+    let request = ReceiveRequest { group, wait_ms: Some(6_000), ..ReceiveRequest::default() };
+    stub.receive(request.clone()).await.unwrap();
+    cluster.node(2).kill();
+    cluster.node(3).kill();
+    assert_eq!(stub.receive(request).await.unwrap_err().code(), tonic::Code::Unavailable);
 }
 
 #[apply(simulated)]
