@@ -423,8 +423,8 @@ fn loss_of_reset(group: &str, resets: &[OffsetReset]) -> Option<String> {
         let forgotten = match unfinished {
             0 => String::new(),
             _ => format!(
-                " It will forget which {} are leased, delayed or have failed.",
-                count(unfinished, "record")
+                " It will forget {}, and never deliver those before the new offsets.",
+                count(unfinished, "leased, delayed or failed record")
             ),
         };
         format!("{group} will skip {skipped}, and read {repeated} again.{forgotten}")

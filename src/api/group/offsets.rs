@@ -26,6 +26,7 @@ use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::lookup::PartitionRef;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
+use crate::queue::open::keeps_any;
 use crate::queue::upcoming::count_delayed;
 
 /// Maximum number of partitions whose offsets one call resets.
@@ -453,6 +454,7 @@ pub async fn reset(
             (Err(error), _) | (_, Err(error)) => Err(error),
         });
     }
+    check_replayable(context, &group, &to, &partitions, &changes, call).await?;
     if !request.validate_only {
         changes = move_positions(context, &group, &partitions, changes, &request, call).await?;
     }
@@ -480,6 +482,37 @@ pub async fn reset(
 
 /// The state of a group in a partition before a reset, and its new offset.
 type Change = (GroupOffset, u64);
+
+/// Fails if a replay includes unfinished records that the log no longer contains. The reset would
+/// discard the queue's copies instead of redelivering them.
+async fn check_replayable(
+    context: &Context,
+    group: &Group,
+    to: &StartOffset,
+    partitions: &[GroupPartition],
+    changes: &[Result<Change, Error>],
+    call: RequestContext,
+) -> Result<(), Error> {
+    let since_ms = match to {
+        StartOffset::Earliest(_) => i64::MIN,
+        StartOffset::TimeMs(time_ms) => *time_ms,
+        StartOffset::Latest(_) | StartOffset::Offset(_) | StartOffset::Group(_) => return Ok(()),
+    };
+    for (GroupPartition { topic, target }, change) in partitions.iter().zip(changes) {
+        let Ok((before, after)) = change else { continue };
+        if lag::unfinished(before) > 0
+            && keeps_any(context, group.id, target.log, since_ms, *after, call).await?
+        {
+            return Err(Error::Precondition(format!(
+                "the reset would lose unfinished records or dead letters of {topic}/{}, because \
+                 queue {:?} holds their only copies; finish them first, replay with a second \
+                 queue, or discard them by resetting this partition to offset {after}",
+                target.partition, group.name
+            )));
+        }
+    }
+    Ok(())
+}
 
 /// Resets offsets in the logs of the partitions, and makes the members restart from there. Returns
 /// the changes that were made.

@@ -81,6 +81,31 @@ async fn list_here(
     Ok(ListOpenResponse { records, cursor })
 }
 
+/// Returns true if a queue holds the only copy of a record before `end` that was stored at
+/// `since_ms` or later.
+pub(crate) async fn keeps_any(
+    context: &Context,
+    queue: GroupId,
+    log: LogId,
+    since_ms: i64,
+    end: u64,
+    call: RequestContext,
+) -> Result<bool, Error> {
+    let mut request = ListOpenRequest {
+        count_max: COUNT_MAX,
+        kind: OpenRecordKind::Kept.into(),
+        ..ListOpenRequest::default()
+    };
+    loop {
+        let kept = list(context, queue, log, request.clone(), call).await?;
+        if kept.iter().any(|record| record.offset < end && record.append_time_ms >= since_ms) {
+            return Ok(true);
+        }
+        let Some(last) = kept.last() else { return Ok(false) };
+        request.from_offset = last.offset + 1;
+    }
+}
+
 /// Discards the records before `end` that the queues of a topic have copied out of the log.
 pub(crate) async fn discard_kept(
     context: &Context,

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use quipu::client::{Client, NewTopic};
+use quipu::client::{Client, GroupStart, NewTopic, OffsetSpec};
 use quipu::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, FailedRecordFilter, FindProblemsRequest, GroupMode,
-    RedriveRecordsRequest, TraceRecordRequest,
+    GroupOffset, RedriveRecordsRequest, TraceRecordRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::queues::{
@@ -35,7 +35,7 @@ async fn a_redrive_leaves_expired_dead_letters_alone() {
     let filter = Some(FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
     let redrive = RedriveRecordsRequest { filter, ..Default::default() };
     assert_eq!(client.call(redrive.clone()).await.unwrap().records, 0);
-    assert_eq!(total(&client, QUEUE, quipu::proto::v1::GroupOffset::dead_letters).await, Some(1));
+    assert_eq!(total(&client, QUEUE, GroupOffset::dead_letters).await, Some(1));
     let findings = client.call(FindProblemsRequest {}).await.unwrap().findings;
     assert!(findings.iter().any(|finding| finding.what == "has 1 dead letter"), "{findings:?}");
 
@@ -104,6 +104,18 @@ async fn start_with_kept_letter() -> (Cluster, Client) {
     })
     .await;
     (cluster, client)
+}
+
+#[apply(simulated)]
+async fn a_replay_does_not_discard_the_only_copy_of_a_record() {
+    let (_cluster, client) = start_with_kept_letter().await;
+    for start in [OffsetSpec::Earliest, OffsetSpec::TimeMs(now_ms() - 24 * 60 * 60 * 1000)] {
+        let reset = client.reset_offsets(QUEUE, vec![], GroupStart::At(start), false).await;
+        assert!(reset.unwrap_err().to_string().contains("only copies"));
+    }
+    assert_eq!(total(&client, QUEUE, GroupOffset::dead_letters).await, Some(1));
+    let later = GroupStart::At(OffsetSpec::TimeMs(now_ms()));
+    client.reset_offsets(QUEUE, vec![], later, false).await.unwrap();
 }
 
 #[apply(simulated)]
