@@ -131,7 +131,7 @@ pub(crate) fn parse_start_offset(
 /// partitions.
 ///
 /// # Errors
-/// The position is that of a group that does not exist.
+/// The position is that of a group that does not exist, or of a queue with unfinished records.
 pub async fn offsets(
     context: &Context,
     start: &StartOffset,
@@ -191,8 +191,16 @@ async fn positions(
     let Some(group) = state.groups().named(name) else {
         return Err(Rejection::UnknownGroup(name.to_owned()).into());
     };
-    let found = lag::inspect(context, group.id, starts(group, partitions), call).await.into_iter();
-    Ok(found.map(|found| found.map(|p| p.offset.max(p.log_start_offset))).collect())
+    let found = lag::inspect(context, group.id, starts(group, partitions), call).await;
+    // The offset of a queue has already passed its leased, delayed and retrying records.
+    let pending: u64 = found.iter().flatten().map(|p| lag::unfinished(p) - p.dead_letters).sum();
+    if pending > 0 {
+        return Err(Error::Precondition(format!(
+            "starting at the offsets of queue {name:?} would skip its unfinished records \
+             ({pending}); let its workers finish them, or start at an offset or a time"
+        )));
+    }
+    Ok(found.into_iter().map(|found| found.map(|p| p.offset.max(p.log_start_offset))).collect())
 }
 
 /// Returns the log of each partition with the group's start offset.

@@ -107,6 +107,24 @@ async fn requests_that_do_not_fit_a_queue_change_nothing() {
     );
 }
 
+#[apply(simulated)]
+async fn a_successor_cannot_start_behind_the_unfinished_records_of_a_queue() {
+    let (_nodes, client) = start(1, 1).await;
+    send(&client, 0..1).await;
+    let leased = next(&client, QUEUE).await;
+    let successor = CreateGroupRequest {
+        name: "successor".to_owned(),
+        mode: GroupMode::Queue.into(),
+        topics: vec![TOPIC.to_owned()],
+        start: Some(GroupStart::Group(QUEUE.to_owned()).into()),
+        ..Default::default()
+    };
+    let refused = client.create_group(successor.clone()).await.unwrap_err();
+    assert_eq!(refused.reason(), ErrorReason::FailedPrecondition);
+    ack(&client, &leased).await;
+    client.create_group(successor).await.unwrap();
+}
+
 /// The records of a lost response would otherwise wait until their lease ends, and count as failed.
 #[apply(simulated)]
 async fn a_repeated_call_gets_its_records_although_other_partitions_have_some() {
