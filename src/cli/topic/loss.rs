@@ -86,7 +86,8 @@ pub(super) async fn of_all_records(client: &Client, name: &str) -> anyhow::Resul
     let records = topic.partitions.iter().map(|partition| records_before(partition, u64::MAX));
     let records = count(records.sum(), "record");
     Ok(Some(format!(
-        "{records} of {name} will be deleted. Its queues, if any, lose their dead letters."
+        "{records} of {name} will be deleted. Its queues, if any, also lose all unfinished \
+         records and dead letters, which this count may omit."
     )))
 }
 
@@ -101,7 +102,10 @@ pub(super) async fn of_records(
     let found = topic.partitions.iter().find(|found| found.index == partition);
     let records = found.map_or(0, |found| records_before(found, before));
     let records = count(records, "record");
-    Ok(Some(format!("{records} of {name}/{partition} will be deleted.")))
+    Ok(Some(format!(
+        "{records} of {name}/{partition} will be deleted. Its queues, if any, also lose their \
+         unfinished records and dead letters before that offset, which this count may omit."
+    )))
 }
 
 /// Describes the loss by compaction, or by other rules or shorter limits of retention. `reset` are

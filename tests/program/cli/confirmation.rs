@@ -76,6 +76,7 @@ async fn the_question_states_the_loss() {
     for (args, loss) in [
         (&["topic", "delete", TOPIC][..], "with 20 records in 1 partition"),
         (&records, "5 records of orders/0 will be deleted"),
+        (&records, "also lose their unfinished records"),
         (&limit, "Partitions of orders larger than 1MiB will lose their oldest records"),
         (&consumed, "Records of orders that all groups have read will be deleted"),
         (&compact, "All records of orders but the latest of each key will be deleted"),
