@@ -376,6 +376,9 @@ impl Reader {
                 self.lacking.remove(&partition);
             }
         }
+        if !is_new && let Some(newest) = &mut self.newest {
+            newest.keep_order(partition, record.append_time_ms);
+        }
         let key = (record.append_time_ms, partition, offset);
         let is_too_old =
             !is_new && self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));
@@ -518,12 +521,25 @@ struct Newest {
     share: Share,
     /// By append time, partition and offset.
     records: BTreeMap<(i64, u32, u64), Vec<u8>>,
+    /// The append time of the last record that was read from each partition.
+    last_ms: BTreeMap<u32, i64>,
     bytes: usize,
 }
 
 impl Newest {
     fn new(count: usize, share: Share) -> Self {
-        Self { count, share, records: BTreeMap::new(), bytes: 0 }
+        Self { count, share, records: BTreeMap::new(), last_ms: BTreeMap::new(), bytes: 0 }
+    }
+
+    /// Ranks the records of a partition before its next one, even if a clock was set back.
+    fn keep_order(&mut self, partition: u32, next_ms: i64) {
+        if self.last_ms.insert(partition, next_ms).is_none_or(|last_ms| last_ms <= next_ms) {
+            return;
+        }
+        for ((time_ms, of, offset), text) in self.records.split_off(&(next_ms, 0, 0)) {
+            let time_ms = if of == partition { next_ms } else { time_ms };
+            self.records.insert((time_ms, of, offset), text);
+        }
     }
 
     /// Returns true if there are enough newer records.

@@ -7,8 +7,9 @@ use quipu::proto::v1::consume_request::Message as Request;
 use quipu::proto::v1::consume_response::Message as Response;
 use quipu::proto::v1::{self as api, CreateTopicRequest, FindProblemsRequest};
 use quipu_testing::load::TOPIC;
+use quipu_testing::queues::send_one;
 use quipu_testing::stubs::LogServiceClient;
-use quipu_testing::{Load, leader, wait_for};
+use quipu_testing::{Load, http1, leader, wait_for};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -128,6 +129,22 @@ async fn records_from_the_future_do_not_change_the_times_of_later_records() {
     let end = produce(&client).await;
     let found = client.list_offsets(TOPIC, vec![0], OffsetSpec::TimeMs(now_ms)).await.unwrap();
     assert!(found[0].offset == corrected && end > corrected, "{found:?}");
+}
+
+#[apply(simulated)]
+async fn a_record_from_a_fast_clock_does_not_remain_the_newest() {
+    let mut cluster = Cluster::start(NODES).await;
+    cluster.create_topic(1, 3).await;
+    let client = cluster.client();
+    for (ahead_seconds, value) in [(2 * 60 * 60, "stale"), (0, "current")] {
+        restart(&mut cluster, &[1, 2, 3], ahead_seconds).await;
+        produce(&client).await;
+        send_one(&client, TOPIC, "price", value, Duration::ZERO).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    let path = format!("/topics/{TOPIC}?last=1&contains=price");
+    let body = http1::get(cluster.node(1).address(), &path).await.body;
+    assert!(body.contains("current"), "{body}");
 }
 
 #[apply(simulated)]
