@@ -17,10 +17,11 @@ use quipu_api::group::partitions::{GroupPartition, partitions_of};
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::log::offsets::look_up;
 use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::topic::settings::Settings;
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{
-    CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
-    Topology,
+    CLEANUP_POLICY, CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors,
+    SetHandOver, Topic, Topology, is_compacted,
 };
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::{is_in_use, reads, reads_name};
@@ -180,6 +181,7 @@ impl Planned<'_> {
             check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
+            check_history(context, state, link, origin, &topics).await?;
         }
         if validate_only {
             return Ok(true);
@@ -437,6 +439,79 @@ async fn check_needed_records(
         Some(text) => Err(Error::Precondition(text)),
         None => Ok(()),
     }
+}
+
+/// Checks that the copies keep as many records as their originals.
+///
+/// DURABILITY: the former owner adopts the settings and the log start of the new owner, so a limit
+/// that was meant only for the standby would delete the records in both clusters.
+async fn check_history(
+    context: &Context,
+    state: &State,
+    link: &Link,
+    origin: &Origin,
+    topics: &[MovingTopic],
+) -> Result<(), Error> {
+    let mut complete = Vec::new();
+    for moving in topics {
+        let Some(copy) = state.topic(moving.id) else { continue };
+        let Some(original) = rules::find(&origin.topics, moving.origin) else { continue };
+        let Settings { config, texts } = Settings::default().with(&original.config)?;
+        // The hand-over adopts recent changes of the origin, which replace those of the copy.
+        let is_current = copy.origin().is_some_and(|known| known.config == config);
+        let is_lower = |own: Option<u64>, other: Option<u64>| {
+            own.unwrap_or(u64::MAX) < other.unwrap_or(u64::MAX)
+        };
+        let keeps_less = is_lower(copy.config.retention_ms, config.retention_ms)
+            || is_lower(copy.config.retention_bytes, config.retention_bytes)
+            || copy.config.is_kept_until_consumed != config.is_kept_until_consumed
+            || copy.config.needs_subscribers != config.needs_subscribers;
+        let has_own_policy = copy.origin_settings == texts
+            && copy.is_compacted()
+            && !is_compacted(texts.get(CLEANUP_POLICY));
+        if (is_current && keeps_less) || has_own_policy {
+            return Err(Error::Precondition(format!(
+                "the copy of {0} has its own retention, which would delete records in both \
+                 clusters; set the other cluster's values with `quipu topic alter {0}`, or add \
+                 `--force` to accept the deletion",
+                copy.name
+            )));
+        }
+        if config.retention_bytes.is_none()
+            && !config.is_kept_until_consumed
+            && !copy.is_compacted()
+        {
+            complete.push(check_log_start(context, link, copy));
+        }
+    }
+    buffered(complete.into_iter()).await.into_iter().collect()
+}
+
+/// Checks that an earlier size limit of a copy has not deleted records that its origin still keeps.
+async fn check_log_start(context: &Context, link: &Link, copy: &Topic) -> Result<(), Error> {
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    let mut targets = Vec::new();
+    for partition in partitions_of(copy) {
+        targets.push((OffsetSpec::Earliest, partition.target));
+    }
+    // The origin is asked last, because its own deletions reach the copy later.
+    let own = look_up(context, &copy.name, targets, call).await?;
+    if own.iter().all(|start| start.offset == 0) {
+        return Ok(());
+    }
+    let client = connect(link)?;
+    let starts =
+        client.list_offsets(&copy.name, Vec::new(), quipu_client::OffsetSpec::Earliest).await;
+    let starts = starts.map_err(|error| unreachable(&link.servers, &error))?;
+    if own.iter().zip(&starts).any(|(own, original)| own.offset > original.offset) {
+        return Err(Error::Precondition(format!(
+            "the copy of {0} lacks old records, which the other cluster would delete too; run \
+             `quipu topic delete {0}` and `quipu link alter {1} --copy-again {0}` here, or add \
+             `--force` to accept the deletion",
+            copy.name, link.name
+        )));
+    }
+    Ok(())
 }
 
 /// Checks that the origin allows the hand-over, and that the clients of the topics can continue

@@ -10,7 +10,7 @@ use quipu_testing::wait_for;
 
 use crate::links::faults::has_state;
 use crate::links::progress::{commit, create_queue, log_start, start};
-use crate::links::{LINK, wait_for_link};
+use crate::links::{LINK, owners, promotion, wait_for_link};
 use crate::operations::retention::wait_for_retention;
 use quipu_testing::queues::create_group_of;
 
@@ -101,6 +101,24 @@ async fn commands_use_up_no_size_limit_and_are_deleted_with_the_records_before_t
 }
 
 #[apply(simulated)]
+async fn a_move_does_not_apply_the_limit_of_a_copy_to_its_origin() {
+    let [origin, standby] = owners::start().await;
+    let copy = standby.client();
+    let limit = [("retention.bytes".to_owned(), "1MiB".to_owned())].into();
+    copy.alter_topic("orders", limit, Vec::new()).await.unwrap();
+    for _ in 0..16 {
+        produce(&origin.client(), "orders", 0..1, 256 << 10).await;
+    }
+    wait_for_link(&copy, "not copied", has_state("orders", MirrorState::Live, 116)).await;
+    wait_for("a deletion", async || log_start(&copy, "orders").await > 0).await;
+    let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
+    assert!(refusal.contains("its own retention"), "{refusal}");
+    copy.alter_topic("orders", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
+    let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
+    assert!(refusal.contains("lacks old records"), "{refusal}");
+}
+
+#[apply(simulated)]
 async fn a_topic_does_not_move_while_a_group_needs_records_that_the_copy_has_deleted() {
     let (origin, client) = start().await;
     let (_copy, other) = start().await;
@@ -132,5 +150,6 @@ async fn a_topic_does_not_move_while_a_group_needs_records_that_the_copy_has_del
     assert_eq!(log_start(&client, "jobs").await, 0);
 
     commit(&client, "billing", "jobs", 16).await;
+    other.alter_topic("jobs", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
     wait_for("the move", async || other.promote_link(request.clone()).await.ok()).await;
 }
