@@ -111,7 +111,11 @@ pub async fn create(
     let copied: Vec<_> = selected(&link, &origin.topics)
         .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
         .collect();
-    promote::check_priorities(&origin, &copied.iter().map(|topic| &*topic.name).collect())?;
+    let names = copied.iter().map(|topic| &*topic.name).collect();
+    promote::check_priorities(&origin, &names)?;
+    if link.rename.is_empty() {
+        promote::check_dead_letter_queues(&state, &origin, &names)?;
+    }
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
         partition_count: copied

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quipu_api::convert::{OffsetSpec, is_internal};
+use quipu_api::group::admin::shown_route;
 use quipu_api::group::buffered;
 use quipu_api::group::partitions::{GroupPartition, partitions_of};
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
@@ -178,6 +179,7 @@ impl Planned<'_> {
             check_whole_groups(state, origin, &topics)?;
             check_deleted_queues(state, origin, &topics)?;
             check_priorities(origin, &names_of(state, &topics))?;
+            check_dead_letter_queues(state, origin, &names_of(state, &topics))?;
             check_exchanges(state, origin, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
@@ -276,6 +278,47 @@ pub(super) fn check_priorities(origin: &Origin, selected: &BTreeSet<&str>) -> Re
             return Err(Error::Precondition(format!(
                 "queue {queue:?} keeps the messages of its other priorities in further topics; \
                  the link must copy '{queue}{PRIORITY_INFIX}*', and a move must include them"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the dead letters of the selected queues can reach a queue in this cluster.
+///
+/// DURABILITY: a dead letter waits only for a queue that the link copies, and is dropped otherwise.
+pub(super) fn check_dead_letter_queues(
+    state: &State,
+    origin: &Origin,
+    selected: &BTreeSet<&str>,
+) -> Result<(), Error> {
+    let topology = Topology::decode(&origin.topology[..])
+        .map_err(|_| Error::Unexpected("the origin sent invalid exchanges"))?;
+    let groups = groups_of(origin)?;
+    for queue in groups.iter().filter(|queue| selected.contains(queue.name.as_str())) {
+        let Some(route) = &queue.settings().dead_letter_route else { continue };
+        let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+        let mut destinations: BTreeSet<&str> = match routing_key.as_deref() {
+            Some(key) if exchange.is_empty() => BTreeSet::from([key]),
+            Some(key) => topology.route(&exchange, &[key], &|_| None).queues,
+            // An approximation: each letter has its own key, so any bound queue is accepted.
+            None => topology
+                .bindings
+                .iter()
+                .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
+                .map(|binding| binding.destination.as_str())
+                .collect(),
+        };
+        destinations.retain(|name| groups.iter().any(|it| it.name == *name && !it.is_local()));
+        if let Some(missing) = destinations.first()
+            && !destinations
+                .iter()
+                .any(|name| selected.contains(*name) || state.topic_named(name).is_some())
+        {
+            return Err(Error::Precondition(format!(
+                "queue {:?} would drop its dead letters in this cluster; add {missing} to the \
+                 topics of the link",
+                queue.name
             )));
         }
     }

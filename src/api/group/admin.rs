@@ -595,7 +595,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
 }
 
 /// Describes a route with the names that its exchange or its queue has in the cluster.
-pub(crate) fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
+pub fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
     let stored = |name: &str| stored_name(&route.virtual_host, name).into_owned();
     if route.exchange.is_empty() {
         let routing_key = route.routing_key.as_deref().map(stored);

@@ -160,6 +160,28 @@ async fn dead_letters_wait_until_their_destination_has_moved_too() {
 }
 
 #[apply(simulated)]
+async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
+    let origin = Cluster::start(1).await;
+    let standby = Cluster::start(1).await;
+    let link = link_to(&origin, &[queues::QUEUE]);
+    standby.client().create_link(link.clone()).await.unwrap();
+    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
+    let route = api::DeadLetterRoute {
+        exchange: "events".into(),
+        routing_key: Some("order.failed".into()),
+    };
+    let queue = api::CreateGroupRequest {
+        dead_letter_route: Some(route),
+        ..queues::with_own_topic(queues::QUEUE)
+    };
+    origin.client().create_group(queue).await.unwrap();
+    assert_move_is_refused(&standby.client(), "add mails").await;
+    let third = Cluster::start(1).await;
+    let refusal = third.client().create_link(link).await.unwrap_err().to_string();
+    assert!(refusal.contains("add mails"), "{refusal}");
+}
+
+#[apply(simulated)]
 async fn a_queue_gets_all_new_records_of_a_reopened_copy() {
     let [mut lost, other] = start().await;
     let origin = lost.client();
