@@ -182,6 +182,34 @@ async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
 }
 
 #[apply(simulated)]
+async fn dead_letters_wait_although_their_exchange_has_other_bindings() {
+    let [origin, standby] = start().await;
+    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
+    let route = api::DeadLetterRoute {
+        exchange: "events".into(),
+        routing_key: Some("order.failed".into()),
+    };
+    let queue = api::CreateGroupRequest {
+        dead_letter_route: Some(route),
+        ..queues::with_own_topic(queues::QUEUE)
+    };
+    origin.client().create_group(queue).await.unwrap();
+    queues::send_one(&origin.client(), queues::QUEUE, "", "0", Duration::ZERO).await;
+    let mut local = amqp::connect(&standby, 1).await;
+    local.call(exchange("events", "topic")).await.unwrap();
+    local.declare(durable("local", Table::default())).await.unwrap();
+    local.call(bind("events", "user.*", "local")).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let copy = standby.client();
+    let topics = vec![queues::QUEUE.to_owned()];
+    links::promote(&copy, api::PromoteLinkRequest { topics, ..links::promotion(false) }).await;
+    queues::reject_one(&copy).await;
+    sleep(SETTLE_TIME).await;
+    promote(&copy, false).await;
+    assert_eq!(links::records(&copy, "mails", 2).await.len(), 2);
+}
+
+#[apply(simulated)]
 async fn a_queue_gets_all_new_records_of_a_reopened_copy() {
     let [mut lost, other] = start().await;
     let origin = lost.client();

@@ -22,7 +22,7 @@ use crate::exchange::message::{
     omitted_headers, signature_of,
 };
 use crate::exchange::names::{RESERVED_PREFIX, name_of};
-use crate::exchange::publish::{Address, delivery_time, route, target};
+use crate::exchange::publish::{Address, copied_destination, delivery_time, route, target};
 use crate::exchange::publisher::{Publisher, Target};
 use crate::group::admin::ends_in_origin;
 use crate::group::partitions::GroupPartition;
@@ -251,7 +251,18 @@ fn copies_of(
         _ => message.routing_key.as_bytes(),
     };
     let mut targets = Vec::new();
-    let routed = route(state, &address, &|name| message.header(name).map(comparable));
+    let header = |name: &str| message.header(name).map(comparable);
+    let routed = route(state, &address, &header);
+    if routed.queues.is_empty()
+        && let Some(copy) = copied_destination(state, &address, &header)
+    {
+        // DURABILITY: a shared exchange arrives with its first queue, without the other bindings.
+        return Err(Error::Precondition(format!(
+            "the queue {} for a dead letter is still in another cluster; move its topic here with \
+             `quipu link promote`",
+            copy.name
+        )));
+    }
 
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
