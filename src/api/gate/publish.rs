@@ -79,12 +79,14 @@ impl Entrance<'_> {
         let Self { caller, address, state, checked } = self;
         let header = |name: &str| message.header(name).map(comparable);
         let routed = publish::route(&state, address, &header);
+        if routed.queues.iter().all(|queue| queue.is_local())
+            && let Some(copy) = publish::copied_destination(&state, address, &header)
+        {
+            // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
+            // too early would lose everything that it publishes, even if a temporary queue listens.
+            return Err(caller.context().read_only_error(&copy.name));
+        }
         if routed.queues.is_empty() {
-            if let Some(copy) = publish::copied_destination(&state, address, &header) {
-                // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
-                // too early would lose everything that it publishes.
-                return Err(caller.context().read_only_error(&copy.name));
-            }
             publish::check_unprefixed(&state, address)?;
             add(&caller.context().counters().unroutable, 1);
             return Ok(None);

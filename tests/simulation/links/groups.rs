@@ -380,6 +380,19 @@ async fn a_standby_refuses_messages_for_the_queues_that_it_copies() {
 }
 
 #[apply(simulated)]
+async fn a_temporary_listener_does_not_make_a_standby_accept_messages() {
+    let [origin, standby] = start().await;
+    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
+    sleep(SETTLE_TIME).await;
+    let mut early = amqp::connect(&standby, 1).await;
+    early.call(exchange("events", "topic")).await.unwrap();
+    let tap = QueueDeclare { queue: "tap".into(), auto_delete: true, ..Default::default() };
+    early.declare(tap).await.unwrap();
+    early.call(bind("events", "#", "tap")).await.unwrap();
+    early.publish("events", "order.paid", "early").await.unwrap_err();
+}
+
+#[apply(simulated)]
 async fn a_standby_follows_the_routes_of_its_origin_before_it_drops_a_message() {
     let [origin, standby] = start().await;
     let mut owner = amqp::connect(&origin, 1).await;
