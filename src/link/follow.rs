@@ -311,6 +311,15 @@ pub(super) async fn follow(
     for topic in selected(link, &origin.topics) {
         result = result.and(follow_topic(context, link, topic, origin).await);
     }
+    // DURABILITY: a topic that has left the origin still reaches this cluster through the origin's
+    // copy, which the link does not select. The records of its new partitions would never arrive.
+    for topic in &origin.topics {
+        if topic.role() == api::TopicRole::Copy
+            && matches!(counterpart(&state, link, topic), Counterpart::Copy(_))
+        {
+            result = result.and(follow_topic(context, link, topic, origin).await);
+        }
+    }
     result
 }
 

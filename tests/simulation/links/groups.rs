@@ -53,6 +53,20 @@ async fn a_queue_gets_all_new_records_after_a_forced_move_of_a_slow_copy() {
 }
 
 #[apply(simulated)]
+async fn a_third_cluster_copies_partitions_that_are_added_after_a_move() {
+    let [origin, standby, third] = start().await;
+    origin.client().create_link(link_to(&standby, &["*"])).await.unwrap();
+    promote(&standby.client(), false).await;
+    sleep(SETTLE_TIME).await;
+    standby.client().add_partitions("orders", 2).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    produce(&standby.client(), "orders", 100..200).await;
+    sleep(SETTLE_TIME).await;
+    assert_eq!(third.client().describe_topic("orders").await.unwrap().partitions.len(), 2);
+    assert_eq!(links::stored_records(&third.client()).await, 200);
+}
+
+#[apply(simulated)]
 async fn the_time_in_another_cluster_does_not_count_as_idle() {
     let clusters: [Cluster; 2] = start().await;
     let [origin, copy] = clusters.each_ref().map(Cluster::client);
