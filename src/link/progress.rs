@@ -171,7 +171,9 @@ async fn store_needed(
     let mut numbers = Vec::new();
     let mut resets = Vec::new();
     for (NeededOffset { number, log, offset, .. }, stored) in needed.into_iter().zip(stored) {
-        if stored.is_ok_and(|stored| stored.offset == offset) {
+        // DURABILITY: the start offset is stored too, because after a move only a stored offset
+        // shows that the other cluster copies the topic.
+        if stored.is_ok_and(|stored| stored.is_stored && stored.offset == offset) {
             continue;
         }
         numbers.push(number);

@@ -67,6 +67,23 @@ async fn a_third_cluster_copies_partitions_that_are_added_after_a_move() {
 }
 
 #[apply(simulated)]
+async fn a_move_keeps_the_records_of_a_third_cluster_that_has_read_nothing() {
+    let clusters: [Cluster; 3] = start().await;
+    let [origin, copy, third] = clusters.each_ref().map(Cluster::client);
+    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
+    links::progress::create_queue(&origin, "jobs").await;
+    sleep(SETTLE_TIME).await;
+    queues::create_group_of(&origin, "near", &["jobs"]).await;
+    queues::create_group_of(&third, "far", &["jobs"]).await;
+    produce(&origin, "jobs", 0..2).await;
+    links::progress::commit(&origin, "near", "jobs", 2).await;
+    sleep(SETTLE_TIME).await;
+    promote(&copy, false).await;
+    sleep(12 * SETTLE_TIME).await;
+    assert_eq!(links::progress::log_start(&third, "jobs").await, 0);
+}
+
+#[apply(simulated)]
 async fn the_time_in_another_cluster_does_not_count_as_idle() {
     let clusters: [Cluster; 2] = start().await;
     let [origin, copy] = clusters.each_ref().map(Cluster::client);
