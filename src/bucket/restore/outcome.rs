@@ -224,6 +224,22 @@ impl Outcome<'_> {
                 ));
             }
         }
+        for link in moment.metadata.links() {
+            for group in link.groups.iter().map(StoredGroup::to_group) {
+                if moment.metadata.groups().get(group.id).is_none()
+                    && self.topics().any(|(topic, name)| {
+                        topic.name == name && topic.origin().is_some() && reads(&group, topic)
+                    })
+                {
+                    losses.push(format!(
+                        "group {}: it belongs to the origin of the link {}, and is not restored \
+                         with the copied topics; use that cluster's backup, or recreate the group \
+                         with --from earliest before you start its clients",
+                        group.name, link.name
+                    ));
+                }
+            }
+        }
         for queue in moment.metadata.groups().iter() {
             if self.lacks_priorities(queue) {
                 let name = &queue.name;

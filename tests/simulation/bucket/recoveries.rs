@@ -238,6 +238,20 @@ async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
 }
 
 #[apply(simulated)]
+async fn the_restore_of_a_copy_reports_the_groups_of_its_origin_as_lost() {
+    let site = Site::start(1).await;
+    site.keep_history().await;
+    let origin = start_cluster(1).await;
+    origin.client().create_group(with_own_topic("jobs")).await.unwrap();
+    site.client.create_link(link_to(&origin, &["jobs"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    site.client.delete_topic("jobs").await.unwrap();
+    let request = RestoreRequest { topics: vec!["jobs".to_owned()], ..of_topic(time_ms) };
+    expect_refusal(site.client.call(request).await, "group jobs: it belongs to the origin");
+}
+
+#[apply(simulated)]
 async fn a_restore_passes_the_skip_that_another_cluster_has_made() {
     let mut site = Site::start(1).await;
     site.keep_history().await;
