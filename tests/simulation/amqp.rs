@@ -222,6 +222,24 @@ async fn a_burst_above_the_maximum_length_is_refused_only_when_consumers_are_bus
 }
 
 #[apply(simulated)]
+async fn a_full_queue_refuses_a_burst_that_its_consumer_takes_slowly() {
+    let refusing = Table::default().with("x-max-length", 1).with("x-overflow", "reject-publish");
+    let (cluster, mut client) = start(1, refusing).await;
+    let mut consumer = connect(&cluster, 1).await;
+    consumer.consume(JOBS, 1).await.unwrap();
+    let burst: Vec<_> =
+        (0..200).flat_map(|_| message("", JOBS, Properties::default(), "a")).collect();
+    client.send(&burst).await.unwrap();
+    let mut delivered = 0;
+    while let Ok(delivery) = timeout(Duration::from_secs(5), consumer.delivery()).await {
+        sleep(Duration::from_millis(50)).await;
+        consumer.ack(&delivery.unwrap()).await.unwrap();
+        delivered += 1;
+    }
+    assert!((2..100).contains(&delivered), "{delivered}");
+}
+
+#[apply(simulated)]
 async fn clients_declare_and_delete_a_queue_at_the_same_time() {
     let cluster = &Cluster::start(3).await;
     let clients = (0..6_u64).map(|n| async move {

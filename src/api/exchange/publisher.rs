@@ -36,6 +36,9 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(60);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The interval at which a lane checks whether consumers have made room in their queue.
 const ROOM_POLL: Duration = Duration::from_millis(5);
+/// The time for which a record may wait for that room. Without a limit, the lane would become an
+/// unbounded queue that holds up all publishers on its node.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Size of a batch with several records, in bytes.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_RECORDS_MAX: usize = 10_000;
@@ -207,15 +210,17 @@ impl Lane {
 
     /// Stores records, and tells each sender its outcome.
     async fn store_all(&mut self, mut batch: Vec<Copy>) {
-        while !batch.is_empty() {
+        while let Some(newest) = batch.last() {
+            let arrived_at = newest.deadline - STORE_TIME_MAX;
             let room = self.room().await;
-            if self.is_drained(room) {
+            let may_wait = arrived_at.elapsed() < ROOM_WAIT_MAX;
+            if may_wait && self.is_drained(room) {
                 // The consumers keep up, so a batch above the maximum length is stored in parts.
                 let rest = batch.split_off(room.min(batch.len()));
                 self.store_accepted(batch).await;
                 self.spared_until = Instant::now() + GRACE;
                 batch = rest;
-            } else if room < batch.len() && Instant::now() < self.spared_until {
+            } else if may_wait && room < batch.len() && Instant::now() < self.spared_until {
                 sleep(ROOM_POLL).await;
             } else {
                 let rejected = batch.split_off(room.min(batch.len()));
