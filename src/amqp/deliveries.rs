@@ -297,9 +297,12 @@ impl Deliveries {
         let is_draining = self.client.gate().is_draining();
         let mut receipts: BTreeMap<Action, Vec<HeldReceipt>> = BTreeMap::new();
         let mut credits = Vec::new();
+        let caller = self.client.caller();
         for (lease, outcome) in settled {
+            // DURABILITY: an operator may have added a dead-letter route since the delivery.
+            let queue = caller.queue_of(&lease.receipt).unwrap_or(lease.queue);
             receipts
-                .entry(Action::of(outcome, &lease.queue, is_draining))
+                .entry(Action::of(outcome, &queue, is_draining))
                 .or_default()
                 .push(lease.receipt);
             credits.extend(lease.credits);

@@ -520,6 +520,24 @@ async fn an_operator_cannot_route_dead_letters_to_a_missing_exchange() {
 }
 
 #[apply(simulated)]
+async fn a_new_dead_letter_route_applies_to_unacknowledged_messages() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    publish(&mut client, &["1"]).await;
+    let held = client.get(JOBS).await.unwrap().unwrap();
+    let dead_letter_route =
+        Some(DeadLetterRoute { exchange: String::new(), routing_key: Some("parked".to_owned()) });
+    let request =
+        AlterGroupRequest { group: JOBS.to_owned(), dead_letter_route, ..Default::default() };
+    cluster.client().alter_group(request).await.unwrap();
+    // The change restarts the task that routes dead letters, which may repeat one.
+    sleep(Duration::from_secs(1)).await;
+    client.reject(&held, false).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(client.drain("parked").await.unwrap(), ["1"]);
+}
+
+#[apply(simulated)]
 async fn a_forged_header_sends_no_dead_letter_to_another_queue() {
     let (cluster, mut client) = start(1, dead_letters_to("parked").with("x-message-ttl", 1)).await;
     for queue in ["parked", "secret"] {

@@ -94,6 +94,11 @@ impl Caller {
         declared::leave(self.context(), members, call).await
     }
 
+    /// Returns the current version of the queue that issued a receipt, unless it was deleted.
+    pub fn queue_of(&self, receipt: &HeldReceipt) -> Option<Arc<Group>> {
+        self.context().node().state().groups().get(receipt.queue).cloned()
+    }
+
     /// Makes the Ack, Nack or Extend call that `request` builds from the texts of `receipts`.
     pub async fn settle<Q: Settles>(
         &self,
