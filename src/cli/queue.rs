@@ -280,7 +280,7 @@ impl Alter {
             breaker_failures: settings.breaker,
             webhook: settings.webhook(secret.clone())?,
             returned_first: settings.returned_first,
-            max_length: settings.max_length(known.max_length),
+            max_length: settings.max_length(Some(&known)),
             dead_letter_route: settings.dead_letter_route(),
         };
         confirmation.request(async || loss_of_change(client, &known, &request).await).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quipu_protocol::proto::v1::{DeadLetterRoute, MaxLength, Webhook};
+use quipu_protocol::proto::v1::{DeadLetterRoute, Group, MaxLength, Webhook};
 
 use crate::completions;
 use crate::group::milliseconds;
@@ -63,11 +63,11 @@ impl QueueSettings {
         self.secrets.is_empty() && self.webhook.as_ref().is_some_and(|url| !url.is_empty())
     }
 
-    /// Returns the maximum length for a request. A queue that has the `present` one and refuses new
-    /// records must not begin to drop old ones, unless the options say so.
-    pub(super) fn max_length(&self, present: Option<MaxLength>) -> Option<MaxLength> {
+    /// Returns the maximum length for a request. An existing `queue` that rejects new records must
+    /// not begin to drop old ones, unless the options say so.
+    pub(super) fn max_length(&self, queue: Option<&Group>) -> Option<MaxLength> {
         let records = self.max_length?;
-        let keeps_rejecting = records > 0 && present.is_some_and(|present| present.reject_new);
+        let keeps_rejecting = records > 0 && queue.is_some_and(rejects_new);
         Some(MaxLength { records, reject_new: self.reject_new.unwrap_or(keeps_rejecting) })
     }
 
@@ -95,6 +95,16 @@ impl QueueSettings {
         };
         Ok(Some(webhook).filter(|webhook| *webhook != Webhook::default()))
     }
+}
+
+/// Returns true if a queue rejects new records when it is full. An AMQP client can request that
+/// before the queue has a maximum length.
+fn rejects_new(queue: &Group) -> bool {
+    if let Some(max) = queue.max_length {
+        return max.reject_new;
+    }
+    let Some(declaration) = &queue.declaration else { return false };
+    declaration.arguments.get("x-overflow").is_some_and(|value| value == "reject-publish")
 }
 
 /// Returns a random secret in the format of Standard Webhooks.

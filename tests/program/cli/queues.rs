@@ -5,8 +5,10 @@ use std::fs::File;
 use std::process::Stdio;
 use std::time::Duration;
 
+use quipu::amqp::codec::Table;
 use quipu::client::{Client, NewTopic};
 use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
+use quipu_testing::amqp::{self, Confirm, durable};
 use quipu_testing::queues::{
     QUEUE, create_group, create_topic, open, receive, send, send_one, value,
 };
@@ -315,6 +317,17 @@ async fn a_change_that_drops_waiting_records_needs_a_confirmation() {
     }
     attempt(&cluster, "queue alter jobs --ttl 2h --max-length 1 --reject-new").unwrap();
     attempt(&cluster, "queue alter jobs --ttl 1s --yes").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_maximum_length_follows_the_declared_overflow() {
+    let cluster = Cluster::start(1).await;
+    let mut client = amqp::Client::connect(cluster.servers()[0].parse().unwrap()).await.unwrap();
+    let arguments = Table::default().with("x-overflow", "reject-publish");
+    client.declare(durable("jobs", arguments)).await.unwrap();
+    attempt(&cluster, "queue alter jobs --max-length 1").unwrap();
+    assert_eq!(client.publish("", "jobs", "1").await, Ok(Confirm::Stored));
+    assert_eq!(client.publish("", "jobs", "2").await, Ok(Confirm::Refused));
 }
 
 #[tokio::test(flavor = "multi_thread")]
