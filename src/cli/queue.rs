@@ -284,7 +284,7 @@ impl Alter {
             dead_letter_route: settings.dead_letter_route(),
         };
         confirmation.request(async || loss_of_change(client, &known, &request).await).await?;
-        confirmation.request(async || Ok(loss_of_key(&known, &request))).await?;
+        confirmation.request(async || Ok(loss_of_route(&known, &request))).await?;
         let altered = client.alter_group(request).await?;
         let verb = match (pause, resume) {
             (true, _) => "paused",
@@ -315,10 +315,16 @@ async fn loss_of_change(
     Ok(None)
 }
 
-/// Describes the risk of a new dead-letter exchange that omits the present routing key.
-fn loss_of_key(queue: &Group, change: &AlterGroupRequest) -> Option<String> {
-    let key = queue.dead_letter_route.as_ref()?.routing_key.as_ref()?;
+/// Describes the risk of removing a dead-letter route or its routing key.
+fn loss_of_route(queue: &Group, change: &AlterGroupRequest) -> Option<String> {
+    let present = queue.dead_letter_route.as_ref()?;
     let new = change.dead_letter_route.as_ref()?;
+    if new.exchange.is_empty() && new.routing_key.is_none() && queue.declaration.is_some() {
+        let text = "This queue was declared with AMQP. Without a dead-letter exchange, it will \
+                    discard the messages that AMQP consumers reject.";
+        return Some(text.to_owned());
+    }
+    let key = present.routing_key.as_ref()?;
     if new.exchange.is_empty() || new.routing_key.is_some() {
         return None;
     }

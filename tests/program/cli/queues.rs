@@ -331,6 +331,17 @@ async fn a_new_maximum_length_follows_the_declared_overflow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn removing_the_route_of_a_declared_queue_needs_a_confirmation() {
+    let cluster = Cluster::start(1).await;
+    let mut client = amqp::Client::connect(cluster.servers()[0].parse().unwrap()).await.unwrap();
+    let arguments = Table::default().with("x-dead-letter-exchange", "amq.fanout");
+    client.declare(durable("jobs", arguments)).await.unwrap();
+    let error = attempt(&cluster, "queue alter jobs --dead-letter-exchange=").unwrap_err();
+    assert!(error.contains("discard"), "{error}");
+    attempt(&cluster, "queue alter jobs --dead-letter-exchange= --yes").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn removing_a_dead_letter_key_needs_a_confirmation() {
     let cluster = Cluster::start(1).await;
     let run = |line| attempt(&cluster, line);
