@@ -38,6 +38,7 @@ from google.protobuf.message import Message
 
 from ._client import first_reply
 from ._connection import Connection, File, Token
+from ._errors import ConflictError
 from ._member import Member, OnRevoke, Options, check_batch
 from ._pool import Pool
 from ._producer import Compression, Delivery, Sender
@@ -123,6 +124,18 @@ class _OpeningRecords(_Opening[R]):
 
 
 class _OpeningReader(_OpeningRecords["Reader"]):
+    _has_loop = False
+
+    def __aiter__(self) -> AsyncIterator[Record]:
+        if not self._is_entered and (self._has_loop or hasattr(self, "_opened")):
+            raise ConflictError(
+                "this loop would open a second reader, which can repeat or skip records: to "
+                "resume, iterate over the reader from `await` or `async with ... as reader`; to "
+                "start over, call replay or follow again"
+            )
+        self._has_loop = True
+        return super().__aiter__()
+
     @property
     def position(self) -> ReadPosition:
         """The position of the reader that `async for` has opened: see `quipu.Reader.position`."""

@@ -803,15 +803,16 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([it.value async for it in history], [b"1"])
         self.assertEqual(history.position, {0: 1})
 
-    async def test_the_end_of_one_loop_does_not_truncate_another(self) -> None:
-        for value in "cup", "pot":
-            await self.client.send(self.topic, value)
+    async def test_a_second_loop_does_not_reopen_a_reader(self) -> None:
+        await self.client.send(self.topic, "cup")
         history = self.client.replay(self.topic)
-        loops = aiter(history), aiter(history)
-        for loop in loops:
-            await anext(loop)
-        for loop in loops:
-            self.assertEqual([it.value async for it in loop], [b"pot"])
+        loop = aiter(history)
+        self.assertRaises(quipu.ConflictError, aiter, history)
+        self.assertEqual([it.value async for it in loop], [b"cup"])
+        self.assertRaises(quipu.ConflictError, aiter, history)
+        follower = self.client.follow(self.topic)
+        async with follower:
+            self.assertRaises(quipu.ConflictError, aiter, follower)
 
     async def test_a_loop_reads_the_follower_that_its_block_has_opened(self) -> None:
         events = self.client.follow(self.topic)
