@@ -34,7 +34,8 @@ const AFTER_HELP: &str = "\
 The file contains the records with their partitions, keys, headers and event times. An import
 assigns new offsets and append times. It appends to an existing topic, which needs as many
 partitions as the exported one. To choose partitions by key instead, use
-`quipu produce TOPIC --input json --file FILE`.
+`quipu produce TOPIC --input json --file FILE`. If partitions were added to the exported topic,
+first sort the file by append time to keep each key in order: `sort -s -t, -k4,4 -o FILE FILE`.
 
 Examples:
   quipu topic export orders orders.jsonl
