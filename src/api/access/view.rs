@@ -113,6 +113,12 @@ impl View {
             || view.patterns.iter().any(|pattern| matches(pattern, name))
     }
 
+    /// Returns true if the user sees a topic name or a pattern in the definition of a group.
+    pub(crate) fn has_entry(&self, entry: &str) -> bool {
+        let Some(view) = &self.limited else { return true };
+        self.has_topic(entry) || view.manages_topic_of(&self.state, entry)
+    }
+
     /// Returns true if the user may use a group, or manages one of the group's topics: deleting the
     /// topic affects the group.
     pub(crate) fn has_group(&self, group: &Group) -> bool {

@@ -428,7 +428,7 @@ pub async fn list(
         name: group.name.clone(),
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),
-        topics: group.topics.iter().filter(|topic| view.has_topic(topic)).cloned().collect(),
+        topics: group.topics.iter().filter(|entry| view.has_entry(entry)).cloned().collect(),
         member_count: group.consumers().count() as u32,
         lag: measured.lag(group.id).map(|lag| lag.records),
         lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),

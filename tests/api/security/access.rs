@@ -877,6 +877,25 @@ async fn no_one_changes_users_through_the_port_for_nodes_without_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_manager_of_a_topic_sees_the_patterns_that_select_it() {
+    let root = temp_dir();
+    let tls = files(root.path(), "tls");
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
+    let admin = client(&cluster, Some(&tls));
+    admin.create_topic(NewTopic::new("orders-eu")).await.unwrap();
+    let audit = api::CreateGroupRequest {
+        name: "audit".to_owned(),
+        topics: vec!["orders-*".to_owned(), "salaries-*".to_owned()],
+        start: Some(OffsetSpec::Earliest.into()),
+        ..Default::default()
+    };
+    admin.create_group(audit).await.unwrap();
+    let token = create_user(&admin, "shop", &[(Manage, "orders-eu")]).await;
+    let manager = client_with(&cluster, Some(authorities(&tls)), Some(token));
+    assert_eq!(manager.list_groups("").await.unwrap()[0].topics, ["orders-*"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lists_show_a_team_only_its_own_objects() {
     let root = temp_dir();
     let tls = files(root.path(), "tls");
