@@ -161,6 +161,12 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     let count = json!({"QueueUrl": "/dlq", "AttributeNames": ["ApproximateNumberOfMessages"]});
     let (_, counted) = call(&operator, "GetQueueAttributes", count).await;
     assert!(counted.contains(r#""1""#), "{counted}");
+    let grants = [(Read, "dlq"), (Group, "dlq"), (Read, "t"), (Group, "t")];
+    let reader = create_user(&site.admin, "reader", &grants).await;
+    let receive = json!({"QueueUrl": "/dlq"});
+    let (status, refusal) =
+        call_aws(&site.channel, &reader, "sqs", "ReceiveMessage", receive).await;
+    assert!(status == 403 && refusal.contains("--read sns.news"), "{refusal}");
     let task = json!({"SourceArn": "arn:aws:sqs:eu-1:0:dlq"});
     for token in [&worker, &operator] {
         assert_eq!(call(token, "StartMessageMoveTask", task.clone()).await.0, 403);

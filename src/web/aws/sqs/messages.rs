@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use quipu_api::gate::{Authorized, to};
 use quipu_api::receipt::Receipt;
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
@@ -174,7 +175,11 @@ async fn wait_for_messages(
                 wait_ms: Some(0),
                 ..api::ReceiveRequest::default()
             };
-            if !caller.user.may(&receive) {
+            // Another team's source is skipped. A worker of the source must instead learn that it
+            // may not read a further topic, such as that of an SNS subscription.
+            let is_worker = caller.user.has(Permission::Group, source)
+                && caller.user.has(Permission::Read, source);
+            if !is_worker && !caller.user.may(&receive) {
                 continue;
             }
             let found = match caller.call(receive).await {
