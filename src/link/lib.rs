@@ -185,6 +185,23 @@ pub async fn alter(
         let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
         Some(other_cluster(context, &origin.await?)?)
     };
+    if !request.topics.is_empty()
+        || !request.excluded_topics.is_empty()
+        || request.clear_excluded_topics
+    {
+        let state = context.state(Freshness::Linearizable).await?;
+        let mut link = find(&state, &name)?;
+        apply(&request, other, &mut link)?;
+        let servers = if request.servers.is_empty() { &link.servers } else { &request.servers };
+        // The topics of a link must remain changeable while its origin is down.
+        if let Ok(origin) =
+            Origin::describe(servers, access.as_ref().or(link.access.as_ref())).await
+        {
+            let copied = selected(&link, &origin.topics)
+                .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other));
+            promote::check_priorities(&origin, &copied.map(|topic| &*topic.name).collect())?;
+        }
+    }
     let link = change(context, &name, |link| {
         apply(&request, other, link)?;
         link.access = access.clone().or(link.access.take());

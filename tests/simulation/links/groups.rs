@@ -496,6 +496,10 @@ async fn a_queue_does_not_move_without_its_priorities() {
     let part = api::PromoteLinkRequest { topics: vec!["jobs".into()], ..links::promotion(false) };
     let refusal = copy.promote_link(part).await.unwrap_err().to_string();
     assert!(refusal.contains("jobs.priority-*"), "{refusal}");
+    let topics = vec!["jobs".to_owned()];
+    let narrow = api::AlterLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    let refusal = copy.alter_link(narrow).await.unwrap_err().to_string();
+    assert!(refusal.contains("jobs.priority-*"), "{refusal}");
     let third = Cluster::start(1).await;
     let refusal = third.client().create_link(link_to(&origin, &["jobs"])).await.unwrap_err();
     assert!(refusal.to_string().contains("jobs.priority-*"), "{refusal}");
