@@ -629,8 +629,15 @@ fn response(
     origin_answers: bool,
 ) -> api::PromoteLinkResponse {
     let partitions: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
-    let is_known =
-        copies.len() == partitions && copies.iter().all(|copy| copy.last_contact_ms.is_some());
+    // A queue that was declared after the link can have priorities that the link does not copy.
+    let lacks_priorities = to_groups(&link.groups).iter().any(|queue| {
+        queue.priority_max() > 0
+            && topics.iter().any(|topic| topic.name == queue.name)
+            && queue.topics.iter().any(|name| state.topic_named(name).is_none())
+    });
+    let is_known = !lacks_priorities
+        && copies.len() == partitions
+        && copies.iter().all(|copy| copy.last_contact_ms.is_some());
     // The origin can have accepted records since its last answer.
     let age_ms = |copy: &MirroredPartition| copy.lag_ms.max(copy.last_contact_ms.unwrap_or(0));
     api::PromoteLinkResponse {

@@ -315,6 +315,22 @@ async fn a_forced_move_names_a_group_with_a_topic_that_the_link_leaves_out() {
     assert_eq!(promoted.split_groups, ["billing"]);
 }
 
+#[apply(simulated)]
+async fn a_forced_move_does_not_count_uncopied_priorities_as_empty() {
+    let [mut lost, other] = start().await;
+    let copy = other.client();
+    let topics = vec!["orders".to_owned(), "jobs".to_owned()];
+    let narrow = api::AlterLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    copy.alter_link(narrow).await.unwrap();
+    let queue = durable("jobs", Table::default().with("x-max-priority", 2));
+    amqp::connect(&lost, 1).await.declare(queue).await.unwrap();
+    sleep(2 * SETTLE_TIME).await;
+    lost.node(1).kill();
+
+    let promoted = copy.promote_link(links::promotion(true)).await.unwrap();
+    assert_eq!(promoted.missing_records, None);
+}
+
 /// Starts two clusters that copy each other's topics. The first one owns `orders`.
 async fn start_pair() -> ([Cluster; 2], [Client; 2]) {
     let clusters: [Cluster; 2] = start().await;
