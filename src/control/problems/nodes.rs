@@ -224,6 +224,9 @@ fn of_refused(call: &RefusedCall) -> Finding {
             // administrator.
             if remedy.ends_with("--admin`") {
                 (cause, "find out why; the audit log has the calls")
+            } else if call.method == "Kafka/Metadata" && remedy.contains(" --read ") {
+                // Producers send this request too, and any permission for the topic allows it.
+                (cause, "use `quipu user grant` with --write for a producer, --read for a consumer")
             } else {
                 (cause, remedy)
             }
@@ -290,6 +293,15 @@ mod tests {
             let found = check(&described);
             assert!(found.len() == 1 && found[0].is_problem, "{n}: {found:?}");
         }
+    }
+
+    #[test]
+    fn a_refused_metadata_request_may_come_from_a_producer() {
+        let mut call = RefusedCall { method: "Kafka/Metadata".to_owned(), ..Default::default() };
+        let error = call.error.get_or_insert_default();
+        error.set_reason(ErrorReason::PermissionDenied);
+        error.message = "p may not read topic t: `quipu user grant p --read t`".to_owned();
+        assert!(of_refused(&call).remedy.contains("--write"));
     }
 
     #[test]
