@@ -1,5 +1,6 @@
 //! Sends lines as records and waits for their acknowledgments.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 
@@ -7,11 +8,16 @@ use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
 use quipu_client::{DeliveryFuture, Producer, deliver_at, expires_at};
 use quipu_protocol::batch::Record;
+use quipu_protocol::batch::key::partition_of;
 
 use super::lines::{Lines, split};
 use crate::output::count;
 use crate::record_json::InputLine;
 
+const MISPLACED_KEY: &str = "\
+warning: Quipu's clients send some of the imported keys to other partitions, so their histories \
+will be split, and conditional appends will miss records; to choose partitions by key, see \
+`quipu topic import --help`";
 /// Records that wait for an acknowledgment, at most.
 const DELIVERIES_MAX: usize = 100_000;
 /// Records between two updates of the progress.
@@ -58,6 +64,8 @@ pub(crate) struct Sender<'a> {
     stored: Sent,
     /// True if a record has failed. `deliveries` then has the records after it.
     has_failed: bool,
+    /// True once an imported key was found outside the partition that its hash selects.
+    has_misplaced_key: Cell<bool>,
     progress: ProgressBar,
 }
 
@@ -81,6 +89,7 @@ impl<'a> Sender<'a> {
             deliveries,
             stored,
             has_failed: false,
+            has_misplaced_key: Cell::new(false),
             progress,
         }
     }
@@ -187,6 +196,13 @@ impl<'a> Sender<'a> {
             Placement::Original => original,
         };
         let partitions = self.producer.partitions();
+        if let (Placement::Original, Some(partition), Some(key)) =
+            (self.placement, partition, record.key)
+            && partition != partition_of(key, partitions)
+            && !self.has_misplaced_key.replace(true)
+        {
+            self.progress.suspend(|| eprintln!("{MISPLACED_KEY}"));
+        }
         match partition {
             None => Ok(self.producer.send(record).await?),
             Some(partition) if partition >= partitions => {

@@ -275,6 +275,14 @@ async fn a_topic_is_exported_and_imported() {
 }
 
 #[tokio::test]
+async fn an_import_warns_if_it_splits_the_history_of_a_key() {
+    let fake = FakeCluster::start(2).await;
+    let lines = [0, 1].map(|index| format!(r#"{{"partition":{index},"key":"k","value":"v"}}"#));
+    let output = quipu(&fake, &["topic", "import", TOPIC, "-"], &lines.join("\n")).await;
+    assert!(text(&output.stderr).contains("will be split"), "{output:?}");
+}
+
+#[tokio::test]
 async fn an_existing_topic_is_accepted_on_request() {
     let fake = FakeCluster::start(2).await;
     let create = ["topic", "create", TOPIC, "--partitions", "6"];
