@@ -9,7 +9,8 @@
 //! | `copy`, `rate_limit` | copies the partitions that this node leads |
 //! | `reports` | reports the copies to their origins, and measures what they lack |
 //! | `describe` | the state of a link, collected from all nodes |
-//! | `promote` | checks that topics can move to this cluster, and begins the move |
+//! | `preconditions` | refuses links and planned moves that would lose records |
+//! | `promote` | begins a move of topics to this cluster, and waits for it |
 //! | `hand_over` | the steps of a move, in both clusters |
 //! | `roles` | writes the roles of topics to the logs of their partitions |
 //! | `origin` | the other side: sends topics and logs to other clusters |
@@ -33,6 +34,7 @@ pub(crate) mod follow;
 pub mod hand_over;
 pub mod origin;
 mod partner;
+mod preconditions;
 pub mod progress;
 pub mod promote;
 pub mod reports;
@@ -111,11 +113,7 @@ pub async fn create(
     let copied: Vec<_> = selected(&link, &origin.topics)
         .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
         .collect();
-    let names = copied.iter().map(|topic| &*topic.name).collect();
-    promote::check_priorities(&origin, &names)?;
-    if link.rename.is_empty() {
-        promote::check_dead_letter_queues(&state, &origin, &names)?;
-    }
+    preconditions::check_selection(&state, &link, &origin)?;
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
         partition_count: copied
@@ -197,9 +195,7 @@ pub async fn alter(
         if let Ok(origin) =
             Origin::describe(servers, access.as_ref().or(link.access.as_ref())).await
         {
-            let copied = selected(&link, &origin.topics)
-                .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other));
-            promote::check_priorities(&origin, &copied.map(|topic| &*topic.name).collect())?;
+            preconditions::check_selection(&state, &link, &origin)?;
         }
     }
     let link = change(context, &name, |link| {
