@@ -179,6 +179,12 @@ async fn all_messages_have_the_bytes_of_the_java_client() {
     let others =
         served.filter(|(api, v)| api.is_served(*v) && !compared.contains(&(*api as i16, *v)));
     // Kafka 4 has removed these versions.
-    let removed = [(Api::DescribeAcls, 0), (Api::CreateAcls, 0), (Api::DeleteAcls, 0)];
+    let removed = [
+        (Api::CreateTopics, 0),
+        (Api::CreateTopics, 1),
+        (Api::DescribeAcls, 0),
+        (Api::CreateAcls, 0),
+        (Api::DeleteAcls, 0),
+    ];
     assert_eq!(others.collect::<Vec<_>>(), removed);
 }
