@@ -20,7 +20,7 @@ use quipu_engine::cluster::command::{
     Topology,
 };
 use quipu_engine::cluster::{Copies, State, placement, tick};
-use quipu_engine::group::subscription::{is_linked, reads_name};
+use quipu_engine::group::subscription::{is_linked, may_need, reads_name};
 use quipu_engine::group::{Group, GroupKind, Mode, StoredGroup, link_group_name};
 use quipu_protocol::proto::{replicated, v1 as api};
 use tokio::time::{Instant, sleep, timeout};
@@ -365,6 +365,18 @@ pub(super) async fn follow_topic(
     }
 }
 
+/// Returns true if `topic` is the origin's copy of a local topic that a third cluster copies too.
+///
+/// DURABILITY: after a move, the third cluster's needs reach the new owner through this cluster.
+/// The new owner must wait for that report from its first moment on.
+fn is_needed_after_move(state: &State, link: &Link, topic: &api::OriginTopic) -> bool {
+    let Some(local) = state.topic_named(&link.copy_name(&topic.name)) else { return false };
+    let of_origin = link_group_name(link.cluster.uuid(), false);
+    topic.role() == api::TopicRole::Copy
+        && local.root().uuid().to_string() == topic.root_id
+        && state.groups().iter().any(|it| may_need(it, local) && !it.name.starts_with(&of_origin))
+}
+
 /// Lets the origin keep the records that this cluster needs.
 ///
 /// # Errors
@@ -386,6 +398,7 @@ pub(super) async fn keep_records(
     for topic in &origin.topics {
         if is_linked(&link.topics, &[], &topic.name)
             && matches!(counterpart(&state, link, topic), Counterpart::Other)
+            && !is_needed_after_move(&state, link, topic)
         {
             not_copied.push(topic.name.clone());
         }
