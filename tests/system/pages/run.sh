@@ -85,6 +85,8 @@ while IFS= read -r -u 9 line; do
     :'```'*) block=${line#'```'} file='' ;;
     *:'```') run_command; block='' ;;
     :* | mermaid:* | text:*) ;;
+    # An example from the source tree begins with its documentation, and has a test of its own.
+    rust*:'//!'*) block=text ;;
     console:'$ '*) run_command; command=${line#'$ '} ;;
     console:*) if [[ $command == *\\ ]]; then command+=$'\n'$line; else expected+=("$line"); fi ;;
     *)
