@@ -812,7 +812,8 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         self.assertRaises(quipu.ConflictError, aiter, history)
         follower = self.client.follow(self.topic)
         async with follower:
-            self.assertRaises(quipu.ConflictError, aiter, follower)
+            pass
+        self.assertRaises(quipu.ConflictError, aiter, follower)
 
     async def test_a_loop_reads_the_follower_that_its_block_has_opened(self) -> None:
         events = self.client.follow(self.topic)
