@@ -3,9 +3,10 @@
 //! The nodes call each other on free ports of the loopback interface that only they know. So no
 //! other server joins the cluster, and its nodes join no other.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::value_parser;
@@ -146,11 +147,19 @@ impl DataRoot {
 
     /// Deletes a temporary directory.
     fn close(self) -> anyhow::Result<()> {
-        match self {
-            Self::Temporary(directory) => {
-                directory.close().context("cannot delete the temporary data directory")
+        let Self::Temporary(directory) = self else { return Ok(()) };
+        let deadline = Instant::now() + LAST_THREADS;
+        loop {
+            match std::fs::remove_dir_all(directory.path()) {
+                // After an interrupted start, a storage thread can still be creating a file.
+                Err(error)
+                    if error.kind() == ErrorKind::DirectoryNotEmpty
+                        && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                removed => return removed.context("cannot delete the temporary data directory"),
             }
-            Self::Kept(_) => Ok(()),
         }
     }
 }
