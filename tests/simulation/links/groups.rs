@@ -190,13 +190,9 @@ async fn dead_letters_wait_until_their_destination_has_moved_too() {
     assert_eq!(copy.describe_group(queues::QUEUE).await.unwrap().own_topics, [queues::QUEUE]);
 }
 
-#[apply(simulated)]
-async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
-    let origin = Cluster::start(1).await;
-    let standby = Cluster::start(1).await;
-    let link = link_to(&origin, &[queues::QUEUE]);
-    standby.client().create_link(link.clone()).await.unwrap();
-    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
+/// Creates a queue that routes its dead letters through the exchange `events` to `mails`.
+async fn create_queue_with_dead_letter_route(origin: &Cluster) {
+    amqp::declare_events(&mut amqp::connect(origin, 1).await).await;
     let route = api::DeadLetterRoute {
         exchange: "events".into(),
         routing_key: Some("order.failed".into()),
@@ -206,6 +202,15 @@ async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
         ..queues::with_own_topic(queues::QUEUE)
     };
     origin.client().create_group(queue).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
+    let origin = Cluster::start(1).await;
+    let standby = Cluster::start(1).await;
+    let link = link_to(&origin, &[queues::QUEUE]);
+    standby.client().create_link(link.clone()).await.unwrap();
+    create_queue_with_dead_letter_route(&origin).await;
     assert_move_is_refused(&standby.client(), "add mails").await;
     let third = Cluster::start(1).await;
     let refusal = third.client().create_link(link).await.unwrap_err().to_string();
@@ -215,16 +220,7 @@ async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
 #[apply(simulated)]
 async fn dead_letters_wait_although_their_exchange_has_other_bindings() {
     let [origin, standby] = start().await;
-    amqp::declare_events(&mut amqp::connect(&origin, 1).await).await;
-    let route = api::DeadLetterRoute {
-        exchange: "events".into(),
-        routing_key: Some("order.failed".into()),
-    };
-    let queue = api::CreateGroupRequest {
-        dead_letter_route: Some(route),
-        ..queues::with_own_topic(queues::QUEUE)
-    };
-    origin.client().create_group(queue).await.unwrap();
+    create_queue_with_dead_letter_route(&origin).await;
     queues::send_one(&origin.client(), queues::QUEUE, "", "0", Duration::ZERO).await;
     let mut local = amqp::connect(&standby, 1).await;
     local.call(exchange("events", "topic")).await.unwrap();
