@@ -82,12 +82,17 @@ pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<
     routed
 }
 
-/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link.
+/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link,
+/// and `routed` contains no durable queue of this cluster.
 pub(crate) fn copied_destination<'a>(
     state: &'a State,
     address: &Address<'_>,
     header: &HeaderLookup<'_>,
+    routed: &Routed<'_>,
 ) -> Option<&'a Topic> {
+    if routed.queues.iter().any(|queue| !queue.is_local()) {
+        return None;
+    }
     let copy_of = |queue: &str| state.topic_named(queue).filter(|topic| topic.origin().is_some());
     if address.exchange.is_empty() {
         return address

@@ -79,9 +79,7 @@ impl Entrance<'_> {
         let Self { caller, address, state, checked } = self;
         let header = |name: &str| message.header(name).map(comparable);
         let routed = publish::route(&state, address, &header);
-        if routed.queues.iter().all(|queue| queue.is_local())
-            && let Some(copy) = publish::copied_destination(&state, address, &header)
-        {
+        if let Some(copy) = publish::copied_destination(&state, address, &header, &routed) {
             // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
             // too early would lose everything that it publishes, even if a temporary queue listens.
             return Err(caller.context().read_only_error(&copy.name));

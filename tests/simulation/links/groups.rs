@@ -226,6 +226,9 @@ async fn dead_letters_wait_although_their_exchange_has_other_bindings() {
     local.call(exchange("events", "topic")).await.unwrap();
     local.declare(durable("local", Table::default())).await.unwrap();
     local.call(bind("events", "user.*", "local")).await.unwrap();
+    let temporary = QueueDeclare { exclusive: true, ..Default::default() };
+    let listener = local.declare(temporary).await.unwrap().queue;
+    local.call(bind("events", "#", &listener)).await.unwrap();
     sleep(SETTLE_TIME).await;
     let copy = standby.client();
     let topics = vec![queues::QUEUE.to_owned()];

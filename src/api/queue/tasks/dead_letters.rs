@@ -253,9 +253,7 @@ fn copies_of(
     let mut targets = Vec::new();
     let header = |name: &str| message.header(name).map(comparable);
     let routed = route(state, &address, &header);
-    if routed.queues.is_empty()
-        && let Some(copy) = copied_destination(state, &address, &header)
-    {
+    if let Some(copy) = copied_destination(state, &address, &header, &routed) {
         // DURABILITY: a shared exchange arrives with its first queue, without the other bindings.
         return Err(Error::Precondition(format!(
             "the queue {} for a dead letter is still in another cluster; move its topic here with \
