@@ -483,8 +483,9 @@ pub async fn reset(
 /// The state of a group in a partition before a reset, and its new offset.
 type Change = (GroupOffset, u64);
 
-/// Fails if a replay includes unfinished records that the log no longer contains. The reset would
-/// discard the queue's copies instead of redelivering them.
+/// Fails if a replay includes unfinished records that the log no longer contains.
+///
+/// DURABILITY: the reset would discard the queue's copies instead of redelivering them.
 async fn check_replayable(
     context: &Context,
     group: &Group,

@@ -192,7 +192,7 @@ async fn positions(
         return Err(Rejection::UnknownGroup(name.to_owned()).into());
     };
     let found = lag::inspect(context, group.id, starts(group, partitions), call).await;
-    // The offset of a queue has already passed its leased, delayed and retrying records.
+    // DURABILITY: a queue's offset has already passed its leased, delayed and retrying records.
     let pending: u64 = found.iter().flatten().map(|p| lag::unfinished(p) - p.dead_letters).sum();
     if pending > 0 {
         return Err(Error::Precondition(format!(

@@ -107,6 +107,9 @@ pub(crate) async fn keeps_any(
 }
 
 /// Discards the records before `end` that the queues of a topic have copied out of the log.
+///
+/// DURABILITY: these are the only copies, so only an explicit deletion may call this. Retention
+/// must leave them alone.
 pub(crate) async fn discard_kept(
     context: &Context,
     topic: &str,
