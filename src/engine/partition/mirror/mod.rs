@@ -485,7 +485,12 @@ impl State {
             Payload::Start { role_version, log_end, position, state } => {
                 let state = origin_state(state)?;
                 let is_restored = self.archive().is_some_and(|archive| archive.inherited_end > 0);
-                if self.log_start == log_end && !is_restored {
+                // The compacted records before this start can all have been replaced. They were
+                // not deleted, so readers must not see a gap.
+                let follows_compacted = self.mirror().is_some_and(|known| {
+                    known.position.log == position.log && known.position.tip.index == 0
+                });
+                if self.log_start == log_end && !is_restored && !follows_compacted {
                     // There are no records before the start, and none will follow.
                     self.log_start = header.base_offset;
                 }

@@ -460,3 +460,16 @@ fn a_queue_moves_with_its_leases() {
     let settled = command(&Command::SettleRecords(settle));
     assert_eq!(settled, Effect::Control(Ok(Reply::Settled(Settled::default()))));
 }
+
+#[test]
+fn a_copy_keeps_its_log_start_if_compaction_has_replaced_all_early_records() {
+    let log = Origin::new(&[]).positions[0].log;
+    for log_start in [0, 24] {
+        let mut mirror = TestMirror::new();
+        mirror.start(&CopyStart::before_records(log, log_start, 0));
+        let mut position = OriginPosition::after_records(log, 26);
+        position.tip.index = 7;
+        mirror.start(&CopyStart::new(position, State::new().checkpoint()));
+        assert_eq!(mirror.state.log_start(), log_start);
+    }
+}
