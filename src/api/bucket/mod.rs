@@ -341,14 +341,16 @@ impl Catalog {
     /// Returns the offset after the last object that is older than `time_ms`. Follows the rules of
     /// `LogReader::offset_after` for wrong clocks.
     pub fn offset_after(&self, time_ms: i64, now_ms: i64) -> Option<u64> {
+        self.search(time_ms, now_ms.max(time_ms).saturating_add(CLOCK_TOLERANCE_MS))
+    }
+
+    /// Like [`Self::offset_after`], and attributes the times from `wrong_ms` on to a wrong clock.
+    fn search(&self, time_ms: i64, wrong_ms: i64) -> Option<u64> {
         let mut latest_ms = EARLIEST_TIME_MS;
         let mut found = None;
         for name in &self.objects {
-            // The search ends at the first object that is not older than `time_ms`. A time far in
-            // the future is from a wrong clock, and does not end the search.
-            if (time_ms..=now_ms.max(time_ms).saturating_add(CLOCK_TOLERANCE_MS))
-                .contains(&name.end_ms)
-            {
+            // The search ends at the first object that is not older than `time_ms`.
+            if (time_ms..wrong_ms).contains(&name.end_ms) {
                 break;
             }
             // An object whose time goes backwards does not count either.
@@ -599,13 +601,20 @@ impl Context {
     }
 
     /// Returns the offset of the first record in the bucket that is not older than `time_ms`.
+    /// For the end of a read, also searches behind newer records, like [`Handle::end_of_older`].
     pub(crate) async fn archived_offset_for_time(
         &self,
         handle: &Handle,
         time_ms: i64,
+        is_end: bool,
     ) -> Result<Option<u64>, BucketError> {
         let catalog = self.catalog(handle, u64::MAX).await?;
-        let offset = catalog.offset_after(time_ms, now_ms()).unwrap_or(0).max(handle.log_start());
+        let older = if is_end {
+            catalog.search(time_ms, time_ms)
+        } else {
+            catalog.offset_after(time_ms, now_ms())
+        };
+        let offset = older.unwrap_or(0).max(handle.log_start());
         let number = catalog.position_of(offset);
         if number == catalog.objects.len() {
             return Ok(None);

@@ -245,13 +245,14 @@ async fn look_up_local(
         }
         OffsetSpec::Offset(offset) => offset,
         OffsetSpec::Time(time_ms) | OffsetSpec::EndTime(time_ms) => {
+            let is_end = matches!(spec, OffsetSpec::EndTime(_));
             let mut found = offset_for_time(context, handle, time_ms).await?;
             let local_start = handle.committed().local_start();
             // If the first record on the disk is late enough, the bucket may have an earlier match.
             if log_start < local_start && found.unwrap_or(acknowledged_end) <= local_start {
-                found = context.archived_offset_for_time(handle, time_ms).await?.or(found);
+                found = context.archived_offset_for_time(handle, time_ms, is_end).await?.or(found);
             }
-            if matches!(spec, OffsetSpec::EndTime(_)) && found.is_some() {
+            if is_end && found.is_some() {
                 let handle = handle.clone();
                 found = found.max(context.read_cold(move || handle.end_of_older(time_ms)).await??);
             }

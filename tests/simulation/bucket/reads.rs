@@ -5,9 +5,11 @@ use std::time::Duration;
 use quipu::client::{ConsumerConfig, Error, Event, NewTopic, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
+use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AckRequest, CreateGroupRequest, CreateLinkRequest, DescribeBucketRequest, FetchRequest,
-    FindProblemsRequest, GroupMode, InitProducerRequest, ReceiveRequest, SetBucketRequest,
+    self as api, AckRequest, CreateGroupRequest, CreateLinkRequest, DescribeBucketRequest,
+    FetchRequest, FindProblemsRequest, GroupMode, InitProducerRequest, ReceiveRequest,
+    SetBucketRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
@@ -18,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::{Site, content, produce, start_cluster};
 use crate::kafka::transactions::Producer;
 use crate::kafka::{connect_to_leader, read_all};
+use crate::kernel;
 
 fn fetch_at(offset: u64) -> FetchRequest {
     FetchRequest { topic: TOPIC.to_owned(), offset, ..FetchRequest::default() }
@@ -58,6 +61,34 @@ impl Site {
             ..Default::default()
         };
         copy.create_link(link).await.unwrap();
+    }
+}
+
+#[apply(simulated)]
+async fn a_record_from_a_fast_clock_does_not_end_a_read_of_the_bucket_early() {
+    let site = Site::start(1).await;
+    let set_hours_ahead = async |hours: i64| {
+        kernel::set_clock_offset(site.cluster.nodes[0].host, hours * 3_600_000);
+        sleep(Duration::from_secs(1)).await;
+    };
+    set_hours_ahead(2).await;
+    produce(&site.client, TOPIC, 0..50).await;
+    set_hours_ahead(0).await;
+    let mut ends = Vec::new();
+    for offsets in [50..51, 51..52, 52..150] {
+        produce(&site.client, TOPIC, offsets.clone()).await;
+        sleep(Duration::from_millis(10)).await;
+        ends.push((now_ms(), offsets.end));
+    }
+    // Now the wrong time no longer lies in the future.
+    set_hours_ahead(3).await;
+    produce(&site.client, TOPIC, 150..300).await;
+    site.wait_for_eviction(250).await;
+    for (time_ms, expected) in ends {
+        let spec = api::OffsetSpec { spec: Some(Spec::EndTimeMs(time_ms)), ..Default::default() };
+        let request =
+            api::ListOffsetsRequest { topic: TOPIC.into(), spec: Some(spec), ..Default::default() };
+        assert_eq!(site.client.call(request).await.unwrap().offsets[0].offset, expected);
     }
 }
 

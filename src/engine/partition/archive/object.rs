@@ -177,6 +177,9 @@ impl Draft {
     /// DURABILITY: the object ends before the first batch of an open transaction, because the
     /// object must say which of its batches are aborted.
     ///
+    /// An entry that sets the append time back gets an object of its own. Times then ascend within
+    /// each object, and the names of the objects are enough to search by time.
+    ///
     /// # Errors
     /// As [`LogReader::read`].
     pub fn of_entries(
@@ -211,6 +214,10 @@ impl Draft {
             if let Some(first_undecided) = first_undecided {
                 entries.truncate(first_undecided);
             }
+            let set_back = draft.find_set_back(&entries);
+            if let Some(n) = set_back {
+                entries.truncate(if draft.summary.blocks.is_empty() { n.max(1) } else { n });
+            }
             if entries.is_empty() {
                 break;
             }
@@ -228,6 +235,9 @@ impl Draft {
                 }
             }
             draft.push(&entries);
+            if set_back.is_some() {
+                break;
+            }
         }
         Ok(Some(draft))
     }
@@ -253,6 +263,22 @@ impl Draft {
             draft.name.end_offset = end;
         }
         Ok(draft)
+    }
+
+    /// Returns the position of the first of the next `entries` that sets the append time back.
+    ///
+    /// The entries with which a restored log begins do not count, because its first object must not
+    /// end before the inherited records.
+    fn find_set_back(&self, entries: &[Entry]) -> Option<usize> {
+        let ObjectName { mut end_ms, mut end_offset, .. } = self.name;
+        for (n, Entry { header, .. }) in entries.iter().enumerate() {
+            if header.append_time_ms < end_ms && end_offset >= self.summary.inherited_end {
+                return Some(n);
+            }
+            end_ms = end_ms.max(header.append_time_ms);
+            end_offset = header.end_offset();
+        }
+        None
     }
 
     fn entry_bytes(&self) -> u64 {
