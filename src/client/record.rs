@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use quipu_protocol::skips::SKIP_OFFSETS;
+use quipu_protocol::skips;
 use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, unix_ms};
 
 /// A record from a partition.
@@ -88,6 +88,6 @@ impl Gap {
     /// Returns true if the reader was already inside a skip, because it has read records that are
     /// now lost. State that was built from those records no longer matches the log.
     pub fn follows_lost_records(&self) -> bool {
-        self.is_skip && !(self.to_offset - self.from_offset).is_multiple_of(SKIP_OFFSETS)
+        self.is_skip && skips::follows_lost_records(self.from_offset..self.to_offset)
     }
 }

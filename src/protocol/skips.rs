@@ -16,6 +16,12 @@ pub fn needed_for(lost: u64) -> u64 {
     1 + lost.saturating_add(SKIP_OFFSETS / 2) / SKIP_OFFSETS
 }
 
+/// Returns true if a reader that was told to pass the `skipped` offsets has read lost records: it
+/// was already beyond the start of the skip.
+pub fn follows_lost_records(skipped: Range<u64>) -> bool {
+    !(skipped.end - skipped.start).is_multiple_of(SKIP_OFFSETS)
+}
+
 /// Returns the length of all skips, in units of [`SKIP_OFFSETS`].
 pub fn total(skips: &[OffsetRange]) -> u64 {
     skips.iter().map(|skip| (skip.end - skip.start) / SKIP_OFFSETS).sum()

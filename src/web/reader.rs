@@ -6,8 +6,6 @@
 //!   misses none.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +27,7 @@ use quipu_protocol::proto::v1::{
     Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
     ErrorReason, ReadPosition, StoredRecord, consume_request,
 };
+use quipu_protocol::skips;
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -48,28 +47,6 @@ const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of the newest records, in bytes.
 const NEWEST_BYTES_MAX: usize = 16 << 20;
-
-/// The next offset of each partition: `0:88212,1:87003`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Position(pub BTreeMap<u32, u64>);
-
-impl FromStr for Position {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let position: ReadPosition = text.parse().map_err(drop)?;
-        Ok(Self(position.offsets.into_iter().collect()))
-    }
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, (partition, offset)) in self.0.iter().enumerate() {
-            write!(f, "{}{partition}:{offset}", if n == 0 { "" } else { "," })?;
-        }
-        Ok(())
-    }
-}
 
 /// The form of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +72,7 @@ impl Format {
         text
     }
 
-    fn position(self, next: &Position) -> Vec<u8> {
+    fn position(self, next: &ReadPosition) -> Vec<u8> {
         let text = match self {
             Self::Lines => format!("{{\"next\":\"{next}\"}}\n"),
             // Browsers send the last id when they connect again.
@@ -119,10 +96,10 @@ impl Format {
 pub(super) struct Selection {
     pub format: Format,
     /// The position of an earlier response that this one continues.
-    pub from: Position,
+    pub from: ReadPosition,
     /// The ends of the acknowledged records before the response began. Only an open transaction
     /// keeps the later high watermark of a leader below these ends. `None` if they are unknown.
-    pub acknowledged: Option<Position>,
+    pub acknowledged: Option<BTreeMap<u32, u64>>,
     /// Begin with so many of the newest records.
     pub newest: Option<usize>,
     /// The maximum number of records.
@@ -171,7 +148,7 @@ pub(super) struct Reader {
     lacking: BTreeMap<u32, usize>,
     /// The ends that the partitions had when the response began.
     ends: BTreeMap<u32, u64>,
-    next: Position,
+    next: ReadPosition,
     /// The bytes of records since the last position.
     unmarked: usize,
     /// The time for the next position, once it has changed.
@@ -215,6 +192,12 @@ impl Reader {
             return Err(Status::internal("the stream did not begin with its partitions"));
         };
         let assigned = assigned.assignments;
+        let next = ReadPosition {
+            offsets: assigned.iter().map(|a| (a.partition, a.next_offset)).collect(),
+            topic_id: assigned.first().map(|a| a.topic_id.clone()).unwrap_or_default(),
+            includes_lost_records: selection.from.includes_lost_records,
+            key: None,
+        };
         let mut reader = Self {
             messages,
             topic,
@@ -225,7 +208,7 @@ impl Reader {
             unwritten: None,
             lacking: BTreeMap::new(),
             ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
-            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect()),
+            next,
             unmarked: 0,
             mark_at: None,
             out: Vec::new(),
@@ -239,7 +222,7 @@ impl Reader {
                 reader.lacking.insert(partition, count);
             }
             reader.put_held_back(partition, next_offset.max(high_watermark));
-            let from_offset = reader.selection.from.0.get(&partition).copied();
+            let from_offset = reader.selection.from.offsets.get(&partition).copied();
             if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
                 reader.put_gap(partition, from_offset, next_offset, false);
             }
@@ -332,6 +315,8 @@ impl Reader {
                 // partition.
                 let partition = assignment_id as u32;
                 self.put_gap(partition, from_offset, to_offset, is_skip);
+                self.next.includes_lost_records |=
+                    is_skip && skips::follows_lost_records(from_offset..to_offset);
                 self.advance(partition, to_offset);
                 self.check_ends();
             }
@@ -440,7 +425,7 @@ impl Reader {
     /// end is unknown, the line has no end, so that the response does not look complete.
     fn put_held_back(&mut self, partition: u32, from_offset: u64) {
         let ends = self.selection.acknowledged.as_ref();
-        let to_offset = ends.map(|ends| ends.0.get(&partition).copied().unwrap_or(0));
+        let to_offset = ends.map(|ends| ends.get(&partition).copied().unwrap_or(0));
         if to_offset.is_none_or(|to_offset| from_offset < to_offset) {
             let held_back = json!({
                 "partition": partition,
@@ -462,7 +447,7 @@ impl Reader {
 
     /// Notes that a partition was read up to an offset.
     fn advance(&mut self, partition: u32, offset: u64) {
-        self.next.0.insert(partition, offset.min(self.end_of(partition)));
+        self.next.offsets.insert(partition, offset.min(self.end_of(partition)));
         self.mark_at.get_or_insert_with(|| Instant::now() + POSITION_INTERVAL);
     }
 
@@ -479,7 +464,7 @@ impl Reader {
     /// had.
     fn check_ends(&mut self) {
         let is_at_end =
-            |(partition, end)| self.next.0.get(partition).is_some_and(|next| next >= end);
+            |(partition, end)| self.next.offsets.get(partition).is_some_and(|next| next >= end);
         if !self.ends.iter().all(is_at_end) {
             return;
         }

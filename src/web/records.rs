@@ -10,15 +10,15 @@ use http::{Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use memchr::memmem::Finder;
-use quipu_api::Error;
 use quipu_api::convert::parse_filter;
 use quipu_api::limits::RECORD_BYTES_MAX;
+use quipu_api::{Error, convert};
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
     ConsumeAssign, ListOffsetsRequest, LogBoundary, OffsetSpec, PartitionOffset, PartitionStart,
-    ProduceRequest, ProduceResponse,
+    ProduceRequest, ProduceResponse, ReadPosition,
 };
 use quipu_protocol::types::parse_time;
 use quipu_protocol::{proto, skips};
@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 
 use super::call::{self, Port};
 use super::query::Query;
-use super::reader::{Format, Position, Reader, Selection};
+use super::reader::{Format, Reader, Selection};
 use super::{TextThreads, connect, receive, respond};
 
 /// The number of records that a request gets without a start.
@@ -153,7 +153,7 @@ enum Start {
     Newest(usize),
     At(Spec),
     /// A position of an earlier response.
-    Next(Position),
+    Next(ReadPosition),
 }
 
 impl Start {
@@ -183,7 +183,7 @@ impl Start {
         if from == "latest" {
             return Ok(Self::At(Spec::Boundary(LogBoundary::Latest.into())));
         }
-        if let Ok(position) = from.parse::<Position>() {
+        if let Ok(position) = from.parse::<ReadPosition>() {
             return Ok(Self::Next(position));
         }
         if let Ok(offset) = from.parse::<u64>() {
@@ -231,13 +231,16 @@ async fn consume(
         }
         start => start,
     };
-    let from = if let Start::Next(next) = &start { next.clone() } else { Position::default() };
+    let from = if let Start::Next(next) = &start { next.clone() } else { ReadPosition::default() };
     let add_new_partitions = follows && partitions.is_empty();
     let acknowledged = if follows {
-        Some(Position::default())
+        Some(BTreeMap::new())
     } else {
         acknowledged_ends(port.clone(), head, topic.clone(), partitions.clone(), &start).await?
     };
+    // With an end, the stream fails if compaction overtakes it. Only leaders know that end.
+    let end =
+        if follows || acknowledged.is_none() { None } else { Some(convert::OffsetSpec::Readable) };
     let selection = Selection {
         format,
         from,
@@ -251,7 +254,12 @@ async fn consume(
     let reader = loop {
         let request =
             assign(port.clone(), head, topic.clone(), partitions.clone(), start.clone()).await?;
-        let request = ConsumeAssign { add_new_partitions, ..request };
+        let request = ConsumeAssign {
+            topic_id: selection.from.topic_id.clone(),
+            end: end.map(Into::into),
+            add_new_partitions,
+            ..request
+        };
         let selection = selection.clone();
         let opening =
             Reader::open(port.clone(), head, request, selection, client.clone(), threads.clone());
@@ -285,7 +293,7 @@ async fn acknowledged_ends(
     topic: String,
     partitions: Vec<u32>,
     start: &Start,
-) -> Result<Option<Position>, Status> {
+) -> Result<Option<BTreeMap<u32, u64>>, Status> {
     let latest = Spec::Boundary(LogBoundary::Latest.into());
     let spec = Some(OffsetSpec { spec: Some(latest), ..OffsetSpec::default() });
     let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
@@ -300,7 +308,7 @@ async fn acknowledged_ends(
     } else {
         listing.await?.offsets
     };
-    Ok(Some(Position(ends.iter().map(|end| (end.partition, end.acknowledged_end)).collect())))
+    Ok(Some(ends.iter().map(|end| (end.partition, end.acknowledged_end)).collect()))
 }
 
 /// Returns the request for records from a start on. `partitions` are those to read, or none for
@@ -341,7 +349,7 @@ async fn assign(
             };
             (ends.iter().map(first).collect(), None)
         }
-        Start::Next(Position(mut next)) => {
+        Start::Next(ReadPosition { offsets: mut next, .. }) => {
             if !partitions.is_empty() {
                 next.retain(|partition, _| partitions.contains(partition));
             }

@@ -53,7 +53,7 @@ async fn a_record_is_stored_and_read() {
     expected[partition.as_u64().unwrap() as usize] = 2;
     expected[other as usize] = 1;
     let [a, b, c] = expected;
-    assert_eq!(next, format!("0:{a},1:{b},2:{c}"));
+    assert!(next.starts_with(&format!("0:{a},1:{b},2:{c}@")), "{next}");
     let append_time = lines[0]["append_time"].take();
     assert!(append_time.as_str().unwrap().ends_with('Z'), "{append_time}");
     let headers = json!([{ "name": "a", "value": "1" }, { "name": "b", "value": "ä =" }]);
@@ -113,7 +113,8 @@ async fn parameters_select_the_records() {
     assert_eq!(values(address, "contains=value&last=2").await, all[8..], "the newest of all");
     let first = get(address, "/topics/t?from=earliest&partition=0&max_records=2").await;
     let lines = lines(&first);
-    assert_eq!((lines.len(), &lines[2]), (3, &json!({ "next": "0:2" })));
+    assert_eq!(lines.len(), 3);
+    assert!(lines[2]["next"].as_str().unwrap().starts_with("0:2@"), "{lines:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

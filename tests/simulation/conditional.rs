@@ -1,5 +1,6 @@
 //! Conditional appends, and retries of requests that a node refuses by now.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use quipu::client::{
@@ -12,8 +13,11 @@ use quipu_testing::load::TOPIC;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::transactions::{numbered_write, records};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::cluster::Cluster;
+use crate::links::owners;
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(3).await;
@@ -134,6 +138,49 @@ async fn a_condition_that_would_have_no_effect_is_invalid() {
     assert_eq!(client.call(valid).await.unwrap_err().reason(), ErrorReason::UnknownTopicId);
 }
 
+/// Reads `topic` over HTTP, and returns the position at the end of the response.
+async fn position_after(address: SocketAddr, topic: &str, from: &str) -> String {
+    let text = http1::get(address, &format!("/topics/{topic}?from={from}")).await.body;
+    let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
+    last["next"].as_str().unwrap().to_owned()
+}
+
+#[apply(simulated)]
+async fn an_http_position_is_refused_after_its_topic_was_recreated() {
+    let (cluster, client) = start().await;
+    let address = cluster.nodes[0].address();
+    append(&client, "alice", 0).await.unwrap();
+    cluster.settle().await;
+    let stale = position_after(address, TOPIC, "earliest").await;
+    client.delete_topic(TOPIC).await.unwrap();
+    cluster.create_topic(1, 3).await;
+    append(&client, "alice", 0).await.unwrap();
+    cluster.settle().await;
+    let fresh = position_after(address, TOPIC, "earliest").await;
+    for (position, status) in [(stale, 404), (fresh, 200)] {
+        let read = http1::get(address, &format!("/topics/{TOPIC}?from={position}")).await;
+        let path = format!("/topics/{TOPIC}?key=alice&unchanged_since={position}");
+        assert_eq!([read.status, post(address, &path, "-30").await.status], [status; 2]);
+    }
+}
+
+#[apply(simulated)]
+async fn an_http_position_remembers_that_it_covers_lost_records() {
+    let [mut lost, standby] = owners::start().await;
+    lost.node(1).kill();
+    owners::promote(&standby.client(), true).await;
+    let address = standby.nodes[0].address();
+    assert_eq!(post(address, "/topics/orders?key=bob", "10").await.status, 200);
+    // The copy ended at offset 100, so only the first reader has seen a lost record.
+    for (from, is_accepted) in [("0:101", false), ("0:100", true)] {
+        let position = position_after(address, "orders", from).await;
+        let position = position_after(address, "orders", &position).await;
+        let path = format!("/topics/orders?key=alice&unchanged_since={position}");
+        let response = post(address, &path, "-30").await;
+        assert_eq!(response.status == 200, is_accepted, "{response:?}");
+    }
+}
+
 #[apply(simulated)]
 async fn a_conflict_has_the_http_status_409() {
     let (cluster, _) = start().await;
@@ -171,23 +218,43 @@ async fn a_retry_finds_its_first_attempt_although_a_limit_refuses_it_now() {
     }
 }
 
-#[apply(simulated)]
-async fn a_replay_fails_if_compaction_replaces_its_unread_records() {
+async fn start_compacted() -> (Cluster, Client) {
     let cluster = Cluster::start_with(1, |it| it.compaction.delay = Duration::from_secs(1)).await;
     let client = cluster.client();
     let topic = NewTopic::new(TOPIC).config("cleanup.policy", "compact");
     client.create_topic(topic.config("max.compaction.lag.ms", "1000")).await.unwrap();
-    let write_all = async || {
-        for key in 'a'..='z' {
-            let key = key.to_string().repeat(10_000);
-            client.call(records(TOPIC, Some(0), &[key])).await.unwrap();
-        }
-    };
-    write_all().await;
+    (cluster, client)
+}
+
+async fn write_all_keys(client: &Client, key_bytes: usize) {
+    for key in 'a'..='z' {
+        client.call(records(TOPIC, Some(0), &[key.to_string().repeat(key_bytes)])).await.unwrap();
+    }
+}
+
+#[apply(simulated)]
+async fn an_http_read_fails_if_compaction_replaces_its_unread_records() {
+    let (cluster, client) = start_compacted().await;
+    write_all_keys(&client, 400_000).await;
+    let mut stream = TcpStream::connect(cluster.nodes[0].address()).await.unwrap();
+    let request = http1::request("GET", &format!("/topics/{TOPIC}?from=earliest"), "", b"");
+    stream.write_all(&request).await.unwrap();
+    stream.read_u8().await.unwrap();
+    write_all_keys(&client, 400_000).await;
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    assert!(text.contains("overtaken"), "{} records", text.matches("append_time").count());
+}
+
+#[apply(simulated)]
+async fn a_replay_fails_if_compaction_replaces_its_unread_records() {
+    let (_cluster, client) = start_compacted().await;
+    write_all_keys(&client, 10_000).await;
     let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
     let mut replay = client.replay(ConsumerConfig { credit_bytes: 64 << 10, ..config });
     replay.next().await.unwrap();
-    write_all().await;
+    write_all_keys(&client, 10_000).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     let error = loop {
         match replay.next().await {

@@ -140,7 +140,7 @@ async function readPartition(current, { index, high_watermark }, signal) {
     for (const line of lines) {
       if (line.failed) throw new Error(line.failed.message)
       if (line.topic) part.records.push(line)
-      if (line.next) part.next = line.next.split(':')[1]
+      if (line.next) part.next = line.next.split(/[:@]/)[1]
       if (line.held_back?.to_offset === null) {
         current.notes.push(`Partition ${index} can have more records: its leader has not answered.`)
       } else if (line.held_back) {
