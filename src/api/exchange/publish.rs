@@ -185,7 +185,7 @@ pub async fn publish(
     // All checks come before the first copy is sent.
     let mut copies = Vec::new();
     for record in request.records {
-        copies.push(copies_of(&state, &request.exchange, record)?);
+        copies.push(copies_of(context, &state, &request.exchange, record)?);
     }
     let bytes = copies.iter().map(|(record, targets)| record.encoded_len() * targets.len().max(1));
     throttle.write(bytes.sum(), call.time_left() / 2).await?;
@@ -212,6 +212,7 @@ pub async fn publish(
 
 /// Routes a record of a Publish request. Returns the record to store, and its partitions.
 fn copies_of(
+    context: &Context,
     state: &State,
     exchange: &str,
     mut record: api::LogRecord,
@@ -225,7 +226,12 @@ fn copies_of(
         let found = record.headers.iter().find(|header| header.name == name)?;
         Some(String::from_utf8_lossy(found.value()).into_owned())
     };
-    let routed = route(state, &Address { virtual_host: "", exchange, keys: &[key] }, &header);
+    let address = Address { virtual_host: "", exchange, keys: &[key] };
+    let routed = route(state, &address, &header);
+    if let Some(copy) = copied_destination(state, &address, &header, &routed) {
+        // DURABILITY: on a standby, the record would miss the queue for which it is meant.
+        return Err(context.read_only_error(&copy.name));
+    }
     if routed.is_delayed
         && let Some(delay) = header(DELAY)
     {
