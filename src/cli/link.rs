@@ -297,9 +297,7 @@ impl Promote {
             let loss = async || {
                 let checked = client.promote_link(check).await?;
                 let mut lines = vec![missing(&checked)];
-                lines.extend(abort_warning(&checked));
-                lines.extend(split_warning(&checked));
-                lines.extend(conflict_warning(&checked));
+                lines.extend(warnings(&checked));
                 Ok(Some(lines.join(".\n") + "."))
             };
             self.confirmation.request(loss).await?;
@@ -309,18 +307,12 @@ impl Promote {
             output.json(&ApiMessage::of(&promoted))?;
         } else {
             output.line(&self.text(&promoted))?;
-            if let Some(warning) = abort_warning(&promoted) {
-                output.line(&warning)?;
-            }
-            if let Some(warning) = split_warning(&promoted) {
+            for warning in warnings(&promoted) {
                 output.line(&warning)?;
             }
             for queue in &promoted.queues_without_webhook {
                 let command = format!("`quipu queue alter {queue} --webhook URL --secret FILE`");
                 output.line(&format!("the records of {queue} wait for {command}"))?;
-            }
-            if let Some(warning) = conflict_warning(&promoted) {
-                output.line(&warning)?;
             }
         }
         anyhow::ensure!(
@@ -359,6 +351,15 @@ fn missing(promoted: &PromoteLinkResponse) -> String {
     } else {
         missing
     }
+}
+
+/// Describes the side effects of a move, one in each line.
+fn warnings(promoted: &PromoteLinkResponse) -> Vec<String> {
+    let mut lines = promoted.warnings.clone();
+    lines.extend(abort_warning(promoted));
+    lines.extend(split_warning(promoted));
+    lines.extend(conflict_warning(promoted));
+    lines
 }
 
 /// Names the groups of the origin that a local group displaces, if there are any.
@@ -523,7 +524,8 @@ fn print_status(
         table.print(output, 0)?;
     }
     print_existing(&status.existing_topics, output)?;
-    status.origin_error.as_ref().map_or(Ok(()), |error| output.line(&error.message))
+    let error = status.origin_error.as_ref().or(status.selection_error.as_ref());
+    error.map_or(Ok(()), |error| output.line(&error.message))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::follow::{existing_topics, other_topics};
 use super::partner::{Origin, RESPONSE_TIMEOUT};
+use super::preconditions::check_selection;
 use super::rules::skipped_records;
 use super::{find, shown};
 
@@ -89,6 +90,9 @@ pub(super) async fn describe_all(
         Ok(origin) => {
             response.existing_topics = existing_topics(&state, &link, &origin);
             response.other_topics = other_topics(&link, &origin);
+            // The origin can have declared queues since the link was created.
+            let selection = check_selection(&state, &link, &origin);
+            response.selection_error = selection.err().map(|error| error.detail());
             response.groups = total(response.groups, &origin);
         }
         Err(error) => {

@@ -22,7 +22,9 @@ use quipu_engine::cluster::command::{
     CLEANUP_POLICY, Link, MovingTopic, Topic, Topology, is_compacted,
 };
 use quipu_engine::group::subscription::{reads, reads_name};
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, PRIORITY_INFIX, StoredGroup, to_groups};
+use quipu_engine::group::{
+    DeadLetterRoute, Group, LINK_GROUP_PREFIX, Mode, PRIORITY_INFIX, StoredGroup, to_groups,
+};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::tls::token_id;
@@ -67,6 +69,47 @@ pub(super) async fn check_move(
     check_access(state, link, topics).await?;
     check_needed_records(state, link, copies, topics).await?;
     check_history(context, state, link, origin, topics).await
+}
+
+/// Describes the losses that [`check_move`] would prevent, for the operator who forces a move of
+/// `topics`. Uses only what this cluster knows, because the origin may be gone.
+pub(super) fn warnings(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut warn = |names: Vec<&str>, what: &str| {
+        if !names.is_empty() {
+            warnings.push(format!("{what}: {}", names.join(", ")));
+        }
+    };
+    let smaller = topics.iter().filter(|copy| has_lower_limits(copy) || is_compacted_alone(copy));
+    warn(
+        smaller.map(|copy| &*copy.name).collect(),
+        "these copies keep fewer records than their originals, and the other cluster will delete \
+         those records too once it copies from this one",
+    );
+    let mut queues = to_groups(&link.groups);
+    queues.retain(|queue| topics.iter().any(|topic| topic.name == queue.name));
+    let incomplete = queues.iter().filter(|queue| lacks_priorities(state, queue));
+    warn(
+        incomplete.map(|queue| &*queue.name).collect(),
+        "these queues lose the messages of the priorities that the link does not copy",
+    );
+    let topologies = [state.exchanges().topology(), link.topology.clone().unwrap_or_default()];
+    let dropping = queues.iter().filter(|queue| {
+        let Some(route) = &queue.settings().dead_letter_route else { return false };
+        let mut destinations = topologies.iter().flat_map(|it| destinations_of(route, it));
+        destinations.all(|name| state.topic_named(&name).is_none())
+    });
+    warn(
+        dropping.map(|queue| &*queue.name).collect(),
+        "these queues may drop their dead letters until a queue in this cluster receives them",
+    );
+    warnings
+}
+
+/// Returns true if a queue of the origin has priorities without a copy. That can happen if it was
+/// declared after the link.
+pub(super) fn lacks_priorities(state: &State, queue: &Group) -> bool {
+    queue.priority_max() > 0 && queue.topics.iter().any(|name| state.topic_named(name).is_none())
 }
 
 /// Checks that a hand-over of these topics can succeed soon.
@@ -243,23 +286,12 @@ fn check_dead_letter_queues(
     let groups = groups_of(origin)?;
     for queue in groups.iter().filter(|queue| selected.contains(queue.name.as_str())) {
         let Some(route) = &queue.settings().dead_letter_route else { continue };
-        let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
-        let mut destinations: BTreeSet<&str> = match routing_key.as_deref() {
-            Some(key) if exchange.is_empty() => BTreeSet::from([key]),
-            Some(key) => topology.route(&exchange, &[key], &|_| None).queues,
-            // An approximation: each letter has its own key, so any bound queue is accepted.
-            None => topology
-                .bindings
-                .iter()
-                .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
-                .map(|binding| binding.destination.as_str())
-                .collect(),
-        };
+        let mut destinations = destinations_of(route, &topology);
         destinations.retain(|name| groups.iter().any(|it| it.name == *name && !it.is_local()));
         if let Some(missing) = destinations.first()
             && !destinations
                 .iter()
-                .any(|name| selected.contains(*name) || state.topic_named(name).is_some())
+                .any(|name| selected.contains(name.as_str()) || state.topic_named(name).is_some())
         {
             return Err(Error::Precondition(format!(
                 "queue {:?} would drop its dead letters in this cluster; add {missing} to the \
@@ -269,6 +301,25 @@ fn check_dead_letter_queues(
         }
     }
     Ok(())
+}
+
+/// Returns the names to which a route leads dead letters. The queues need not exist.
+fn destinations_of(route: &DeadLetterRoute, topology: &Topology) -> Vec<String> {
+    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
+    match routing_key {
+        Some(key) if exchange.is_empty() => vec![key],
+        Some(key) => {
+            let queues = topology.route(&exchange, &[&key], &|_| None).queues;
+            queues.into_iter().map(str::to_owned).collect()
+        }
+        // An approximation: each letter has its own key, so any bound queue is accepted.
+        None => topology
+            .bindings
+            .iter()
+            .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
+            .map(|binding| binding.destination.clone())
+            .collect(),
+    }
 }
 
 /// Checks that the exchanges which lead to the moving queues will route as they do in the origin.
@@ -394,17 +445,9 @@ async fn check_history(
         let Settings { config, texts } = Settings::default().with(&original.config)?;
         // The hand-over adopts recent changes of the origin, which replace those of the copy.
         let is_current = copy.origin().is_some_and(|known| known.config == config);
-        let is_lower = |own: Option<u64>, other: Option<u64>| {
-            own.unwrap_or(u64::MAX) < other.unwrap_or(u64::MAX)
-        };
-        let keeps_less = is_lower(copy.config.retention_ms, config.retention_ms)
-            || is_lower(copy.config.retention_bytes, config.retention_bytes)
-            || copy.config.is_kept_until_consumed != config.is_kept_until_consumed
-            || copy.config.needs_subscribers != config.needs_subscribers;
-        let has_own_policy = copy.origin_settings == texts
-            && copy.is_compacted()
-            && !is_compacted(texts.get(CLEANUP_POLICY));
-        if (is_current && keeps_less) || has_own_policy {
+        if (is_current && has_lower_limits(copy))
+            || (copy.origin_settings == texts && is_compacted_alone(copy))
+        {
             return Err(Error::Precondition(format!(
                 "the copy of {0} has its own retention, which would delete records in both \
                  clusters; set the other cluster's values with `quipu topic alter {0} --config \
@@ -420,6 +463,22 @@ async fn check_history(
         }
     }
     buffered(complete.into_iter()).await.into_iter().collect()
+}
+
+/// Returns true if the retention of a copy deletes records that its origin keeps.
+fn has_lower_limits(copy: &Topic) -> bool {
+    let Some(origin) = copy.origin() else { return false };
+    let is_lower =
+        |own: Option<u64>, other: Option<u64>| own.unwrap_or(u64::MAX) < other.unwrap_or(u64::MAX);
+    is_lower(copy.config.retention_ms, origin.config.retention_ms)
+        || is_lower(copy.config.retention_bytes, origin.config.retention_bytes)
+        || copy.config.is_kept_until_consumed != origin.config.is_kept_until_consumed
+        || copy.config.needs_subscribers != origin.config.needs_subscribers
+}
+
+/// Returns true if a copy is compacted although its origin is not.
+fn is_compacted_alone(copy: &Topic) -> bool {
+    copy.is_compacted() && !is_compacted(copy.origin_settings.get(CLEANUP_POLICY))
 }
 
 /// Checks that an earlier size limit of a copy has not deleted records that its origin still keeps.

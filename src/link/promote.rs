@@ -63,6 +63,9 @@ pub async fn promote(
         may_skip_records: request.force,
     };
     response.split_groups = split_groups(&state, &link, origin.as_ref().ok(), &hand_over.topics)?;
+    if request.force {
+        response.warnings = preconditions::warnings(&state, &link, &topics);
+    }
     let planned = match &origin {
         // The validation of a forced move only reports what would be missing.
         Ok(_) if request.force && request.validate_only => return Ok(response),
@@ -232,11 +235,9 @@ fn response(
     origin_answers: bool,
 ) -> api::PromoteLinkResponse {
     let partitions: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
-    // A queue that was declared after the link can have priorities that the link does not copy.
     let lacks_priorities = to_groups(&link.groups).iter().any(|queue| {
-        queue.priority_max() > 0
+        preconditions::lacks_priorities(state, queue)
             && topics.iter().any(|topic| topic.name == queue.name)
-            && queue.topics.iter().any(|name| state.topic_named(name).is_none())
     });
     let is_known = !lacks_priorities
         && copies.len() == partitions
@@ -254,6 +255,7 @@ fn response(
         unconfirmed: false,
         split_groups: Vec::new(),
         aborted: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 

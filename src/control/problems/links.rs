@@ -161,6 +161,11 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
             )
         });
     }
+    if let Some(error) = &status.selection_error {
+        let what = format!("a forced move would lose messages: {}", error.message);
+        let remedy = "copy the missing topics, or exclude the queue: see `quipu link alter --help`";
+        findings.push(Finding::problem(about, what, remedy));
+    }
     if !status.other_topics.is_empty() {
         let what = format!("does not copy these topics: {}", status.other_topics.join(", "));
         let topics = quoted(&link.topics, &status.other_topics);

@@ -57,7 +57,8 @@ const lag = parts => behind(parts) > 0
     duration(Math.max(0, ...parts.map(({ lag_ms }) => lag_ms)))
   : 'none'
 
-function describe({ link: { name, paused }, partitions, groups, other_topics, origin_error }) {
+function describe({ link: { name, paused }, partitions, groups, other_topics, ...status }) {
+  const error = status.origin_error ?? status.selection_error
   const pause = () =>
     call('LinkService/AlterLink', { name, paused: !paused }).then(page.draw, report)
   const row = ([topic, parts]) => ({ cells: [
@@ -69,7 +70,7 @@ function describe({ link: { name, paused }, partitions, groups, other_topics, or
     `${duration(Math.max(...parts.map(part => part.last_contact_ms ?? 0)))} ago`,
   ] })
   return [
-    origin_error && h('div.note.bad', {}, origin_error.message),
+    error && h('div.note.bad', {}, error.message),
     h('div.row', {},
       partitions.length > 0 && button(`Move the topics of ${name} here…`, () => move(name), 'go'),
       button(paused ? 'Resume' : 'Pause', pause)),

@@ -215,6 +215,16 @@ async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
     let third = Cluster::start(1).await;
     let refusal = third.client().create_link(link).await.unwrap_err().to_string();
     assert!(refusal.contains("add mails"), "{refusal}");
+
+    let copy = standby.client();
+    let dry_run = api::PromoteLinkRequest { validate_only: true, ..links::promotion(true) };
+    let warnings = copy.promote_link(dry_run.clone()).await.unwrap().warnings;
+    assert!(warnings.concat().contains("dead letters"), "{warnings:?}");
+    let topics = vec!["*".to_owned()];
+    let all = api::AlterLinkRequest { name: LINK.into(), topics, ..Default::default() };
+    copy.alter_link(all).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    assert_eq!(copy.promote_link(dry_run).await.unwrap().warnings.concat(), "");
 }
 
 #[apply(simulated)]
@@ -324,10 +334,13 @@ async fn a_forced_move_does_not_count_uncopied_priorities_as_empty() {
     let queue = durable("jobs", Table::default().with("x-max-priority", 2));
     amqp::connect(&lost, 1).await.declare(queue).await.unwrap();
     sleep(2 * SETTLE_TIME).await;
+    let problems = copy.call(api::FindProblemsRequest::default()).await.unwrap();
+    assert!(format!("{problems:?}").contains("a forced move would lose messages"), "{problems:?}");
     lost.node(1).kill();
 
     let promoted = copy.promote_link(links::promotion(true)).await.unwrap();
     assert_eq!(promoted.missing_records, None);
+    assert!(promoted.warnings.concat().contains("priorities"), "{promoted:?}");
 }
 
 /// Starts two clusters that copy each other's topics. The first one owns `orders`.
@@ -435,6 +448,9 @@ async fn a_temporary_listener_does_not_make_a_standby_accept_messages() {
     let tap = QueueDeclare { queue: "tap".into(), auto_delete: true, ..Default::default() };
     early.declare(tap).await.unwrap();
     early.call(bind("events", "#", "tap")).await.unwrap();
+    let record = api::LogRecord { key: Some("order.paid".into()), ..Default::default() };
+    let publish = api::PublishRequest { exchange: "events".into(), records: vec![record] };
+    standby.client().call(publish).await.unwrap_err();
     early.publish("events", "order.paid", "early").await.unwrap_err();
 }
 

@@ -5,6 +5,7 @@ use quipu::client::{Client, ErrorReason, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateLinkRequest, MirrorState, OffsetCommit, PromoteLinkRequest,
 };
+use quipu_testing::queues::create_group_of;
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
 
@@ -12,7 +13,6 @@ use crate::links::faults::has_state;
 use crate::links::progress::{commit, create_queue, log_start, start};
 use crate::links::{LINK, owners, promotion, wait_for_link};
 use crate::operations::retention::wait_for_retention;
-use quipu_testing::queues::create_group_of;
 
 const RETENTION_BYTES: u64 = 1 << 20;
 
@@ -113,6 +113,9 @@ async fn a_move_does_not_apply_the_limit_of_a_copy_to_its_origin() {
     wait_for("a deletion", async || log_start(&copy, "orders").await > 0).await;
     let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
     assert!(refusal.contains("its own retention"), "{refusal}");
+    let dry_run = PromoteLinkRequest { validate_only: true, ..promotion(true) };
+    let warnings = copy.promote_link(dry_run).await.unwrap().warnings;
+    assert!(warnings.concat().contains("keep fewer records"), "{warnings:?}");
     copy.alter_topic("orders", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
     let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
     assert!(refusal.contains("lacks old records"), "{refusal}");

@@ -964,7 +964,10 @@ type PromoteLinkResponse struct {
 	// the origin.
 	SplitGroups []string `protobuf:"bytes,8,rep,name=split_groups,json=splitGroups,proto3" json:"split_groups,omitempty"`
 	// Up to 1,000 partitions in which `force` aborts open transactions.
-	Aborted       []*AbortedRecords `protobuf:"bytes,9,rep,name=aborted,proto3" json:"aborted,omitempty"`
+	Aborted []*AbortedRecords `protobuf:"bytes,9,rep,name=aborted,proto3" json:"aborted,omitempty"`
+	// What `force` can lose in addition to `missing_records`, as sentences for the operator. Empty
+	// without `force`.
+	Warnings      []string `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1058,6 +1061,13 @@ func (x *PromoteLinkResponse) GetSplitGroups() []string {
 func (x *PromoteLinkResponse) GetAborted() []*AbortedRecords {
 	if x != nil {
 		return x.Aborted
+	}
+	return nil
+}
+
+func (x *PromoteLinkResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -1623,9 +1633,12 @@ type DescribeLinkResponse struct {
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Topics of the origin that match neither the copied nor the excluded topics.
-	OtherTopics   []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OtherTopics []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
+	// Set if a copied queue depends on a topic that the link does not copy, so that a forced move
+	// would lose messages.
+	SelectionError *ErrorDetail `protobuf:"bytes,8,opt,name=selection_error,json=selectionError,proto3" json:"selection_error,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DescribeLinkResponse) Reset() {
@@ -1703,6 +1716,13 @@ func (x *DescribeLinkResponse) GetNextPageToken() string {
 func (x *DescribeLinkResponse) GetOtherTopics() []string {
 	if x != nil {
 		return x.OtherTopics
+	}
+	return nil
+}
+
+func (x *DescribeLinkResponse) GetSelectionError() *ErrorDetail {
+	if x != nil {
+		return x.SelectionError
 	}
 	return nil
 }
@@ -3190,7 +3210,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\x8d\x03\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xa9\x03\n" +
 	"\x13PromoteLinkResponse\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12,\n" +
 	"\x0fmissing_records\x18\x02 \x01(\x04H\x00R\x0emissingRecords\x88\x01\x01\x12\x1d\n" +
@@ -3201,7 +3221,9 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x124\n" +
 	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhook\x12!\n" +
 	"\fsplit_groups\x18\b \x03(\tR\vsplitGroups\x122\n" +
-	"\aaborted\x18\t \x03(\v2\x18.quipu.v1.AbortedRecordsR\aabortedB\x12\n" +
+	"\aaborted\x18\t \x03(\v2\x18.quipu.v1.AbortedRecordsR\aaborted\x12\x1a\n" +
+	"\bwarnings\x18\n" +
+	" \x03(\tR\bwarningsB\x12\n" +
 	"\x10_missing_records\"}\n" +
 	"\x0eAbortedRecords\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
@@ -3249,7 +3271,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x13DescribeLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"\xd4\x02\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\x94\x03\n" +
 	"\x14DescribeLinkResponse\x12\"\n" +
 	"\x04link\x18\x01 \x01(\v2\x0e.quipu.v1.LinkR\x04link\x12;\n" +
 	"\n" +
@@ -3259,7 +3281,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0fexisting_topics\x18\x04 \x03(\tR\x0eexistingTopics\x128\n" +
 	"\forigin_error\x18\x05 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12&\n" +
 	"\x0fnext_page_token\x18\x06 \x01(\tR\rnextPageToken\x12!\n" +
-	"\fother_topics\x18\a \x03(\tR\votherTopics\"\x98\x01\n" +
+	"\fother_topics\x18\a \x03(\tR\votherTopics\x12>\n" +
+	"\x0fselection_error\x18\b \x01(\v2\x15.quipu.v1.ErrorDetailR\x0eselectionError\"\x98\x01\n" +
 	"\x15DescribeOriginRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1d\n" +
@@ -3491,47 +3514,48 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	16, // 11: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
 	18, // 12: quipu.v1.DescribeLinkResponse.groups:type_name -> quipu.v1.OriginGroup
 	42, // 13: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	41, // 14: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
-	1,  // 15: quipu.v1.OriginTopic.role:type_name -> quipu.v1.TopicRole
-	23, // 16: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
-	22, // 17: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
-	24, // 18: quipu.v1.DescribeOriginResponse.groups:type_name -> quipu.v1.GroupName
-	26, // 19: quipu.v1.DescribeOriginResponse.partners:type_name -> quipu.v1.RemoteCluster
-	2,  // 20: quipu.v1.HandOverRequest.step:type_name -> quipu.v1.HandOverStep
-	27, // 21: quipu.v1.HandOverRequest.topics:type_name -> quipu.v1.MovingTopic
-	32, // 22: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
-	42, // 23: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
-	34, // 24: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
-	37, // 25: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
-	38, // 26: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
-	39, // 27: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
-	4,  // 28: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
-	7,  // 29: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
-	19, // 30: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
-	9,  // 31: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
-	11, // 32: quipu.v1.LinkService.PromoteLink:input_type -> quipu.v1.PromoteLinkRequest
-	14, // 33: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
-	21, // 34: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
-	28, // 35: quipu.v1.OriginService.HandOver:input_type -> quipu.v1.HandOverRequest
-	30, // 36: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
-	33, // 37: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
-	36, // 38: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
-	6,  // 39: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
-	8,  // 40: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
-	20, // 41: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
-	10, // 42: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
-	12, // 43: quipu.v1.LinkService.PromoteLink:output_type -> quipu.v1.PromoteLinkResponse
-	15, // 44: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
-	25, // 45: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
-	29, // 46: quipu.v1.OriginService.HandOver:output_type -> quipu.v1.HandOverResponse
-	31, // 47: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
-	35, // 48: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
-	40, // 49: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
-	39, // [39:50] is the sub-list for method output_type
-	28, // [28:39] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	42, // 14: quipu.v1.DescribeLinkResponse.selection_error:type_name -> quipu.v1.ErrorDetail
+	41, // 15: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
+	1,  // 16: quipu.v1.OriginTopic.role:type_name -> quipu.v1.TopicRole
+	23, // 17: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
+	22, // 18: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
+	24, // 19: quipu.v1.DescribeOriginResponse.groups:type_name -> quipu.v1.GroupName
+	26, // 20: quipu.v1.DescribeOriginResponse.partners:type_name -> quipu.v1.RemoteCluster
+	2,  // 21: quipu.v1.HandOverRequest.step:type_name -> quipu.v1.HandOverStep
+	27, // 22: quipu.v1.HandOverRequest.topics:type_name -> quipu.v1.MovingTopic
+	32, // 23: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
+	42, // 24: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
+	34, // 25: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
+	37, // 26: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
+	38, // 27: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
+	39, // 28: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
+	4,  // 29: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
+	7,  // 30: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
+	19, // 31: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
+	9,  // 32: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
+	11, // 33: quipu.v1.LinkService.PromoteLink:input_type -> quipu.v1.PromoteLinkRequest
+	14, // 34: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
+	21, // 35: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
+	28, // 36: quipu.v1.OriginService.HandOver:input_type -> quipu.v1.HandOverRequest
+	30, // 37: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
+	33, // 38: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
+	36, // 39: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
+	6,  // 40: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
+	8,  // 41: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
+	20, // 42: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
+	10, // 43: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
+	12, // 44: quipu.v1.LinkService.PromoteLink:output_type -> quipu.v1.PromoteLinkResponse
+	15, // 45: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
+	25, // 46: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
+	29, // 47: quipu.v1.OriginService.HandOver:output_type -> quipu.v1.HandOverResponse
+	31, // 48: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
+	35, // 49: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
+	40, // 50: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
+	40, // [40:51] is the sub-list for method output_type
+	29, // [29:40] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_link_proto_init() }

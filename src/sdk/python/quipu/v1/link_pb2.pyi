@@ -176,7 +176,7 @@ class PromoteLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
 
 class PromoteLinkResponse(_message.Message):
-    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups", "aborted")
+    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups", "aborted", "warnings")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_MS_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +186,7 @@ class PromoteLinkResponse(_message.Message):
     QUEUES_WITHOUT_WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     SPLIT_GROUPS_FIELD_NUMBER: _ClassVar[int]
     ABORTED_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedScalarFieldContainer[str]
     missing_records: int
     missing_ms: int
@@ -195,7 +196,8 @@ class PromoteLinkResponse(_message.Message):
     queues_without_webhook: _containers.RepeatedScalarFieldContainer[str]
     split_groups: _containers.RepeatedScalarFieldContainer[str]
     aborted: _containers.RepeatedCompositeFieldContainer[AbortedRecords]
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ..., aborted: _Optional[_Iterable[_Union[AbortedRecords, _Mapping]]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ..., aborted: _Optional[_Iterable[_Union[AbortedRecords, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AbortedRecords(_message.Message):
     __slots__ = ("topic", "partition", "first_offset")
@@ -288,7 +290,7 @@ class DescribeLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class DescribeLinkResponse(_message.Message):
-    __slots__ = ("link", "partitions", "groups", "existing_topics", "origin_error", "next_page_token", "other_topics")
+    __slots__ = ("link", "partitions", "groups", "existing_topics", "origin_error", "next_page_token", "other_topics", "selection_error")
     LINK_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +298,7 @@ class DescribeLinkResponse(_message.Message):
     ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     OTHER_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    SELECTION_ERROR_FIELD_NUMBER: _ClassVar[int]
     link: Link
     partitions: _containers.RepeatedCompositeFieldContainer[MirroredPartition]
     groups: _containers.RepeatedCompositeFieldContainer[OriginGroup]
@@ -303,7 +306,8 @@ class DescribeLinkResponse(_message.Message):
     origin_error: _error_pb2.ErrorDetail
     next_page_token: str
     other_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[OriginGroup, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    selection_error: _error_pb2.ErrorDetail
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[OriginGroup, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ..., selection_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
 
 class DescribeOriginRequest(_message.Message):
     __slots__ = ("page_token", "cluster_id", "addresses", "with_webhooks")
