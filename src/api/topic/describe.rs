@@ -177,6 +177,10 @@ pub async fn delete_records(
                 let expected = format!("at most the high watermark, {high_watermark}");
                 return Err(Error::field(BEFORE_OFFSET, expected));
             }
+            // With a log start inside a skip, every new reader would seem to have read lost records.
+            if let Some(skip) = skips::next(&handle.skips().await?, request.before_offset) {
+                request.before_offset = request.before_offset.min(skip.start);
+            }
             let deleted = handle.delete_records(request.before_offset).await;
             let log_start_offset =
                 deleted.map_err(|error| context.explain_refusal(&request.name, error.into()))?;
