@@ -7,14 +7,13 @@ use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, NewTopic, OffsetSpec, ProducerRecord, ReadPosition,
 };
 use quipu::proto::error::detail_of;
-use quipu::proto::v1::{AlterTopicRequest, ProduceRequest, WriteRequest};
+use quipu::proto::v1::{AlterTopicRequest, DeleteRecordsRequest, ProduceRequest, WriteRequest};
 use quipu_testing::http1::{self, post};
 use quipu_testing::load::TOPIC;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::transactions::{numbered_write, records};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use crate::cluster::Cluster;
 use crate::links::owners;
@@ -171,8 +170,12 @@ async fn an_http_position_remembers_that_it_covers_lost_records() {
     owners::promote(&standby.client(), true).await;
     let address = standby.nodes[0].address();
     assert_eq!(post(address, "/topics/orders?key=bob", "10").await.status, 200);
+    // Deleting up to a lost offset must not move the log start into the skip.
+    let delete =
+        DeleteRecordsRequest { name: "orders".into(), before_offset: 101, ..Default::default() };
+    standby.client().call(delete).await.unwrap();
     // The copy ended at offset 100, so only the first reader has seen a lost record.
-    for (from, is_accepted) in [("0:101", false), ("0:100", true)] {
+    for (from, is_accepted) in [("0:101", false), ("earliest", true)] {
         let position = position_after(address, "orders", from).await;
         let position = position_after(address, "orders", &position).await;
         let path = format!("/topics/orders?key=alice&unchanged_since={position}");
@@ -236,7 +239,7 @@ async fn write_all_keys(client: &Client, key_bytes: usize) {
 async fn an_http_read_fails_if_compaction_replaces_its_unread_records() {
     let (cluster, client) = start_compacted().await;
     write_all_keys(&client, 400_000).await;
-    let mut stream = TcpStream::connect(cluster.nodes[0].address()).await.unwrap();
+    let mut stream = quipu_testing::tls::open(cluster.nodes[0].address()).await.unwrap();
     let request = http1::request("GET", &format!("/topics/{TOPIC}?from=earliest"), "", b"");
     stream.write_all(&request).await.unwrap();
     stream.read_u8().await.unwrap();

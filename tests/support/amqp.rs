@@ -13,9 +13,10 @@ use quipu::amqp::codec::methods::{
 use quipu::amqp::codec::{Frame, Method, PROTOCOL_HEADER, Properties, Table};
 use quipu::client::Token;
 use quipu::tls::TlsConfig;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
+
+use crate::tls::{self, Stream};
 
 /// The maximum size of a frame.
 pub const FRAME_BYTES: usize = 128 << 10;
@@ -50,11 +51,6 @@ pub enum Confirm {
     Returned,
     Refused,
 }
-
-/// A connection, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
 
 pub struct Client {
     stream: Box<dyn Stream>,
@@ -147,9 +143,11 @@ impl Client {
 
     /// Connects, and opens a channel without confirms.
     pub async fn connect_to_virtual_host(address: SocketAddr, name: &str) -> Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Self::open(Box::new(stream), &handshake_in(name, "guest", "guest")).await
+        let (user, password) = match tls::required_token() {
+            Some(token) => (token.user(), token.reveal()),
+            None => ("guest", "guest"),
+        };
+        Self::open(tls::open(address).await?, &handshake_in(name, user, password)).await
     }
 
     /// Like [`Self::connect`], with TLS. `files` are those of the cluster.
@@ -164,7 +162,7 @@ impl Client {
         files: &TlsConfig,
         token: &Token,
     ) -> Result<Self> {
-        let stream = Box::new(crate::tls::connect_stream(address, files).await?);
+        let stream = Box::new(tls::connect_stream(address, files).await?);
         Self::open(stream, &handshake(token.user(), token.reveal())).await
     }
 

@@ -9,6 +9,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::tls::{self, Stream};
+
 const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A complete response.
@@ -29,19 +31,22 @@ impl Response {
 /// response.
 pub fn request(method: &str, path: &str, header: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
+    let login =
+        tls::required_token().map(|token| format!("Authorization: Bearer {}\r\n", token.reveal()));
+    let header = login.unwrap_or_default() + header;
     let head = format!("{method} {path} HTTP/1.0\r\n{header}Content-Length: {length}\r\n\r\n");
     [head.as_bytes(), body].concat()
 }
 
 /// Sends a request on a new connection, and reads the response.
 pub async fn send(address: SocketAddr, request: &[u8]) -> Response {
-    let mut stream = TcpStream::connect(address).await.unwrap();
+    let mut stream = tls::open(address).await.unwrap();
     stream.write_all(request).await.unwrap();
     read(&mut stream).await
 }
 
 /// Reads until the connection ends.
-pub async fn read(stream: &mut TcpStream) -> Response {
+pub async fn read(stream: &mut impl Stream) -> Response {
     let mut received = Vec::new();
     stream.read_to_end(&mut received).await.unwrap();
     let received = String::from_utf8_lossy(&received);
@@ -60,14 +65,14 @@ pub async fn post(address: SocketAddr, path: &str, body: impl AsRef<[u8]>) -> Re
 
 /// A response that does not end.
 pub struct Following {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     received: Vec<u8>,
 }
 
 impl Following {
     /// Reads a topic. `topic` also has the parameters.
     pub async fn start(address: SocketAddr, topic: &str, header: &str) -> Self {
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        let mut stream = tls::open(address).await.unwrap();
         let path = format!("/topics/{topic}&follow=true");
         stream.write_all(&request("GET", &path, header, b"")).await.unwrap();
         let mut following = Self { stream, received: Vec::new() };

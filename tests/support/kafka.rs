@@ -18,10 +18,10 @@ use quipu::kafka::messages::records::{
     MetadataResponse, PartitionData, PartitionProduceData, ProduceRequest, TopicProduceData,
 };
 use quipu::tls::TlsConfig;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use crate::tls::{self, Stream};
 use crate::wait_for;
 
 /// Time limit for a response.
@@ -36,11 +36,6 @@ pub async fn settle(mut request: impl AsyncFnMut() -> i16) -> i16 {
     wait_for("a final response", code).await
 }
 
-/// A connection, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
-
 pub struct Client {
     stream: Box<dyn Stream>,
     number: i32,
@@ -52,17 +47,17 @@ pub struct Client {
 
 impl Client {
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self {
-            stream: Box::new(TcpStream::connect(address).await?),
-            number: 0,
-            length: None,
-            last_response: Bytes::new(),
-        })
+        let stream = tls::open(address).await?;
+        let mut client = Self { stream, number: 0, length: None, last_response: Bytes::new() };
+        if let Some(token) = tls::required_token() {
+            client.log_in(token).await;
+        }
+        Ok(client)
     }
 
     /// Connects with TLS. `files` are those of the cluster.
     pub async fn connect_with_tls(address: SocketAddr, files: &TlsConfig) -> Self {
-        let stream = crate::tls::connect_stream(address, files).await.unwrap();
+        let stream = tls::connect_stream(address, files).await.unwrap();
         Self { stream: Box::new(stream), number: 0, length: None, last_response: Bytes::new() }
     }
 

@@ -14,6 +14,7 @@ use quipu::proto::v1::OriginAccess;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy, create};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -158,6 +159,26 @@ pub fn channel(address: impl Display) -> Channel {
 pub async fn connect(endpoint: &Endpoint) -> Result<Channel, transport::Error> {
     let channel = quipu::tls::connect(endpoint, access().map(|access| &access.tls)).await?;
     Ok(InterceptedService::new(channel, add_token))
+}
+
+/// A connection with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
+
+/// Connects to the client port of a test node, with TLS if test nodes require it.
+pub async fn open(address: SocketAddr) -> io::Result<Box<dyn Stream>> {
+    if let Some(access) = access() {
+        return Ok(Box::new(connect_stream(address, &access.files).await?));
+    }
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// Returns the token that may do everything, if test nodes require one.
+pub fn required_token() -> Option<&'static Token> {
+    access().map(|access| &access.token)
 }
 
 /// Opens a TLS connection to a node, for a test that controls each byte. `files` are those of the

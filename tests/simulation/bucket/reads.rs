@@ -112,7 +112,7 @@ async fn all_clients_read_from_an_offset_and_from_a_time() {
     let addresses = site.cluster.addresses();
     assert_eq!(read_all(&mut connect_to_leader(&addresses).await, 300).await.len(), 300);
     let page =
-        http1::get_text(addresses[1], &format!("/topics/{TOPIC}?from=17&max_records=1")).await;
+        http1::get(addresses[1], &format!("/topics/{TOPIC}?from=17&max_records=1")).await.body;
     assert!(page.contains("\"value\":\"17 "), "{page}");
 
     site.create_queue().await;
