@@ -314,7 +314,10 @@ impl PullStream {
             return Err(Error::Diverged { topic: self.topic.clone(), partition });
         }
         match part.ok_or(Error::Unexpected("a log begins without a checkpoint"))? {
-            NextPart::Start(start) => {
+            NextPart::Start(start)
+                if self.phase == Phase::Records
+                    || start.position.tip.end_offset <= end.max(log_start) =>
+            {
                 self.phase = Phase::Entries;
                 self.start_with(&start);
             }
@@ -322,7 +325,8 @@ impl PullStream {
                 self.position = OriginPosition::after_records(log, next_offset);
                 return Ok(entries);
             }
-            NextPart::Records(..) => {
+            // Even if compaction has left no record, the receiver must learn where the log starts.
+            NextPart::Start(_) | NextPart::Records(..) => {
                 self.phase = Phase::Records;
                 self.deleted_before = deleted_before;
                 let start = CopyStart::before_records(log, end.max(log_start), deleted_before);

@@ -133,6 +133,25 @@ async fn read(client: &Client, topic: &str) -> Option<(Table, usize)> {
 }
 
 #[apply(simulated)]
+async fn a_copy_has_no_gap_if_all_early_keys_were_deleted() {
+    let mut clusters = Clusters::start().await;
+    clusters.write(0, 0..KEYS).await;
+    clusters.wait_for_deletion(TOPIC, 100).await;
+    clusters.expect(0, 1).await;
+    // Now the last tombstone can be removed too, but the new record is not compacted.
+    let lag = [("min.compaction.lag.ms", "1h"), ("max.compaction.lag.ms", "2h")];
+    let lag = lag.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    clusters.client(0).alter_topic(TOPIC, lag, Vec::new()).await.unwrap();
+    clusters.write(0, 0..0).await;
+    clusters.expect(0, ROUND as usize).await;
+    let copy = clusters.client(1);
+    copy.create_link(link_to(&clusters.nodes[0], &[TOPIC])).await.unwrap();
+    clusters.expect(1, ROUND as usize).await;
+    let starts = copy.list_offsets(TOPIC, Vec::new(), OffsetSpec::Earliest).await.unwrap();
+    assert_eq!(starts[0].offset, 0);
+}
+
+#[apply(simulated)]
 async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     let live = KEYS as usize;
     let mut clusters = Clusters::start().await;
