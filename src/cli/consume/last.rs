@@ -24,7 +24,7 @@ pub(super) async fn print(
     announce_held_back(topic, &ends);
     let mut unread: Vec<_> =
         ends.into_iter().filter(|end| end.log_start_offset < end.offset).collect();
-    let mut newest = Newest { count: count as usize, records: BTreeMap::new() };
+    let mut newest = Newest { count: count as usize, ..Newest::default() };
     let mut span = u64::from(count);
     // Compaction and aborted transactions leave offsets without records, so a partition is read
     // again from further back until it has yielded enough.
@@ -71,18 +71,39 @@ async fn read(
 }
 
 /// The newest records that were read.
+#[derive(Default)]
 struct Newest {
     count: usize,
     /// Records by append time, partition and offset.
     records: BTreeMap<(i64, u32, u64), Record>,
+    /// The append time and offset of the last record that was read from each partition.
+    last: BTreeMap<u32, (i64, u64)>,
 }
 
 impl Newest {
     fn add(&mut self, record: Record) {
+        self.keep_order(&record);
         let key = (record.append_time_ms, record.partition, record.offset);
         self.records.insert(key, record);
         if self.records.len() > self.count {
             self.records.pop_first();
+        }
+    }
+
+    /// Ranks the records of a partition before its next one, even if a clock was set back.
+    fn keep_order(&mut self, next: &Record) {
+        let last = self.last.insert(next.partition, (next.append_time_ms, next.offset));
+        // With a lower offset, the partition is being read again from further back.
+        if last
+            .is_none_or(|(time_ms, offset)| time_ms <= next.append_time_ms || offset >= next.offset)
+        {
+            return;
+        }
+        for (mut key, record) in self.records.split_off(&(next.append_time_ms, 0, 0)) {
+            if record.partition == next.partition && record.offset < next.offset {
+                key.0 = next.append_time_ms;
+            }
+            self.records.insert(key, record);
         }
     }
 }
@@ -93,12 +114,21 @@ mod tests {
 
     #[test]
     fn only_the_newest_records_of_all_partitions_are_kept() {
-        let mut newest = Newest { count: 2, records: BTreeMap::new() };
+        let mut newest = Newest { count: 2, ..Newest::default() };
         for (partition, offset, append_time_ms) in [(0, 7, 30), (0, 8, 50), (1, 3, 10), (1, 4, 40)]
         {
             newest.add(Record { partition, offset, append_time_ms, ..Record::default() });
         }
         let kept: Vec<_> = newest.records.values().map(|r| (r.partition, r.offset)).collect();
         assert_eq!(kept, [(1, 4), (0, 8)]);
+    }
+
+    #[test]
+    fn a_record_from_a_fast_clock_does_not_remain_the_newest() {
+        let mut newest = Newest { count: 1, ..Newest::default() };
+        for (offset, append_time_ms) in [(0, 900), (1, 10)] {
+            newest.add(Record { offset, append_time_ms, ..Record::default() });
+        }
+        assert_eq!(newest.records.pop_last().unwrap().1.offset, 1);
     }
 }
