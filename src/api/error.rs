@@ -48,7 +48,7 @@ pub enum Error {
     #[error("topic {0:?} does not exist")]
     UnknownTopic(String),
     /// No topic has this id any more.
-    #[error("no topic has the id {0:?}: it was deleted, and maybe created again")]
+    #[error("no topic has the id {0:?}: it was deleted, recreated, or belongs to another cluster")]
     UnknownTopicId(String),
     /// The topic has no such partition.
     #[error("topic {topic:?} has no partition {partition}: it has {partitions}, counted from 0")]

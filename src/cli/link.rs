@@ -181,7 +181,7 @@ States:
   STALLED       the other cluster has not answered for 30 s
   TARGET_FULL   the disk of this cluster is full
   NO_TOPICS     copies nothing: no topic matches, or this cluster has taken over all of them
-  ORIGIN_DELETED, INCOMPATIBLE, DAMAGED, DIVERGED
+  ORIGIN_DELETED, ORIGIN_MOVED, INCOMPATIBLE, DAMAGED, DIVERGED
                 the message says what to do; nothing is changed or deleted
 
 JSON:

@@ -90,6 +90,7 @@ pub(super) async fn describe_all(
         Ok(origin) => {
             response.existing_topics = existing_topics(&state, &link, &origin);
             response.other_topics = other_topics(&link, &origin);
+            mark_moved(context, &link, &origin, &mut response.partitions);
             // The origin can have declared queues since the link was created.
             let selection = check_selection(&state, &link, &origin);
             response.selection_error = selection.err().map(|error| error.detail());
@@ -101,6 +102,31 @@ pub(super) async fn describe_all(
         }
     }
     Ok(response)
+}
+
+/// Marks the copies that only seem up to date, because the origin itself receives no more records.
+fn mark_moved(
+    context: &Context,
+    link: &Link,
+    origin: &Origin,
+    copies: &mut [api::MirroredPartition],
+) {
+    let own = context.node().cluster().0.to_string();
+    let mut owners = BTreeMap::new();
+    for topic in &origin.topics {
+        if topic.role() == api::TopicRole::Moved && topic.owner_cluster_id != own {
+            owners.insert(link.copy_name(&topic.name), &topic.owner_cluster_id);
+        }
+    }
+    for copy in copies.iter_mut().filter(|copy| copy.state() == MirrorState::Live) {
+        let Some(owner) = owners.get(&copy.topic) else { continue };
+        let text = format!(
+            "it has moved to cluster {owner}; run `quipu link create` in the origin, so that the \
+             origin copies it from there"
+        );
+        copy.set_state(MirrorState::OriginMoved);
+        copy.error = Some(Error::Precondition(text).detail());
+    }
 }
 
 /// Describes all links, each on one page.
@@ -249,6 +275,7 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
             skipped,
+            truncated: log_start > handle.status().log_start,
         });
         let skips = handle.skips().await.unwrap_or_default();
         response.groups.extend(groups(&handle, positions, &skips));

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use quipu_api::convert::{OffsetSpec, is_internal};
+use quipu_api::exchange::names::name_of;
 use quipu_api::group::admin::shown_route;
 use quipu_api::group::buffered;
 use quipu_api::group::partitions::partitions_of;
@@ -22,9 +23,7 @@ use quipu_engine::cluster::command::{
     CLEANUP_POLICY, Link, MovingTopic, Topic, Topology, is_compacted,
 };
 use quipu_engine::group::subscription::{reads, reads_name};
-use quipu_engine::group::{
-    DeadLetterRoute, Group, LINK_GROUP_PREFIX, Mode, PRIORITY_INFIX, StoredGroup, to_groups,
-};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Mode, PRIORITY_INFIX, StoredGroup, to_groups};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
 use quipu_protocol::tls::token_id;
@@ -73,14 +72,24 @@ pub(super) async fn check_move(
 
 /// Describes the losses that [`check_move`] would prevent, for the operator who forces a move of
 /// `topics`. Uses only what this cluster knows, because the origin may be gone.
-pub(super) fn warnings(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
+pub(super) fn warnings(
+    state: &State,
+    link: &Link,
+    copies: &[MirroredPartition],
+    topics: &[&Topic],
+) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut warn = |names: Vec<&str>, what: &str| {
         if !names.is_empty() {
             warnings.push(format!("{what}: {}", names.join(", ")));
         }
     };
-    let smaller = topics.iter().filter(|copy| has_lower_limits(copy) || is_compacted_alone(copy));
+    let truncated: BTreeSet<_> =
+        copies.iter().filter(|it| it.truncated).map(|it| &it.topic).collect();
+    let smaller = topics.iter().filter(|copy| {
+        let had_limit = copy.config.retention_bytes.is_none() && truncated.contains(&copy.name);
+        had_limit || has_lower_limits(copy) || is_compacted_alone(copy)
+    });
     warn(
         smaller.map(|copy| &*copy.name).collect(),
         "these copies keep fewer records than their originals, and the other cluster will delete \
@@ -91,13 +100,20 @@ pub(super) fn warnings(state: &State, link: &Link, topics: &[&Topic]) -> Vec<Str
     let incomplete = queues.iter().filter(|queue| lacks_priorities(state, queue));
     warn(
         incomplete.map(|queue| &*queue.name).collect(),
-        "these queues lose the messages of the priorities that the link does not copy",
+        "these queues lose the messages of the priorities that the link does not copy, and \
+         ignore those priorities until they are deleted and declared again",
     );
-    let topologies = [state.exchanges().topology(), link.topology.clone().unwrap_or_default()];
+    let local = state.exchanges().topology();
+    let copied = link.topology.clone().unwrap_or_default();
     let dropping = queues.iter().filter(|queue| {
         let Some(route) = &queue.settings().dead_letter_route else { return false };
-        let mut destinations = topologies.iter().flat_map(|it| destinations_of(route, it));
-        destinations.all(|name| state.topic_named(&name).is_none())
+        let route = shown_route(route);
+        let is_received = |key: &str| {
+            let mut names =
+                [&local, &copied].into_iter().flat_map(|it| destinations_of(&route, key, it));
+            names.any(|name| state.topic_named(name).is_some())
+        };
+        !keys_of(queue, &route, &copied).into_iter().any(is_received)
     });
     warn(
         dropping.map(|queue| &*queue.name).collect(),
@@ -284,42 +300,64 @@ fn check_dead_letter_queues(
 ) -> Result<(), Error> {
     let topology = topology_of(origin)?;
     let groups = groups_of(origin)?;
+    let durable: BTreeSet<_> =
+        groups.iter().filter(|it| !it.is_local()).map(|it| it.name.as_str()).collect();
     for queue in groups.iter().filter(|queue| selected.contains(queue.name.as_str())) {
         let Some(route) = &queue.settings().dead_letter_route else { continue };
-        let mut destinations = destinations_of(route, &topology);
-        destinations.retain(|name| groups.iter().any(|it| it.name == *name && !it.is_local()));
-        if let Some(missing) = destinations.first()
-            && !destinations
+        let route = shown_route(route);
+        let keys = keys_of(queue, &route, &topology).into_iter();
+        let mut by_key: Vec<_> = keys.map(|key| destinations_of(&route, key, &topology)).collect();
+        if by_key.iter().all(BTreeSet::is_empty) && route.routing_key.is_none() {
+            // An approximation: the letters have other keys, so any bound queue is accepted.
+            let bound = topology
+                .bindings
                 .iter()
-                .any(|name| selected.contains(name.as_str()) || state.topic_named(name).is_some())
-        {
-            return Err(Error::Precondition(format!(
-                "queue {:?} would drop its dead letters in this cluster; add {missing} to the \
-                 topics of the link",
-                queue.name
-            )));
+                .filter(|it| it.source == route.exchange && !it.is_to_exchange);
+            by_key.push(bound.map(|binding| binding.destination.as_str()).collect());
+        }
+        for mut destinations in by_key {
+            destinations.retain(|name| durable.contains(name));
+            let is_here =
+                |name: &&str| selected.contains(name) || state.topic_named(name).is_some();
+            if let Some(missing) = destinations.first()
+                && !destinations.iter().any(is_here)
+            {
+                return Err(Error::Precondition(format!(
+                    "queue {:?} would drop its dead letters in this cluster; add {missing} to the \
+                     topics of the link",
+                    queue.name
+                )));
+            }
         }
     }
     Ok(())
 }
 
-/// Returns the names to which a route leads dead letters. The queues need not exist.
-fn destinations_of(route: &DeadLetterRoute, topology: &Topology) -> Vec<String> {
-    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
-    match routing_key {
-        Some(key) if exchange.is_empty() => vec![key],
-        Some(key) => {
-            let queues = topology.route(&exchange, &[&key], &|_| None).queues;
-            queues.into_iter().map(str::to_owned).collect()
-        }
-        // An approximation: each letter has its own key, so any bound queue is accepted.
-        None => topology
-            .bindings
-            .iter()
-            .filter(|binding| binding.source == exchange && !binding.is_to_exchange)
-            .map(|binding| binding.destination.clone())
-            .collect(),
+/// Returns the routing keys that the dead letters of a queue are expected to have: that of the
+/// route, or else those with which messages reach the queue. A pattern stands for its matches.
+fn keys_of<'a>(
+    queue: &'a Group,
+    route: &'a api::DeadLetterRoute,
+    topology: &'a Topology,
+) -> BTreeSet<&'a str> {
+    if let Some(key) = &route.routing_key {
+        return BTreeSet::from([key.as_str()]);
     }
+    let bindings =
+        topology.bindings.iter().filter(|it| !it.is_to_exchange && it.destination == queue.name);
+    bindings.map(|binding| binding.key.as_str()).chain([name_of(queue)]).collect()
+}
+
+/// Returns the names to which a route leads a dead letter with `key`. The queues need not exist.
+fn destinations_of<'a>(
+    route: &api::DeadLetterRoute,
+    key: &'a str,
+    topology: &'a Topology,
+) -> BTreeSet<&'a str> {
+    if route.exchange.is_empty() {
+        return BTreeSet::from([key]);
+    }
+    topology.route(&route.exchange, &[key], &|_| None).queues
 }
 
 /// Checks that the exchanges which lead to the moving queues will route as they do in the origin.
@@ -472,8 +510,8 @@ fn has_lower_limits(copy: &Topic) -> bool {
         |own: Option<u64>, other: Option<u64>| own.unwrap_or(u64::MAX) < other.unwrap_or(u64::MAX);
     is_lower(copy.config.retention_ms, origin.config.retention_ms)
         || is_lower(copy.config.retention_bytes, origin.config.retention_bytes)
-        || copy.config.is_kept_until_consumed != origin.config.is_kept_until_consumed
-        || copy.config.needs_subscribers != origin.config.needs_subscribers
+        || (copy.config.is_kept_until_consumed && !origin.config.is_kept_until_consumed)
+        || (copy.config.needs_subscribers && !origin.config.needs_subscribers)
 }
 
 /// Returns true if a copy is compacted although its origin is not.

@@ -64,7 +64,7 @@ pub async fn promote(
     };
     response.split_groups = split_groups(&state, &link, origin.as_ref().ok(), &hand_over.topics)?;
     if request.force {
-        response.warnings = preconditions::warnings(&state, &link, &topics);
+        response.warnings = preconditions::warnings(&state, &link, &copies, &topics);
     }
     let planned = match &origin {
         // The validation of a forced move only reports what would be missing.

@@ -177,7 +177,7 @@ pub async fn delete_records(
                 let expected = format!("at most the high watermark, {high_watermark}");
                 return Err(Error::field(BEFORE_OFFSET, expected));
             }
-            // With a log start inside a skip, every new reader would seem to have read lost records.
+            // With a log start inside a skip, new readers would seem to have read lost records.
             if let Some(skip) = skips::next(&handle.skips().await?, request.before_offset) {
                 request.before_offset = request.before_offset.min(skip.start);
             }

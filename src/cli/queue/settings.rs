@@ -35,8 +35,8 @@ pub(super) struct QueueSettings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true")]
     pub(super) returned_first: Option<bool>,
-    /// Publish dead letters and expired or dropped records to this exchange; '' reverts to keeping
-    /// dead letters in the queue
+    /// Publish dead letters and expired or dropped records to this exchange; '' removes the
+    /// route, and a queue that was declared with AMQP then discards rejected messages
     #[arg(long, value_name = "EXCHANGE", add = completions::exchanges())]
     dead_letter_exchange: Option<String>,
     /// Routing key for --dead-letter-exchange [default: the key of each record]

@@ -72,9 +72,14 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     findings.extend(missed(&about, status));
     findings.extend(not_copied(link, &about, status));
     for partition in &status.partitions {
-        use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
+        use MirrorState::{
+            Damaged, Diverged, Incompatible, OriginDeleted, OriginMoved, TargetFull,
+        };
         let state = partition.state();
-        if !matches!(state, Damaged | Diverged | Incompatible | OriginDeleted | TargetFull) {
+        if !matches!(
+            state,
+            Damaged | Diverged | Incompatible | OriginDeleted | OriginMoved | TargetFull
+        ) {
             continue;
         }
         if status.existing_topics.contains(&partition.topic) {

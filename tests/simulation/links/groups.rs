@@ -205,6 +205,52 @@ async fn create_queue_with_dead_letter_route(origin: &Cluster) {
 }
 
 #[apply(simulated)]
+async fn a_shared_exchange_does_not_hide_an_uncopied_dead_letter_queue() {
+    let origin = Cluster::start(1).await;
+    let standby = Cluster::start(1).await;
+    let copy = standby.client();
+    copy.create_link(link_to(&origin, &["bills*", "mails"])).await.unwrap();
+    let mut client = amqp::connect(&origin, 1).await;
+    client.call(exchange("failed", "direct")).await.unwrap();
+    for (queue, dead) in [("bills", "bills.dead"), ("mails", "mails.dead")] {
+        let route = Table::default().with("x-dead-letter-exchange", "failed");
+        client.declare(durable(queue, route)).await.unwrap();
+        client.declare(durable(dead, Table::default())).await.unwrap();
+        client.call(bind("failed", queue, dead)).await.unwrap();
+    }
+    assert_move_is_refused(&copy, "add mails.dead").await;
+    let warnings = copy.promote_link(links::promotion(true)).await.unwrap().warnings;
+    assert!(warnings.concat().ends_with(": mails"), "{warnings:?}");
+}
+
+#[apply(simulated)]
+async fn a_queue_moves_to_a_copy_that_keeps_more_records() {
+    let [origin, standby] = start().await;
+    origin.client().create_group(queues::with_own_topic("jobs")).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let copy = standby.client();
+    copy.alter_topic("jobs", [].into(), vec!["retention".to_owned()]).await.unwrap();
+    copy.promote_link(links::promotion(false)).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn doctor_reports_a_copy_whose_origin_no_longer_receives_records() {
+    let origin = Cluster::start(1).await;
+    origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
+    let [standby, third] = [Cluster::start(1).await, Cluster::start(1).await];
+    for cluster in [&standby, &third] {
+        cluster.client().create_link(link_to(&origin, &["orders"])).await.unwrap();
+    }
+    promote(&standby.client(), false).await;
+    sleep(SETTLE_TIME).await;
+    let problems = third.client().call(api::FindProblemsRequest::default()).await.unwrap();
+    assert!(format!("{problems:?}").contains("has moved"), "{problems:?}");
+    origin.client().create_link(link_to(&standby, &["orders"])).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    assert!(third.client().call(api::FindProblemsRequest::default()).await.unwrap().ok);
+}
+
+#[apply(simulated)]
 async fn a_queue_is_not_linked_or_moved_without_its_dead_letter_queue() {
     let origin = Cluster::start(1).await;
     let standby = Cluster::start(1).await;

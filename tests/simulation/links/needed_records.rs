@@ -114,11 +114,12 @@ async fn a_move_does_not_apply_the_limit_of_a_copy_to_its_origin() {
     let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
     assert!(refusal.contains("its own retention"), "{refusal}");
     let dry_run = PromoteLinkRequest { validate_only: true, ..promotion(true) };
-    let warnings = copy.promote_link(dry_run).await.unwrap().warnings;
+    let warnings = copy.promote_link(dry_run.clone()).await.unwrap().warnings;
     assert!(warnings.concat().contains("keep fewer records"), "{warnings:?}");
     copy.alter_topic("orders", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
     let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
     assert!(refusal.contains("lacks old records"), "{refusal}");
+    assert_eq!(copy.promote_link(dry_run).await.unwrap().warnings, warnings);
 }
 
 #[apply(simulated)]

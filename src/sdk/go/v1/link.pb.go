@@ -50,6 +50,8 @@ const (
 	MirrorState_MIRROR_STATE_DAMAGED MirrorState = 9
 	// The origin's log has diverged from the one that was copied. Nothing is changed.
 	MirrorState_MIRROR_STATE_DIVERGED MirrorState = 10
+	// The topic has moved from the origin to a third cluster, and the origin does not copy it back.
+	MirrorState_MIRROR_STATE_ORIGIN_MOVED MirrorState = 11
 )
 
 // Enum value maps for MirrorState.
@@ -66,6 +68,7 @@ var (
 		8:  "MIRROR_STATE_INCOMPATIBLE",
 		9:  "MIRROR_STATE_DAMAGED",
 		10: "MIRROR_STATE_DIVERGED",
+		11: "MIRROR_STATE_ORIGIN_MOVED",
 	}
 	MirrorState_value = map[string]int32{
 		"MIRROR_STATE_UNSPECIFIED":    0,
@@ -79,6 +82,7 @@ var (
 		"MIRROR_STATE_INCOMPATIBLE":   8,
 		"MIRROR_STATE_DAMAGED":        9,
 		"MIRROR_STATE_DIVERGED":       10,
+		"MIRROR_STATE_ORIGIN_MOVED":   11,
 	}
 )
 
@@ -1293,8 +1297,10 @@ type MirroredPartition struct {
 	Skipped *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// In the DIVERGED state, the first offset at which records may exist only in this cluster.
 	DivergedOffset *uint64 `protobuf:"varint,15,opt,name=diverged_offset,json=divergedOffset,proto3,oneof" json:"diverged_offset,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if a size limit in this cluster has deleted the oldest records of the copy.
+	Truncated     bool `protobuf:"varint,16,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MirroredPartition) Reset() {
@@ -1430,6 +1436,13 @@ func (x *MirroredPartition) GetDivergedOffset() uint64 {
 		return *x.DivergedOffset
 	}
 	return 0
+}
+
+func (x *MirroredPartition) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
 }
 
 // Records that a consumer group would skip.
@@ -3237,7 +3250,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\forigin_error\x18\x01 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\xef\x04\n" +
+	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\x8d\x05\n" +
 	"\x11MirroredPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12+\n" +
@@ -3255,7 +3268,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\rmissed_offset\x18\f \x01(\x04R\fmissedOffset\x12$\n" +
 	"\x0emissed_time_ms\x18\r \x01(\x03R\fmissedTimeMs\x122\n" +
 	"\askipped\x18\x0e \x01(\v2\x18.quipu.v1.SkippedRecordsR\askipped\x12,\n" +
-	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01B\x12\n" +
+	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01\x12\x1c\n" +
+	"\ttruncated\x18\x10 \x01(\bR\ttruncatedB\x12\n" +
 	"\x10_last_contact_msB\x12\n" +
 	"\x10_diverged_offset\"h\n" +
 	"\x0eSkippedRecords\x12\x14\n" +
@@ -3395,7 +3409,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\v2\x13.quipu.v1.PullStartR\x05start\x12-\n" +
 	"\aentries\x18\x02 \x03(\v2\x13.quipu.v1.PullEntryR\aentries\x12%\n" +
 	"\x0ehigh_watermark\x18\x03 \x01(\x04R\rhighWatermark\x12\x17\n" +
-	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xbf\x02\n" +
+	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xde\x02\n" +
 	"\vMirrorState\x12\x1c\n" +
 	"\x18MIRROR_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11MIRROR_STATE_LIVE\x10\x01\x12\x18\n" +
@@ -3408,7 +3422,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x19MIRROR_STATE_INCOMPATIBLE\x10\b\x12\x18\n" +
 	"\x14MIRROR_STATE_DAMAGED\x10\t\x12\x19\n" +
 	"\x15MIRROR_STATE_DIVERGED\x10\n" +
-	"*\x7f\n" +
+	"\x12\x1d\n" +
+	"\x19MIRROR_STATE_ORIGIN_MOVED\x10\v*\x7f\n" +
 	"\tTopicRole\x12\x1a\n" +
 	"\x16TOPIC_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10TOPIC_ROLE_OWNER\x10\x01\x12\x15\n" +

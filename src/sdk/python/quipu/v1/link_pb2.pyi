@@ -21,6 +21,7 @@ class MirrorState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MIRROR_STATE_INCOMPATIBLE: _ClassVar[MirrorState]
     MIRROR_STATE_DAMAGED: _ClassVar[MirrorState]
     MIRROR_STATE_DIVERGED: _ClassVar[MirrorState]
+    MIRROR_STATE_ORIGIN_MOVED: _ClassVar[MirrorState]
 
 class TopicRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -47,6 +48,7 @@ MIRROR_STATE_ORIGIN_DELETED: MirrorState
 MIRROR_STATE_INCOMPATIBLE: MirrorState
 MIRROR_STATE_DAMAGED: MirrorState
 MIRROR_STATE_DIVERGED: MirrorState
+MIRROR_STATE_ORIGIN_MOVED: MirrorState
 TOPIC_ROLE_UNSPECIFIED: TopicRole
 TOPIC_ROLE_OWNER: TopicRole
 TOPIC_ROLE_SEALED: TopicRole
@@ -228,7 +230,7 @@ class DeleteLinkResponse(_message.Message):
     def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class MirroredPartition(_message.Message):
-    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped", "diverged_offset")
+    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped", "diverged_offset", "truncated")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +246,7 @@ class MirroredPartition(_message.Message):
     MISSED_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     state: MirrorState
@@ -259,7 +262,8 @@ class MirroredPartition(_message.Message):
     missed_time_ms: int
     skipped: SkippedRecords
     diverged_offset: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ..., diverged_offset: _Optional[int] = ...) -> None: ...
+    truncated: bool
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ..., diverged_offset: _Optional[int] = ..., truncated: bool = ...) -> None: ...
 
 class SkippedRecords(_message.Message):
     __slots__ = ("group", "first_offset", "end_offset")
