@@ -10,6 +10,7 @@ use quipu::client::{Client, ClientConfig};
 use quipu::config::ServerConfig;
 use quipu::server::{self, Server};
 use quipu::shutdown::{Shutdown, Stage};
+use quipu::storage::fs::{Fs as _, OpenMode};
 use quipu::{cluster, raft};
 use quipu_testing::servers::settings;
 use quipu_testing::{http1, tls, wait_for};
@@ -17,7 +18,6 @@ use quipu_testing::{http1, tls, wait_for};
 use crate::disk::Disk;
 use crate::kernel::{self, Host, Pid};
 use crate::seeds::LOG;
-use quipu::storage::fs::{Fs as _, OpenMode};
 
 const CLIENT_PORT: u16 = 7401;
 pub const PEER_PORT: u16 = 7501;
@@ -32,6 +32,9 @@ pub struct Node {
     pub config: ServerConfig,
     /// True from a fault of the disk, until the node has exited or the cluster is healthy again.
     pub may_fail: bool,
+    /// True after a random corruption of a file. If the node then asks for an empty data directory,
+    /// it gets one, as it would from an operator.
+    pub is_damaged: bool,
     process: Option<Process>,
 }
 
@@ -56,7 +59,15 @@ impl Node {
             raft: raft::Config::default(),
             ..settings(Path::new("/data"), id, (host, PEER_PORT).into(), seeds)
         };
-        Self { id, host, disk: Arc::default(), config, may_fail: false, process: None }
+        Self {
+            id,
+            host,
+            disk: Arc::default(),
+            config,
+            may_fail: false,
+            is_damaged: false,
+            process: None,
+        }
     }
 
     /// Returns the address for clients.
@@ -135,6 +146,7 @@ impl Node {
     pub fn lose_disk(&mut self) {
         self.kill();
         self.disk = Arc::default();
+        self.is_damaged = false;
     }
 
     /// Asks the server to stop in order, as SIGTERM does.
@@ -164,6 +176,10 @@ impl Node {
             return false;
         };
         if let Some(error) = ended.failure.get() {
+            if self.is_damaged && error.starts_with("the metadata on this node is corrupt") {
+                self.lose_disk();
+                return true;
+            }
             assert!(std::mem::take(&mut self.may_fail), "{} has failed: {error}", self.host);
         }
         self.disk.files.process_crash();

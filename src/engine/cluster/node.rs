@@ -29,8 +29,8 @@ use super::reports::{Leader, ReplicaReport, ReplicaReports};
 use super::state::State;
 use crate::partition::{AppendBudget, Handle, Replica};
 use crate::raft::{
-    Durability, ReplicaHandle, ReplicaStats, ReplicaView, Reply, Role, ShardPool, ShardPoolConfig,
-    open_replica,
+    Durability, OpenError, ReplicaHandle, ReplicaStats, ReplicaView, Reply, Role, ShardPool,
+    ShardPoolConfig, open_replica,
 };
 use crate::storage::{self, DataDir};
 use crate::wait;
@@ -86,13 +86,29 @@ pub enum Outdated {
 pub enum StartError {
     /// The metadata cannot be opened.
     #[error("cannot open the metadata: {0}")]
-    Metadata(#[from] crate::raft::OpenError),
+    Metadata(#[source] OpenError),
+    /// A part of the metadata's log that other replicas cannot repair is corrupt or missing.
+    ///
+    /// DURABILITY: the node does not replace its data by itself. Without the metadata, it cannot
+    /// tell whether other nodes have copies.
+    #[error(
+        "the metadata on this node is corrupt: {0}; move the data directory aside and keep it; \
+         then start the node with an empty data directory if the other nodes are healthy, or \
+         restore a backup if there are none"
+    )]
+    CorruptMetadata(#[source] OpenError),
     /// The threads of the node cannot be started.
     #[error(transparent)]
     Storage(#[from] storage::Error),
     /// The node stopped during the start.
     #[error("the node stopped during the start; see its log")]
     Stopped,
+}
+
+impl From<OpenError> for StartError {
+    fn from(error: OpenError) -> Self {
+        if error.is_loss() { Self::CorruptMetadata(error) } else { Self::Metadata(error) }
+    }
 }
 
 impl Node {

@@ -1,5 +1,6 @@
 //! The responses of nodes that are starting or have just joined.
 
+use std::path::Path;
 use std::time::Duration;
 
 use quipu::proto::error::reason_of;
@@ -7,12 +8,12 @@ use quipu::proto::v1::{
     ConsumeRequest, CreateTopicRequest, DescribeClusterRequest, DescribeClusterResponse,
     DescribeTopicRequest, ErrorReason, FetchRequest, ListTopicsRequest, ProduceStreamRequest,
 };
+use quipu::storage::fs::Fs as _;
 use quipu_testing::http1::get_text;
-use quipu_testing::leader;
 use quipu_testing::load::{Load, TOPIC};
 use quipu_testing::stubs::{ClusterServiceClient, LogServiceClient, TopicServiceClient};
 use quipu_testing::tls::{Channel, channel};
-use quipu_testing::wait_for;
+use quipu_testing::{leader, wait_for};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -150,6 +151,28 @@ async fn a_restarted_node_without_a_majority_reports_no_newer_topic_as_unknown()
         // The node has recorded nothing yet.
         cluster.start_all().await;
     }
+}
+
+#[apply(simulated)]
+async fn a_node_with_a_corrupt_metadata_checkpoint_names_a_remedy_that_works() {
+    const CHECKPOINT_POSITION: usize = 4096 + 512;
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    cluster.create_topic(4, 3).await;
+    let load = Load::start(&client).await;
+    let node = cluster.node(2);
+    let segments = node.segments(&node.engine().metadata_log().to_string());
+    node.stop().await;
+    node.disk.files.sync_filesystem(Path::new("/")).unwrap();
+    node.disk.files.corrupt_silently(&segments[0], |bytes| bytes[CHECKPOINT_POSITION] ^= 1);
+    node.may_fail = true;
+    node.start();
+    wait_for("the refusal", async || node.note_exit()).await;
+    assert!(node.log().contains("with an empty data directory"));
+
+    node.lose_disk();
+    cluster.start_all().await;
+    load.stop().await.expect_all(&client).await;
 }
 
 /// Kubernetes starts a pod with its old volume when a cluster grows again.

@@ -231,6 +231,7 @@ impl Schedule {
         }
         if fault == Damage {
             node.disk.flip_bit(&mut self.rng);
+            node.is_damaged = true;
         }
         // The other nodes start at the end of the round.
         if self.rng.chance(300) {
