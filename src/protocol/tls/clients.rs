@@ -18,8 +18,8 @@ use std::sync::Arc;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
@@ -37,6 +37,8 @@ use super::{TlsError, provider};
 pub(super) struct ClientVerifier {
     /// Checks all but the revocations.
     chains: Arc<dyn ClientCertVerifier>,
+    /// The authorities at which a chain may end.
+    anchors: Vec<CertificateDer<'static>>,
     revocations: Revocations,
     /// All certificates in `clients.crt`, their names, and those that are not trusted by
     /// themselves.
@@ -67,7 +69,7 @@ impl ClientVerifier {
         let lists = read_lists(files)?;
         let revocations = Revocations::new(&lists)?;
         let mut has_revoked_anchor = false;
-        let mut anchors = RootCertStore::empty();
+        let mut anchors = Vec::new();
         let mut intermediates = Vec::new();
         for authority in &authorities {
             if has_issuer_among(authority, &authorities) {
@@ -75,14 +77,14 @@ impl ClientVerifier {
             } else if revocations.contains(authority) && !is_root(authority) {
                 has_revoked_anchor = true;
             } else {
-                anchors.add(authority.clone()).map_err(invalid(CLIENT_AUTHORITIES))?;
+                anchors.push(authority.clone());
             }
         }
         if has_revoked_anchor && anchors.is_empty() {
             // After an error, a running node would continue to trust the revoked authority.
             return Ok(None);
         }
-        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(anchors), provider());
+        let builder = trusting(&anchors).map_err(invalid(CLIENT_AUTHORITIES))?;
         let chains = builder.clone().build().map_err(invalid(CLIENT_AUTHORITIES))?;
 
         let lists_expire_ms = first_expiry_ms(&lists);
@@ -95,12 +97,26 @@ impl ClientVerifier {
         })?;
         Ok(Some(Self {
             chains,
+            anchors,
             revocations,
             authorities,
             subjects,
             intermediates,
             lists_expire_ms,
         }))
+    }
+
+    /// Returns a verifier for the chains whose anchor has not expired. The library checks the dates
+    /// of all other certificates, but not those of an anchor.
+    fn chains_at(&self, now: UnixTime) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+        let now = now.as_secs().cast_signed();
+        let mut valid = self.anchors.clone();
+        valid.retain(|it| parse(it).is_none_or(|it| now <= it.validity().not_after.timestamp()));
+        if valid.len() == self.anchors.len() {
+            return Ok(self.chains.clone());
+        }
+        // The builder fails only if no anchor is left.
+        trusting(&valid)?.build().map_err(|_| CertificateError::Expired.into())
     }
 
     /// Returns the names that count in the first certificate of a chain.
@@ -148,12 +164,13 @@ impl ClientCertVerifier for ClientVerifier {
             return Err(CertificateError::BadEncoding.into());
         }
         let others: Vec<_> = others.iter().chain(&self.intermediates).cloned().collect();
-        let verified = self.chains.verify_client_cert(own, &others, now)?;
+        let chains = self.chains_at(now)?;
+        let verified = chains.verify_client_cert(own, &others, now)?;
         // An authority can have a new certificate beside a revoked one, so one chain is enough.
         let mut unrevoked = others.clone();
         unrevoked.retain(|other| !self.revocations.contains(other));
         let has_chain = unrevoked.len() == others.len()
-            || self.chains.verify_client_cert(own, &unrevoked, now).is_ok();
+            || chains.verify_client_cert(own, &unrevoked, now).is_ok();
         if !has_chain || self.revocations.contains(own) {
             let revoked = OtherError(Arc::new(Revoked(self.names_of(own, &others))));
             return Err(CertificateError::Other(revoked).into());
@@ -212,6 +229,15 @@ pub(super) fn describe(cause: &CertificateError) -> String {
         }
         _ => format!("the client certificate is not valid: {cause}"),
     }
+}
+
+/// Returns the builder of a verifier that trusts `anchors`.
+fn trusting(anchors: &[CertificateDer<'_>]) -> Result<ClientCertVerifierBuilder, Error> {
+    let mut store = RootCertStore::empty();
+    for anchor in anchors {
+        store.add(anchor.clone())?;
+    }
+    Ok(WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider()))
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {

@@ -169,6 +169,21 @@ async fn an_authority_with_a_new_key_has_a_list_for_each_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_expired_authority_is_not_trusted() {
+    let old = Certificate::new("company", None, |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(2021, 1, 1);
+    });
+    let new = Certificate::authority("company", None);
+    let [of_old, of_new] = [&old, &new].map(|issuer| issuer.issue("ops.example.org", Vec::new()));
+    let site = Site::start(&[&old, &new], &[]).await;
+    assert_eq!(site.user_of(&[&of_new]).await.as_deref(), Some("ops"));
+    assert_eq!(site.user_of(&[&of_old]).await, None);
+    let site = Site::start(&[&old], &[]).await;
+    assert_eq!(site.user_of(&[&of_old]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_chain_with_a_malformed_certificate_is_refused() {
     let root = Certificate::authority("company", None);
     let own = root.issue("ops.example.org", Vec::new());
