@@ -317,14 +317,12 @@ impl Copy {
             }
             // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
             tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
-            let failed = (failure.state(), failure.detail());
             let diverged_offset = match failure {
                 Failure::Diverged { from, .. } => Some(from),
                 _ => None,
             };
             self.context.feature::<Copies>().update(log, |status| {
-                status.is_open = false;
-                status.failure = Some(failed);
+                status.note_failure(failure.state(), failure.detail());
                 status.diverged_offset = diverged_offset;
                 if diverged_offset.is_some() {
                     status.end_offset = self.job.handle.reader().log_end_offset();

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use quipu_api::page::{Page, parse_partition_token, partition_token};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
-use quipu_engine::cluster::command::{Link, topic_of};
+use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, OffsetRange};
@@ -275,12 +275,21 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
             skipped,
-            truncated: log_start > handle.status().log_start,
+            truncated: is_truncated(&handle, topic),
         });
         let skips = handle.skips().await.unwrap_or_default();
         response.groups.extend(groups(&handle, positions, &skips));
     }
     response
+}
+
+/// Returns true if an earlier size limit of a copy has deleted records that the present limit would
+/// keep.
+fn is_truncated(handle: &Handle, copy: &Topic) -> bool {
+    let log_start = handle.log_start();
+    // Unlike other deletions, those by size are local to a replica and leave its status unchanged.
+    log_start > handle.status().log_start
+        && copy.config.retention_bytes.is_none_or(|max| handle.reader().bytes_from(log_start) < max)
 }
 
 /// Returns the progress of the origin's groups in a partition.

@@ -67,7 +67,7 @@ pub(super) async fn check_move(
     check_exchanges(state, origin, topics)?;
     check_access(state, link, topics).await?;
     check_needed_records(state, link, copies, topics).await?;
-    check_history(context, state, link, origin, topics).await
+    check_history(context, state, link, origin, copies, topics).await
 }
 
 /// Describes the losses that [`check_move`] would prevent, for the operator who forces a move of
@@ -84,11 +84,15 @@ pub(super) fn warnings(
             warnings.push(format!("{what}: {}", names.join(", ")));
         }
     };
-    let truncated: BTreeSet<_> =
-        copies.iter().filter(|it| it.truncated).map(|it| &it.topic).collect();
+    let deleted = topics_with(copies, |copy| copy.state() == MirrorState::OriginDeleted);
+    warn(
+        deleted.into_iter().collect(),
+        "the other cluster has deleted these topics; if it has recreated or restored them, their \
+         records are not counted as missing",
+    );
+    let truncated = topics_with(copies, |copy| copy.truncated);
     let smaller = topics.iter().filter(|copy| {
-        let had_limit = copy.config.retention_bytes.is_none() && truncated.contains(&copy.name);
-        had_limit || has_lower_limits(copy) || is_compacted_alone(copy)
+        truncated.contains(&*copy.name) || has_lower_limits(copy) || is_compacted_alone(copy)
     });
     warn(
         smaller.map(|copy| &*copy.name).collect(),
@@ -113,13 +117,22 @@ pub(super) fn warnings(
                 [&local, &copied].into_iter().flat_map(|it| destinations_of(&route, key, it));
             names.any(|name| state.topic_named(name).is_some())
         };
-        !keys_of(queue, &route, &copied).into_iter().any(is_received)
+        !keys_of(queue, &route, &copied).into_iter().all(is_received)
     });
     warn(
         dropping.map(|queue| &*queue.name).collect(),
-        "these queues may drop their dead letters until a queue in this cluster receives them",
+        "these queues may drop dead letters, because at least one of their routing keys leads to \
+         no queue in this cluster",
     );
     warnings
+}
+
+/// Returns the names of the topics in which a partition meets `condition`.
+fn topics_with(
+    copies: &[MirroredPartition],
+    condition: impl Fn(&MirroredPartition) -> bool,
+) -> BTreeSet<&str> {
+    copies.iter().filter(|copy| condition(copy)).map(|copy| copy.topic.as_str()).collect()
 }
 
 /// Returns true if a queue of the origin has priorities without a copy. That can happen if it was
@@ -474,8 +487,10 @@ async fn check_history(
     state: &State,
     link: &Link,
     origin: &Origin,
+    copies: &[MirroredPartition],
     topics: &[MovingTopic],
 ) -> Result<(), Error> {
+    let truncated = topics_with(copies, |copy| copy.truncated);
     let mut complete = Vec::new();
     for moving in topics {
         let Some(copy) = state.topic(moving.id) else { continue };
@@ -493,7 +508,8 @@ async fn check_history(
                 copy.name
             )));
         }
-        if config.retention_bytes.is_none()
+        // Two logs at the same size limit can start at slightly different offsets.
+        if (config.retention_bytes.is_none() || truncated.contains(&*copy.name))
             && !config.is_kept_until_consumed
             && !copy.is_compacted()
         {

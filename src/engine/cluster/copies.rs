@@ -77,6 +77,16 @@ impl CopyStatus {
         self.has_contact = true;
     }
 
+    /// Notes why the copy was interrupted. An outage of the origin does not hide that it has
+    /// deleted the topic, because the operator who then forces a move needs to know.
+    pub fn note_failure(&mut self, state: MirrorState, error: ErrorDetail) {
+        self.is_open = false;
+        let is_deleted = matches!(self.failure, Some((MirrorState::OriginDeleted, _)));
+        if !(is_deleted && state == MirrorState::Connecting) {
+            self.failure = Some((state, error));
+        }
+    }
+
     /// Returns the number of records that are missing, as far as known.
     pub fn lag_records(&self) -> u64 {
         self.high_watermark.saturating_sub(self.end_offset)

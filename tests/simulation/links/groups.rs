@@ -218,9 +218,26 @@ async fn a_shared_exchange_does_not_hide_an_uncopied_dead_letter_queue() {
         client.declare(durable(dead, Table::default())).await.unwrap();
         client.call(bind("failed", queue, dead)).await.unwrap();
     }
+    // The dead letters of `mails` reach a copied queue with only one of their keys.
+    client.call(bind("amq.direct", "bills", "mails")).await.unwrap();
     assert_move_is_refused(&copy, "add mails.dead").await;
     let warnings = copy.promote_link(links::promotion(true)).await.unwrap().warnings;
     assert!(warnings.concat().ends_with(": mails"), "{warnings:?}");
+}
+
+#[apply(simulated)]
+async fn a_forced_move_warns_about_a_topic_that_the_origin_has_replaced() {
+    let [mut origin, standby] = start().await;
+    origin.client().delete_topic("orders").await.unwrap();
+    origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let dry_run = api::PromoteLinkRequest { validate_only: true, ..links::promotion(true) };
+    let warnings = standby.client().promote_link(dry_run.clone()).await.unwrap().warnings;
+    assert!(warnings.concat().ends_with("not counted as missing: orders"), "{warnings:?}");
+
+    origin.node(1).kill();
+    sleep(SETTLE_TIME).await;
+    assert_eq!(standby.client().promote_link(dry_run).await.unwrap().warnings, warnings);
 }
 
 #[apply(simulated)]

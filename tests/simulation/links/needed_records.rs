@@ -1,5 +1,7 @@
 //! Records that a group still needs, and all that could delete them.
 
+use std::time::Duration;
+
 use quipu::batch;
 use quipu::client::{Client, ErrorReason, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{
@@ -8,6 +10,7 @@ use quipu::proto::v1::{
 use quipu_testing::queues::create_group_of;
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
+use tokio::time::sleep;
 
 use crate::links::faults::has_state;
 use crate::links::progress::{commit, create_queue, log_start, start};
@@ -119,6 +122,15 @@ async fn a_move_does_not_apply_the_limit_of_a_copy_to_its_origin() {
     copy.alter_topic("orders", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
     let refusal = copy.promote_link(promotion(false)).await.unwrap_err().to_string();
     assert!(refusal.contains("lacks old records"), "{refusal}");
+    assert_eq!(copy.promote_link(dry_run.clone()).await.unwrap().warnings, warnings);
+
+    // Equal limits do not bring the deleted records back either.
+    for client in [&origin.client(), &copy] {
+        let limit = [("retention.bytes".to_owned(), "1GiB".to_owned())].into();
+        client.alter_topic("orders", limit, Vec::new()).await.unwrap();
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(copy.promote_link(promotion(false)).await.unwrap_err().to_string(), refusal);
     assert_eq!(copy.promote_link(dry_run).await.unwrap().warnings, warnings);
 }
 

@@ -1297,7 +1297,7 @@ type MirroredPartition struct {
 	Skipped *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// In the DIVERGED state, the first offset at which records may exist only in this cluster.
 	DivergedOffset *uint64 `protobuf:"varint,15,opt,name=diverged_offset,json=divergedOffset,proto3,oneof" json:"diverged_offset,omitempty"`
-	// True if a size limit in this cluster has deleted the oldest records of the copy.
+	// True if an earlier size limit of the copy has deleted records that the present one would keep.
 	Truncated     bool `protobuf:"varint,16,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
