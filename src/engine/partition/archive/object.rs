@@ -267,8 +267,8 @@ impl Draft {
 
     /// Returns the position of the first of the next `entries` that sets the append time back.
     ///
-    /// The entries with which a restored log begins do not count, because its first object must not
-    /// end before the inherited records.
+    /// DURABILITY: the entries with which a restored log begins do not count, because its first
+    /// object must not end before the inherited records.
     fn find_set_back(&self, entries: &[Entry]) -> Option<usize> {
         let ObjectName { mut end_ms, mut end_offset, .. } = self.name;
         for (n, Entry { header, .. }) in entries.iter().enumerate() {
