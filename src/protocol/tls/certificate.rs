@@ -30,6 +30,8 @@ pub struct ClientCertificate {
 pub(super) struct Accepted {
     /// Changed TLS files give a new verifier.
     pub(super) by: Weak<ClientVerifier>,
+    /// The time at which the next authority of that verifier expires, in milliseconds since 1970.
+    pub(super) until_ms: i64,
     pub(super) identities: Arc<[String]>,
 }
 

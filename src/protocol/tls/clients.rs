@@ -119,6 +119,15 @@ impl ClientVerifier {
         trusting(&valid)?.build().map_err(|_| CertificateError::Expired.into())
     }
 
+    /// Returns the first time after `now_ms` at which an authority is no longer valid. Both are in
+    /// milliseconds since 1970.
+    pub(super) fn next_expiry_ms(&self, now_ms: i64) -> i64 {
+        let authorities = self.authorities.iter().filter_map(parse);
+        // A certificate is still valid during the second of its `not_after`.
+        let ends = authorities.map(|it| (it.validity().not_after.timestamp() + 1) * 1_000);
+        ends.filter(|end_ms| *end_ms > now_ms).min().unwrap_or(i64::MAX)
+    }
+
     /// Returns the names that count in the first certificate of a chain.
     pub(super) fn names_of(
         &self,

@@ -161,8 +161,10 @@ impl NodeTls {
         };
         let current = Arc::downgrade(&verifier);
         let mut accepted = certificate.accepted.lock().expect("no thread panics with the lock");
-        if let Some(Accepted { by, identities }) = &*accepted
+        let now_ms = now_ms();
+        if let Some(Accepted { by, until_ms, identities }) = &*accepted
             && by.ptr_eq(&current)
+            && now_ms < *until_ms
         {
             return Ok(identities.clone());
         }
@@ -176,7 +178,8 @@ impl NodeTls {
         }
         let names = verifier.names_of(own, others);
         let identities: Arc<[_]> = names.iter().map(|name| format!("certificate:{name}")).collect();
-        *accepted = Some(Accepted { by: current, identities: identities.clone() });
+        let until_ms = verifier.next_expiry_ms(now_ms);
+        *accepted = Some(Accepted { by: current, until_ms, identities: identities.clone() });
         Ok(identities)
     }
 

@@ -1,10 +1,12 @@
 //! Client certificates of companies with several authorities, and with revocation lists.
 
+use std::time::{Duration, SystemTime};
+
 use quipu::client::{Client, ClientConfig};
 use quipu::proto::v1::CreateUserRequest;
 use quipu::tls::TlsConfig;
 use quipu_testing::tls::{authorities, files};
-use quipu_testing::{Servers, temp_dir};
+use quipu_testing::{Servers, temp_dir, wait_for};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, NameConstraints,
@@ -101,14 +103,16 @@ impl Site {
 
     /// Returns the user as which a chain logs in.
     async fn user_of(&self, chain: &[&Certificate]) -> Option<String> {
+        Some(self.client_with(chain).list_users().await.ok()?.remove(0).name)
+    }
+
+    fn client_with(&self, chain: &[&Certificate]) -> Client {
         let pem: String = chain.iter().map(|one| &*one.pem).collect();
         let tls = authorities(&self.tls)
             .with_client_certificate(pem.as_bytes(), chain[0].key.serialize_pem().as_bytes());
         let config = ClientConfig::new([self.cluster.addresses()[0].to_string()]);
-        let timeout = std::time::Duration::from_secs(3);
-        let client =
-            Client::new(ClientConfig { tls: tls.ok(), token: None, timeout, ..config }).unwrap();
-        Some(client.list_users().await.ok()?.remove(0).name)
+        let timeout = Duration::from_secs(3);
+        Client::new(ClientConfig { tls: tls.ok(), token: None, timeout, ..config }).unwrap()
     }
 }
 
@@ -181,6 +185,19 @@ async fn an_expired_authority_is_not_trusted() {
     assert_eq!(site.user_of(&[&of_old]).await, None);
     let site = Site::start(&[&old], &[]).await;
     assert_eq!(site.user_of(&[&of_old]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_connection_loses_access_when_its_authority_expires() {
+    let root = Certificate::new("company", None, |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = (SystemTime::now() + Duration::from_secs(20)).into();
+    });
+    let site = Site::start(&[&root], &[]).await;
+    let client = site.client_with(&[&root.issue("ops.example.org", Vec::new())]);
+    client.list_users().await.unwrap();
+    let error = wait_for("the expiry", async || client.list_users().await.err()).await;
+    assert!(error.to_string().contains("certificate is not valid"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
