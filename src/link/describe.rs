@@ -287,9 +287,11 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
 /// keep.
 fn is_truncated(handle: &Handle, copy: &Topic) -> bool {
     let log_start = handle.log_start();
-    // Unlike other deletions, those by size are local to a replica and leave its status unchanged.
-    log_start > handle.status().log_start
-        && copy.config.retention_bytes.is_none_or(|max| handle.reader().bytes_from(log_start) < max)
+    let disk = handle.reader();
+    // If some records are only in the bucket, the size on the disk proves nothing.
+    let is_below = |max| disk.log_start_offset() <= log_start && disk.bytes_from(log_start) < max;
+    // The status has only the deletions that were copied from the origin.
+    log_start > handle.status().log_start && copy.config.retention_bytes.is_none_or(is_below)
 }
 
 /// Returns the progress of the origin's groups in a partition.

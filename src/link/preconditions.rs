@@ -117,7 +117,12 @@ pub(super) fn warnings(
                 [&local, &copied].into_iter().flat_map(|it| destinations_of(&route, key, it));
             names.any(|name| state.topic_named(name).is_some())
         };
-        !keys_of(queue, &route, &copied).into_iter().all(is_received)
+        let mut keys = keys_of(queue, &route, &copied);
+        if keys.len() > 1 {
+            // The producers of a bound queue usually send to its exchange, not to its name.
+            keys.remove(name_of(queue));
+        }
+        !keys.into_iter().all(is_received)
     });
     warn(
         dropping.map(|queue| &*queue.name).collect(),

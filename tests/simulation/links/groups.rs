@@ -219,7 +219,13 @@ async fn a_shared_exchange_does_not_hide_an_uncopied_dead_letter_queue() {
         client.call(bind("failed", queue, dead)).await.unwrap();
     }
     // The dead letters of `mails` reach a copied queue with only one of their keys.
-    client.call(bind("amq.direct", "bills", "mails")).await.unwrap();
+    for key in ["bills", "urgent"] {
+        client.call(bind("amq.direct", key, "mails")).await.unwrap();
+    }
+    // This queue needs no warning, although its name is not a key of `failed`.
+    let route = Table::default().with("x-dead-letter-exchange", "failed");
+    client.declare(durable("bills.audit", route)).await.unwrap();
+    client.call(bind("amq.direct", "bills", "bills.audit")).await.unwrap();
     assert_move_is_refused(&copy, "add mails.dead").await;
     let warnings = copy.promote_link(links::promotion(true)).await.unwrap().warnings;
     assert!(warnings.concat().ends_with(": mails"), "{warnings:?}");
