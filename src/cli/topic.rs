@@ -287,6 +287,12 @@ impl Alter {
             let call = client.alter_topic(name, HashMap::from_iter(config), reset.clone());
             topic = with_topic_hint(client, name, call).await?;
             changes.push(format!("keeps records {}", keep::describe(&topic.config)));
+            if topic.owner.is_some() {
+                eprintln!(
+                    "warning: {name} is a copy, so it also deletes every record that its origin \
+                     deletes, regardless of its own retention"
+                );
+            }
         }
         if let Some(partitions) = self.partitions {
             let added =

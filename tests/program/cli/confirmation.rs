@@ -6,7 +6,7 @@ use std::process::Output;
 
 use quipu_testing::fake::groups::GROUP;
 use quipu_testing::fake::{FakeCluster, TOPIC};
-use quipu_testing::{command, program};
+use quipu_testing::{Cluster, command, program, wait_for};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
 use super::command::{out, quipu, text};
@@ -103,5 +103,19 @@ async fn deletion_in_a_topic_with_compaction_needs_a_confirmation() {
     ] {
         let output = on_terminal(&fake, &[&alter[..], change].concat(), "no\n").await;
         assert_eq!(text(&output.stdout).contains(question), asks, "{output:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changing_the_retention_of_a_copy_warns_that_its_origin_still_deletes() {
+    let (origin, standby) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    origin.run(&["topic", "create", "orders", "--keep", "1MiB"]);
+    standby.run(&["link", "create", "hq", "--from", &origin.servers()[0], "--topics", "orders"]);
+    wait_for("the copy", async || standby.client().describe_topic("orders").await).await;
+    for (cluster, is_copy) in [(standby, true), (origin, false)] {
+        let output = cluster.try_run(&["topic", "alter", "orders", "--keep", "forever"]);
+        let warning = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{warning}");
+        assert_eq!(warning.contains("that its origin deletes"), is_copy, "{warning}");
     }
 }
