@@ -11,7 +11,7 @@ use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, OffsetRange};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::follow::{existing_topics, other_topics};
 use super::partner::{Origin, RESPONSE_TIMEOUT};
@@ -23,6 +23,8 @@ use super::{find, shown};
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the response of an origin that is probably down.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for listing the bucket, shared by all partitions. It is below [`NODE_TIMEOUT`].
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Describes a link with the copies of all nodes. Returns one page, or everything to another node.
 pub async fn describe(
@@ -234,6 +236,7 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
 /// groups in these partitions. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
+    let bucket_deadline = Instant::now() + BUCKET_TIMEOUT;
     for (log, status) in context.feature::<Copies>().all() {
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
@@ -275,7 +278,7 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
             skipped,
-            truncated: is_truncated(&handle, topic),
+            truncated: is_truncated(context, &handle, topic, bucket_deadline).await,
         });
         let skips = handle.skips().await.unwrap_or_default();
         response.groups.extend(groups(&handle, positions, &skips));
@@ -285,13 +288,17 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
 
 /// Returns true if an earlier size limit of a copy has deleted records that the present limit would
 /// keep.
-fn is_truncated(handle: &Handle, copy: &Topic) -> bool {
-    let log_start = handle.log_start();
-    let disk = handle.reader();
-    // If some records are only in the bucket, the size on the disk proves nothing.
-    let is_below = |max| disk.log_start_offset() <= log_start && disk.bytes_from(log_start) < max;
+async fn is_truncated(context: &Context, handle: &Handle, copy: &Topic, deadline: Instant) -> bool {
     // The status has only the deletions that were copied from the origin.
-    log_start > handle.status().log_start && copy.config.retention_bytes.is_none_or(is_below)
+    if handle.log_start() <= handle.status().log_start {
+        return false;
+    }
+    let Some(limit) = copy.config.retention_bytes else { return true };
+    match timeout_at(deadline, context.retained_bytes(handle)).await {
+        Ok(Ok(bytes)) => bytes < limit,
+        // DURABILITY: if the size is unknown, a move must compare the log start with the origin's.
+        Ok(Err(_)) | Err(_) => true,
+    }
 }
 
 /// Returns the progress of the origin's groups in a partition.

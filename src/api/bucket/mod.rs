@@ -412,6 +412,24 @@ impl Context {
         u64::try_from(age_ms / 1000).unwrap_or(0)
     }
 
+    /// Estimates the size of a partition's readable records in bytes, whether they are on the disk
+    /// or in the bucket.
+    ///
+    /// # Errors
+    /// [`BucketError`] if some records are only in the bucket, and it cannot be listed.
+    pub async fn retained_bytes(&self, handle: &Handle) -> Result<u64, BucketError> {
+        let disk = handle.reader();
+        let disk_start = disk.log_start_offset();
+        let log_start = handle.log_start();
+        if disk_start <= log_start {
+            return Ok(disk.bytes_from(log_start));
+        }
+        let catalog = self.catalog(handle, disk_start).await?;
+        let objects = &catalog.objects[catalog.position_of(log_start)..];
+        let archived_bytes: u64 = objects.iter().map(|name| name.record_bytes).sum();
+        Ok(archived_bytes + disk.bytes_from(catalog.archive.last.end_offset))
+    }
+
     /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that
     /// far.
     pub async fn catalog(

@@ -329,7 +329,7 @@ async fn groups_read_a_mirror_and_links_can_be_paused() {
     assert_eq!(records(&mirror, "orders", 300).await.len(), 300);
 }
 
-fn promotion(force: bool) -> PromoteLinkRequest {
+pub fn promotion(force: bool) -> PromoteLinkRequest {
     PromoteLinkRequest { name: LINK.to_owned(), force, ..PromoteLinkRequest::default() }
 }
 
