@@ -280,7 +280,7 @@ fn dispatch(call: Call) -> Answering {
         Method::Subscribe => with_caller!(call, group::subscribe::subscribe),
         Method::Unsubscribe => unary!(call, group::subscribe::unsubscribe),
         Method::TraceRecord => unary!(call, group::trace::trace),
-        Method::DeleteGroup => unary!(call, group::admin::delete),
+        Method::DeleteGroup => unary!(call, group::admin::delete_call),
         Method::CommitOffsets => unary!(call, group::offsets::commit_call),
         Method::FetchOffsets => unary!(call, group::offsets::fetch),
         Method::ResetOffsets => unary!(call, group::offsets::reset),

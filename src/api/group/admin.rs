@@ -498,9 +498,30 @@ pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Gr
     Ok(api::Group { partitions: Vec::new(), ..group })
 }
 
-/// Serves a DeleteGroup request. Without `force`, refuses a group with members, and a queue with
-/// unfinished records such as leased ones or dead letters. Unread records count only in the topics
-/// that are deleted with the queue.
+/// Serves a DeleteGroup request. Like [`delete`], but a share group requires `force`, because only
+/// the Kafka coordinator knows whether it has members.
+///
+/// DURABILITY: a running share consumer would recreate the queue at the end of its topics.
+pub async fn delete_call(
+    context: &Context,
+    request: api::DeleteGroupRequest,
+    call: RequestContext,
+) -> Result<api::DeleteGroupResponse, Error> {
+    let (_, group) = find(context, &request.group).await?;
+    if group.settings().is_share_group && !request.force {
+        return Err(Error::Precondition(format!(
+            "queue {0} is a Kafka share group, and a running consumer would recreate it and skip \
+             its unread records; stop the consumers, then run `kafka-share-groups.sh --delete` or \
+             `quipu queue delete {0} --force`",
+            group.name
+        )));
+    }
+    delete(context, request, call).await
+}
+
+/// Deletes a group. Without `force`, refuses a group with members, and a queue with unfinished
+/// records such as leased ones or dead letters. Unread records count only in the topics that are
+/// deleted with the queue.
 pub async fn delete(
     context: &Context,
     request: api::DeleteGroupRequest,

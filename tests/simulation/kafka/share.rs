@@ -7,6 +7,7 @@ use quipu::kafka::messages::admin::{
     AlterConfigsResource, AlterConfigsResponse, AlterableConfig, IncrementalAlterConfigsRequest,
 };
 use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::groups::{DeleteGroupsRequest, DeleteGroupsResponse};
 use quipu::kafka::messages::share::{
     AcknowledgementBatch, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, SharePartition,
 };
@@ -21,6 +22,7 @@ use crate::cluster::Cluster;
 use crate::load_balancer;
 
 const INVALID_REQUEST: i16 = 42;
+const NON_EMPTY_GROUP: i16 = 68;
 const INVALID_RECORD_STATE: i16 = 121;
 
 /// Starts a node with the topic, and connects a consumer.
@@ -182,4 +184,23 @@ async fn behind_one_address_each_request_of_a_session_can_reach_another_node() {
             accepted += 1;
         }
     }
+}
+
+#[apply(simulated)]
+async fn no_protocol_deletes_a_share_group_under_its_consumers() {
+    let (cluster, mut consumer) = start().await;
+    let kafka = &mut consumer.client;
+    assert_eq!(heartbeat(kafka, QUEUE, 0).await.error_code, 0);
+    let refusal = cluster.client().delete_group(QUEUE, false).await.unwrap_err().to_string();
+    assert!(refusal.contains("share group"), "{refusal}");
+
+    let delete = DeleteGroupsRequest { groups_names: vec![QUEUE.to_owned()] };
+    let refused: DeleteGroupsResponse = kafka.call(Api::DeleteGroups, 1, &delete).await.unwrap();
+    assert_eq!(refused.results[0].error_code, NON_EMPTY_GROUP);
+    assert_eq!(heartbeat(kafka, QUEUE, -1).await.error_code, 0);
+    let deleted: DeleteGroupsResponse = kafka.call(Api::DeleteGroups, 1, &delete).await.unwrap();
+    assert_eq!(deleted.results[0].error_code, 0);
+
+    assert_eq!(heartbeat(kafka, QUEUE, 0).await.error_code, 0);
+    cluster.client().delete_group(QUEUE, true).await.unwrap();
 }
