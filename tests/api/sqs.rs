@@ -427,6 +427,28 @@ async fn the_dead_letter_queue_keeps_its_messages_if_the_policy_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letters_are_not_moved_to_a_queue_that_would_drop_messages() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let set_max_length = async |records: u64| {
+        let alter = json!({"group": "dead", "maxLength": {"records": records}}).to_string();
+        assert_eq!(post(address, "/quipu.v1.GroupService/AlterGroup", alter).await.status, 200);
+    };
+    create_with_policy(address, 1).await;
+    receive(address, "jobs", 1).await;
+    set_max_length(1).await;
+    call(address, "SendMessage", json!({"QueueUrl": url("dead"), "MessageBody": "b"})).await;
+
+    let jobs = json!({"QueueUrl": url("jobs")});
+    assert_eq!(fail(address, "DeleteQueue", jobs.clone()).await, "UnsupportedOperation");
+    let remove = json!({"QueueUrl": url("jobs"), "Attributes": {"RedrivePolicy": ""}});
+    assert_eq!(fail(address, "SetQueueAttributes", remove).await, "UnsupportedOperation");
+    set_max_length(0).await;
+    call(address, "DeleteQueue", jobs).await;
+    assert_eq!(bodies(&receive(address, "dead", 10).await), ["b", "a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_task_is_listed() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;

@@ -196,6 +196,19 @@ pub(super) async fn list_tasks(
     Ok(MoveTasks { results: task.into_iter().collect() })
 }
 
+/// Fails if a dead-letter queue drops its oldest messages to make room for new ones.
+fn check_keeps_messages(state: &State, name: &str) -> Result<(), Fault> {
+    let limit = state.groups().named(name).and_then(|queue| queue.settings().max_length);
+    if limit.is_some_and(|limit| !limit.rejects_new) {
+        let message = format!(
+            "the dead letters would move to queue {name}, which drops messages above its maximum \
+             length; redrive them first, or run `quipu queue alter {name} --max-length 0`"
+        );
+        return Err(Fault::new(FaultKind::UnsupportedOperation, message));
+    }
+    Ok(())
+}
+
 /// Moves the dead letters of a queue into the topic of its dead-letter queue, before the queue or
 /// its policy is removed.
 ///
@@ -220,6 +233,9 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
     let mut request = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
     loop {
         let page = caller.call(request.clone()).await?;
+        if !page.records.is_empty() {
+            check_keeps_messages(&state, &target)?;
+        }
         let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
         let records = page.records.into_iter().filter_map(|letter| {
             // The copy is no longer in the topic of its subscription, so it needs its SNS envelope
