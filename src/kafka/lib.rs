@@ -145,7 +145,7 @@ impl Server {
     /// forever.
     pub fn coordinate(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            tokio::join!(self.groups.run(), self.consumers.run(), self.shares.run());
+            tokio::join!(self.groups.run(), self.consumers.run(), self.shares.run(&self.gate));
         })
     }
 

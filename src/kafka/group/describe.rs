@@ -29,7 +29,7 @@ use crate::messages::groups::{
     ListGroupsResponse, ListedGroup,
 };
 use crate::metadata::{BrokerIds, host_and_port, is_live};
-use crate::{acls, call, remove_repeated};
+use crate::{acls, call, remove_repeated, share};
 
 /// The type of a member that does not use the classic protocol.
 const CONSUMER_MEMBER: i8 = 1;
@@ -353,11 +353,7 @@ pub(crate) async fn delete(client: Client, request: DeleteGroupsRequest) -> Dele
     let gate = &client.server.gate;
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
-        // The members of a share group are not in the metadata, so `admin::delete` cannot see
-        // them. A client without the permission gets its refusal from `call` below.
-        if client.caller.has(Permission::Group, &group_id)
-            && let Err(refusal) = client.server.shares.members.check_empty(&group_id)
-        {
+        if let Err(refusal) = share::check_deletion(&client, &group_id) {
             results.push(DeletableGroupResult { group_id, error_code: refusal.code });
             continue;
         }

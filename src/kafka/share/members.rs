@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::queue::{self, HEARTBEAT_INTERVAL, SESSION_TIMEOUT};
 use crate::client::Client;
 use crate::error::{
-    FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED, INVALID_REQUEST,
-    NON_EMPTY_GROUP, NOT_COORDINATOR, Refusal, UNKNOWN_MEMBER_ID,
+    COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
+    INVALID_REQUEST, NON_EMPTY_GROUP, NOT_COORDINATOR, Refusal, UNKNOWN_MEMBER_ID,
 };
 use crate::group::TEXT_BYTES_MAX;
 use crate::messages::describe::{AssignedPartitions, MemberAssignment};
@@ -67,7 +67,7 @@ impl Members {
     }
 
     /// Fails if this node knows a member of the share group.
-    pub(crate) fn check_empty(&self, group: &str) -> Result<(), Refusal> {
+    pub(super) fn check_empty(&self, group: &str) -> Result<(), Refusal> {
         if self.lock().get(group).is_some_and(|members| !members.is_empty()) {
             return Err(Refusal::new(NON_EMPTY_GROUP, "stop the consumers of the group first"));
         }
@@ -102,6 +102,27 @@ impl Members {
 pub(super) fn check_coordinator(client: &Client) -> Result<(), Refusal> {
     if !client.server.gate.topology().leads_metadata() {
         return Err(Refusal::new(NOT_COORDINATOR, "another node coordinates the groups"));
+    }
+    Ok(())
+}
+
+/// Fails if a group may have share consumers, which are not in the metadata. The deletion itself
+/// reports a missing group or permission.
+///
+/// DURABILITY: a running consumer would recreate the queue at the end of its topics. A new
+/// coordinator learns of members from their heartbeats, which can take a whole session timeout.
+pub(crate) fn check_deletion(client: &Client, name: &str) -> Result<(), Refusal> {
+    let Some(allowed) = client.caller.try_authorize::<to::UseGroup>(name) else { return Ok(()) };
+    let shares = &client.server.shares;
+    shares.members.check_empty(name)?;
+    let state = allowed.state();
+    let Some(queue) = state.groups().named(name).filter(|it| it.settings().is_share_group) else {
+        return Ok(());
+    };
+    check_coordinator(client)?;
+    let timeout = Duration::from_millis(SESSION_TIMEOUT.of(queue));
+    if shares.coordinating_since().is_none_or(|since| since.elapsed() < timeout) {
+        return Err(Refusal::new(COORDINATOR_LOAD_IN_PROGRESS, "members may still be rejoining"));
     }
     Ok(())
 }

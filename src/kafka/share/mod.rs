@@ -29,8 +29,10 @@ mod offsets;
 pub(super) mod queue;
 mod session;
 
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use quipu_api::gate::Gate;
 use quipu_api::peer::RequestContext;
 use quipu_engine::cluster::tick;
 use tokio::time::Instant;
@@ -38,7 +40,7 @@ use tokio::time::Instant;
 pub(super) use self::acknowledge::acknowledge;
 pub(super) use self::fetch::fetch;
 use self::members::Members;
-pub(super) use self::members::{describe, heartbeat};
+pub(super) use self::members::{check_deletion, describe, heartbeat};
 pub(super) use self::offsets::{alter_offsets, delete_offsets, describe_offsets};
 use self::session::Sessions;
 use crate::call;
@@ -52,15 +54,24 @@ const TIMEOUT_MS: i32 = 10_000;
 pub(super) struct Shares {
     pub(super) members: Members,
     sessions: Sessions,
+    /// When this node became the coordinator, or `None` if it is not the coordinator.
+    coordinating_since: Mutex<Option<Instant>>,
 }
 
 impl Shares {
-    /// Forgets the clients that have ended without leaving. Runs forever.
-    pub(super) async fn run(&self) {
+    fn coordinating_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.coordinating_since.lock().expect("no thread panics with the lock")
+    }
+
+    /// Forgets the clients that have ended without leaving, and notes when this node becomes the
+    /// coordinator. Runs forever.
+    pub(super) async fn run(&self, gate: &Gate) {
         loop {
             tick(CHECK_INTERVAL).await;
             self.members.expire(Instant::now());
             self.sessions.expire(Instant::now());
+            let mut since = self.coordinating_since();
+            *since = gate.topology().leads_metadata().then(|| since.unwrap_or_else(Instant::now));
         }
     }
 }

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use crate::load_balancer;
 
+const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 const INVALID_REQUEST: i16 = 42;
 const NON_EMPTY_GROUP: i16 = 68;
 const INVALID_RECORD_STATE: i16 = 121;
@@ -62,6 +63,12 @@ async fn configure(client: &mut Client, name: &str, value: &str) -> i16 {
     let response: AlterConfigsResponse =
         client.call(Api::IncrementalAlterConfigs, 1, &request).await.unwrap();
     response.responses[0].error_code
+}
+
+async fn delete_group(client: &mut Client) -> i16 {
+    let request = DeleteGroupsRequest { groups_names: vec![QUEUE.to_owned()] };
+    let response: DeleteGroupsResponse = client.call(Api::DeleteGroups, 1, &request).await.unwrap();
+    response.results[0].error_code
 }
 
 async fn acquire(consumer: &mut ShareConsumer) -> Vec<Acquired> {
@@ -188,18 +195,22 @@ async fn behind_one_address_each_request_of_a_session_can_reach_another_node() {
 
 #[apply(simulated)]
 async fn no_protocol_deletes_a_share_group_under_its_consumers() {
-    let (cluster, mut consumer) = start().await;
+    let (mut cluster, mut consumer) = start().await;
     let kafka = &mut consumer.client;
     assert_eq!(heartbeat(kafka, QUEUE, 0).await.error_code, 0);
     let refusal = cluster.client().delete_group(QUEUE, false).await.unwrap_err().to_string();
     assert!(refusal.contains("share group"), "{refusal}");
 
-    let delete = DeleteGroupsRequest { groups_names: vec![QUEUE.to_owned()] };
-    let refused: DeleteGroupsResponse = kafka.call(Api::DeleteGroups, 1, &delete).await.unwrap();
-    assert_eq!(refused.results[0].error_code, NON_EMPTY_GROUP);
-    assert_eq!(heartbeat(kafka, QUEUE, -1).await.error_code, 0);
-    let deleted: DeleteGroupsResponse = kafka.call(Api::DeleteGroups, 1, &delete).await.unwrap();
-    assert_eq!(deleted.results[0].error_code, 0);
+    assert_eq!(delete_group(kafka).await, NON_EMPTY_GROUP);
+
+    // A new coordinator does not know the member, whose session has not expired yet.
+    cluster.node(1).kill();
+    cluster.start_all().await;
+    sleep(Duration::from_secs(30)).await;
+    let kafka = &mut Client::connect(cluster.addresses()[0]).await.unwrap();
+    assert_eq!(delete_group(kafka).await, COORDINATOR_LOAD_IN_PROGRESS);
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(delete_group(kafka).await, 0);
 
     assert_eq!(heartbeat(kafka, QUEUE, 0).await.error_code, 0);
     cluster.client().delete_group(QUEUE, true).await.unwrap();
