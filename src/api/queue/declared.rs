@@ -202,7 +202,7 @@ async fn check_redriven_letters(
         if found?.dead_letters > 0 {
             return Err(Error::Precondition(format!(
                 "queue {0} stores messages of its dead-letter queue {target}: delete it through \
-                 SQS, which moves them, or first run `quipu queue redrive {0}`",
+                 SQS, which moves them, or first consume them from {target}",
                 queue.name
             )));
         }

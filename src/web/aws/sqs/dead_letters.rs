@@ -202,7 +202,7 @@ fn check_keeps_messages(state: &State, name: &str) -> Result<(), Fault> {
     if limit.is_some_and(|limit| !limit.rejects_new) {
         let message = format!(
             "the dead letters would move to queue {name}, which drops messages above its maximum \
-             length; redrive them first, or run `quipu queue alter {name} --max-length 0`"
+             length; remove that limit first with `quipu queue alter {name} --max-length 0`"
         );
         return Err(Fault::new(FaultKind::UnsupportedOperation, message));
     }
