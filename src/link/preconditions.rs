@@ -560,7 +560,8 @@ async fn check_log_start(context: &Context, link: &Link, copy: &Topic) -> Result
         return Err(Error::Precondition(format!(
             "the copy of {0} lacks old records, which the other cluster would delete too; run \
              `quipu topic delete {0}` and `quipu link alter {1} --copy-again {0}` here, or add \
-             `--force` to accept the deletion",
+             `--force` to accept the deletion; if this cluster's bucket is unreachable, retry \
+             when it is back before you do either",
             copy.name, link.name
         )));
     }
