@@ -17,6 +17,9 @@ use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
 
 /// The nodes that form the cluster. Later nodes join it.
 const FIRST_NODES: usize = HOSTS - 1;
+/// A limit of open files at which a node accepts all clients of the test. They open up to 100
+/// connections from one address, and an address may use 3/16 of the limit.
+const SUFFICIENT_OPEN_FILES: u64 = 700;
 /// Time that a node may need to exit after a failed write or sync.
 const EXIT_TIME: Duration = Duration::from_secs(5);
 
@@ -152,7 +155,6 @@ impl Cluster {
         let node = self.node_mut(host);
         node.seeds = seeds;
         node.start();
-        node.open_files_max = None;
     }
 
     /// Ends all faults except lost power, and starts all nodes.
@@ -161,6 +163,11 @@ impl Cluster {
         for host in self.hosts() {
             self.testbed.free_disk(host)?;
             self.check_exit(host);
+            // Only a restart lifts a limit of open files. A sufficient limit stays in effect.
+            let node = self.node_mut(host);
+            if node.open_files_max.take().is_some_and(|max| max < SUFFICIENT_OPEN_FILES) {
+                node.kill();
+            }
             let had_fault = self.may_exit.remove(&host);
             if self.node(host).is_running() {
                 self.survivors.extend(had_fault.then(|| (host, Instant::now())));

@@ -300,9 +300,7 @@ impl Schedule {
         }
         cluster.node_mut(host).kill();
         if fault == OpenFileLimit {
-            // The limit lasts until the next restart, so it must leave room for the clients. They
-            // open up to 100 connections from one address, which may use 3/16 of the limit.
-            cluster.node_mut(host).open_files_max = Some(self.rng.between(600, 1_000));
+            cluster.node_mut(host).open_files_max = Some(self.rng.between(300, 1_000));
         } else {
             // The node exits if it cannot open the journal.
             cluster.may_exit.insert(host);
