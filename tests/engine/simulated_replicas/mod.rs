@@ -56,3 +56,11 @@ fn compaction_changes_no_table() {
         ["compacted-records-copied", "power-cut-in-compaction", "table-read-from-several-replicas"];
     run_seeds(plan::COMPACTION_SEEDS, &states);
 }
+
+/// This seed tries to corrupt one entry in the segments of all three replicas, while the redo log
+/// of a running node still contains it.
+#[test]
+fn injected_corruption_leaves_a_readable_copy() {
+    let tally = runs::run_seed(plan::COMPACTION_SEEDS + 87_091).unwrap();
+    assert!(tally.get("corruption") > 0, "the seed no longer corrupts anything");
+}

@@ -423,6 +423,21 @@ fn count_writes(tally: &mut Tally, disk: &Disk, batch: &WriteBatch) {
     }
 }
 
+/// Returns a copy of the disk after a power failure that loses all unsynced data.
+fn synced_copy(fs: &SimFs) -> SimFs {
+    let fork = fs.fork();
+    fork.set_capacity(None);
+    fork.power_cut(|_| false);
+    fork
+}
+
+/// Returns the content of a file after a power failure and the replay of the redo log.
+pub fn replayed(fs: &SimFs, path: &Path) -> Option<Vec<u8>> {
+    let fork = synced_copy(fs);
+    open_dir(&fork).ok()?;
+    fork.durable_bytes(path)
+}
+
 /// Returns whether `holds` is true for the log after a power failure that loses all unsynced data.
 pub fn survives(fs: &SimFs, group: LogId, holds: impl Fn(&Log, u64) -> bool) -> bool {
     after_power_failure(fs, group).is_some_and(|(log, claimed)| holds(&log, claimed))
@@ -431,9 +446,7 @@ pub fn survives(fs: &SimFs, group: LogId, holds: impl Fn(&Log, u64) -> bool) -> 
 /// Returns the log after a power failure that loses all unsynced data. Also returns the last entry
 /// that the replica counts as having.
 fn after_power_failure(fs: &SimFs, group: LogId) -> Option<(Log, u64)> {
-    let fork = fs.fork();
-    fork.set_capacity(None);
-    fork.power_cut(|_| false);
+    let fork = synced_copy(fs);
     let dir = open_dir(&fork).ok()?;
     let (log, _) = dir.open_log(group).ok()?;
     let lost = log.lost_tail().map_or(0, |lost| lost.last_index);
@@ -513,9 +526,7 @@ fn claimed_index_of(dir: &DataDir, log: &Log) -> u64 {
 
 /// Returns the hard state after a power failure that loses all unsynced data.
 pub fn recorded_after_power_failure(fs: &SimFs, group: LogId) -> HardState {
-    let fork = fs.fork();
-    fork.set_capacity(None);
-    fork.power_cut(|_| false);
+    let fork = synced_copy(fs);
     let value = open_dir(&fork).unwrap().journal().get(group, RecordKind::HardState);
     value.and_then(|value| HardState::decode(&value)).unwrap_or_default()
 }

@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 
 use quipu_engine::raft::Durability;
 use quipu_engine_testing::Rng;
+use quipu_engine_testing::sim_fs::SimFs;
 use quipu_protocol::types::{LogId, NodeId};
 
 use super::World;
-use crate::simulated_replicas::node::{Kept, is_readable, kept, scrub_compacted};
+use crate::simulated_replicas::node::{Kept, is_readable, kept, replayed, scrub_compacted};
 
 const SECTOR_BYTES: usize = 512;
 /// Position of a segment's checkpoint, and position of its length in the header.
@@ -36,6 +37,20 @@ impl Modification {
             (Some(rest), None) => rest.fill(0),
             _ => {}
         }
+    }
+
+    /// Returns a copy of the disk with this modification.
+    fn applied_to(&self, fs: &SimFs) -> SimFs {
+        let damaged = fs.fork();
+        damaged.corrupt_silently(&self.path, |bytes| self.apply(bytes));
+        damaged
+    }
+
+    /// Returns whether replaying the redo log would restore any of the modified bytes.
+    fn is_undone_by_replay(&self, fs: &SimFs) -> bool {
+        let Some(mut expected) = replayed(fs, &self.path) else { return false };
+        self.apply(&mut expected);
+        replayed(&self.applied_to(fs), &self.path) != Some(expected)
     }
 }
 
@@ -90,8 +105,12 @@ impl World {
     /// Returns whether all lost entries can be detected and restored.
     fn is_repairable(&self, id: NodeId, group: LogId, modification: &Modification) -> bool {
         let node = &self.nodes[&id];
-        let damaged = node.fs.fork();
-        damaged.corrupt_silently(&modification.path, |bytes| modification.apply(bytes));
+        // `kept` describes the log after a restart. A running node never reads its redo log, so an
+        // entry that survives only there would be counted as a copy that the node cannot send.
+        if node.running.is_some() && modification.is_undone_by_replay(&node.fs) {
+            return false;
+        }
+        let damaged = modification.applied_to(&node.fs);
         let (Some(before), Some(after)) = (kept(&node.fs, group), kept(&damaged, group)) else {
             return false;
         };
