@@ -107,7 +107,12 @@ impl TryFrom<Checkpoint> for State {
             }
             None => None,
         };
-        if mirror.as_ref().is_some_and(|copy| copy.state.applied_index != copy.position.tip.index) {
+        // DURABILITY: a mirror keeps an earlier state of the origin while it copies compacted
+        // records. Rejecting such a checkpoint would prevent the replica from restarting.
+        if let Some(Mirror { position, state }) = mirror.as_deref()
+            && !position.is_after_records()
+            && state.applied_index != position.tip.index
+        {
             return Err("the state of the origin is misplaced");
         }
         Ok(Self {

@@ -197,6 +197,7 @@ impl<M: StateMachine> Shard<M> {
         let slot = self.slot(group).expect("a group with disk writes is in its shard");
         let membership = slot.group.membership().clone();
         let state = slot.machine.checkpoint_at(index, &slot.group)?;
+        debug_assert_eq!(M::restore(&state).err(), None, "{group} could not restart at {index}");
         Some(Checkpoint { membership, state }.encode())
     }
 

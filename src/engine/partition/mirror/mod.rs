@@ -405,7 +405,7 @@ impl<'a> Payload<'a> {
 pub struct Mirror {
     /// Position after the last copied entry.
     pub(super) position: OriginPosition,
-    /// State of the origin at this position.
+    /// State of the origin at this position or, after compacted records, its last known state.
     pub(super) state: State,
 }
 

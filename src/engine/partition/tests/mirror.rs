@@ -69,7 +69,10 @@ impl TestMirror {
         header.term = 9;
         header.base_offset = header.base_offset.max(self.end_offset);
         self.end_offset = header.end_offset();
-        self.state.apply(&entry.header, &entry.payload).effect
+        let effect = self.state.apply(&entry.header, &entry.payload).effect;
+        // A segment, and so a checkpoint, can begin after any entry.
+        assert_eq!(State::from_checkpoint(&self.state.checkpoint()).as_ref(), Ok(&self.state));
+        effect
     }
 
     fn start(&mut self, start: &CopyStart) {
@@ -82,8 +85,6 @@ impl TestMirror {
         assert_eq!(mirror.position(), origin.positions[n]);
         assert_eq!(mirror.state(), &origin.states[n]);
         assert!(self.state.log_start() >= origin.states[n].log_start());
-        let restored = State::from_checkpoint(&self.state.checkpoint()).unwrap();
-        assert_eq!(restored, self.state);
     }
 }
 
@@ -469,7 +470,7 @@ fn a_copy_keeps_its_log_start_if_compaction_has_replaced_all_early_records() {
         mirror.start(&CopyStart::before_records(log, log_start, 0));
         let mut position = OriginPosition::after_records(log, 26);
         position.tip.index = 7;
-        mirror.start(&CopyStart::new(position, State::new().checkpoint()));
+        mirror.start(&CopyStart::new(position, State::starting_after(7).checkpoint()));
         assert_eq!(mirror.state.log_start(), log_start);
     }
 }
