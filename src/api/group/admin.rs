@@ -501,7 +501,7 @@ pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Gr
 /// Serves a DeleteGroup request. Like [`delete`], but a share group requires `force`, because only
 /// the Kafka coordinator knows whether it has members.
 ///
-/// DURABILITY: a running share consumer would recreate the queue at the end of its topics.
+/// DURABILITY: a share consumer that restarts would recreate the queue at the end of its topics.
 pub async fn delete_call(
     context: &Context,
     request: api::DeleteGroupRequest,
@@ -510,8 +510,8 @@ pub async fn delete_call(
     let (_, group) = find(context, &request.group).await?;
     if group.settings().is_share_group && !request.force {
         return Err(Error::Precondition(format!(
-            "queue {0} is a Kafka share group, and a running consumer would recreate it and skip \
-             its unread records; stop the consumers, then run `kafka-share-groups.sh --delete` or \
+            "queue {0} is a Kafka share group, whose running consumers would fail and lose \
+             their position; stop the consumers, then run `kafka-share-groups.sh --delete` or \
              `quipu queue delete {0} --force`",
             group.name
         )));

@@ -109,7 +109,7 @@ pub(super) fn check_coordinator(client: &Client) -> Result<(), Refusal> {
 /// Fails if a group may have share consumers, which are not in the metadata. The deletion itself
 /// reports a missing group or permission.
 ///
-/// DURABILITY: a running consumer would recreate the queue at the end of its topics. A new
+/// DURABILITY: a consumer that restarts would recreate the queue at the end of its topics. A new
 /// coordinator learns of members from their heartbeats, which can take a whole session timeout.
 pub(crate) fn check_deletion(client: &Client, name: &str) -> Result<(), Refusal> {
     let Some(allowed) = client.caller.try_authorize::<to::UseGroup>(name) else { return Ok(()) };
@@ -172,6 +172,12 @@ async fn serve_heartbeat(
         members.remove(group_id, member_id);
         return Ok(ShareGroupHeartbeatResponse { member_epoch: LEAVE, ..Default::default() });
     }
+    // DURABILITY: a member whose queue was deleted must get an error. If it were told to rejoin,
+    // it would recreate the queue at the end of its topics and silently skip the unread records.
+    let joined = match *member_epoch {
+        JOIN => None,
+        _ => Some(queue::find(client, &allowed).await?),
+    };
     let mut member = member_of(client, request, known, client_id)?;
     client
         .caller
@@ -179,13 +185,9 @@ async fn serve_heartbeat(
         .await
         .map_err(|error| client.refusal(&error))?;
 
-    let queue = match *member_epoch {
-        JOIN => queue::find_or_create(client, &allowed).await?,
-        _ => queue::find(client, &allowed).await.map_err(|refusal| match refusal.code {
-            // The queue was deleted. The client joins again.
-            GROUP_ID_NOT_FOUND => Refusal { code: UNKNOWN_MEMBER_ID, ..refusal },
-            _ => refusal,
-        })?,
+    let queue = match joined {
+        Some(queue) => queue,
+        None => queue::find_or_create(client, &allowed).await?,
     };
     // The heartbeat fails if another cluster has taken over the queue.
     allowed.check_cluster(&queue).map_err(|error| client.group_refusal(&error))?;

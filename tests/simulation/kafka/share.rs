@@ -24,6 +24,7 @@ use crate::load_balancer;
 const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 const INVALID_REQUEST: i16 = 42;
 const NON_EMPTY_GROUP: i16 = 68;
+const GROUP_ID_NOT_FOUND: i16 = 69;
 const INVALID_RECORD_STATE: i16 = 121;
 
 /// Starts a node with the topic, and connects a consumer.
@@ -214,4 +215,18 @@ async fn no_protocol_deletes_a_share_group_under_its_consumers() {
 
     assert_eq!(heartbeat(kafka, QUEUE, 0).await.error_code, 0);
     cluster.client().delete_group(QUEUE, true).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_member_of_a_deleted_queue_is_not_told_to_rejoin() {
+    let (mut cluster, mut consumer) = start().await;
+    let epoch = heartbeat(&mut consumer.client, QUEUE, 0).await.member_epoch;
+    cluster.client().delete_group(QUEUE, true).await.unwrap();
+    assert_eq!(heartbeat(&mut consumer.client, QUEUE, epoch).await.error_code, GROUP_ID_NOT_FOUND);
+
+    // A new coordinator knows neither the member nor the queue.
+    cluster.node(1).kill();
+    cluster.start_all().await;
+    let kafka = &mut Client::connect(cluster.addresses()[0]).await.unwrap();
+    assert_eq!(heartbeat(kafka, QUEUE, epoch).await.error_code, GROUP_ID_NOT_FOUND);
 }
