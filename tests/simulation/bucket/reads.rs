@@ -5,6 +5,7 @@ use std::time::Duration;
 use quipu::client::{ConsumerConfig, Error, Event, NewTopic, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
+use quipu::partition::archive::{ObjectName, Summary};
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     self as api, AckRequest, CreateGroupRequest, CreateLinkRequest, DescribeBucketRequest,
@@ -277,8 +278,11 @@ async fn a_missing_or_damaged_object_is_an_error_that_hides_no_other_object() {
     let [.., first, missing, damaged, _, _] = &objects[..] else { panic!("{objects:?}") };
     site.store.state().objects.remove(missing);
     let mut content = site.store.state().objects[damaged].0.to_vec();
-    let middle = content.len() / 2;
-    content[middle] ^= 1;
+    // A fetch reads one block, and succeeds if only a later block is damaged.
+    let name = ObjectName::parse(damaged.rsplit('/').next().unwrap()).unwrap();
+    let summary = Summary::parse(&content[..name.summary_bytes as usize]).unwrap();
+    let block = summary.range_of(&name, 0);
+    content[block.start.midpoint(block.end) as usize] ^= 1;
     site.store.state().objects.get_mut(damaged).unwrap().0 = content.into();
     for (offset, text) in [(end_of(first), "the bucket lacks"), (end_of(missing), "is damaged")] {
         let error = site.client.call(fetch_at(offset)).await.unwrap_err();

@@ -121,7 +121,8 @@ async fn sizes_and_headers_have_the_limits_of_kafka() {
 #[apply(simulated)]
 async fn log_append_time_replaces_the_timestamps_of_producers() {
     let (_cluster, mut client) = start(1, &[("message.timestamp.type", "LogAppendTime")]).await;
-    let before_ms = now_ms();
+    // The node adds two times that are each rounded to milliseconds, so it can be one behind.
+    let before_ms = now_ms() - 1;
     let time_ms = store(&mut client, nine_records()).await.log_append_time_ms;
     assert!(time_ms >= before_ms, "{time_ms} is before {before_ms}");
     let received = fetch(&mut client, TOPIC, 0).await.unwrap().records.unwrap();

@@ -37,6 +37,8 @@ struct Consumer {
     preferred: Option<i32>,
     position: i64,
     records: Vec<(i64, Bytes)>,
+    /// The id of the broker that sent the last record.
+    last_sender: Option<i32>,
     /// The number of records that came from followers.
     from_followers: usize,
 }
@@ -52,6 +54,7 @@ impl Consumer {
             preferred: None,
             position: 0,
             records: Vec::new(),
+            last_sender: None,
             from_followers: 0,
         }
     }
@@ -86,6 +89,9 @@ impl Consumer {
                     .into_iter()
                     .filter(|(offset, _)| !is_control && *offset >= self.position),
             );
+            if self.records.len() > known {
+                self.last_sender = self.broker.as_ref().map(|(id, _)| *id);
+            }
             self.from_followers += self.preferred.map_or(0, |_| self.records.len() - known);
             let last_delta = i32::from_be_bytes(batch[23..27].try_into().unwrap());
             self.position =
@@ -140,7 +146,7 @@ impl Consumer {
         })
         .await;
         assert_eq!(self.records.iter().map(|(_, value)| value).collect::<Vec<_>>(), values);
-        self.broker.as_ref().unwrap().0
+        self.last_sender.unwrap()
     }
 }
 
