@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::queue::{self, HEARTBEAT_INTERVAL, SESSION_TIMEOUT};
 use crate::client::Client;
 use crate::error::{
-    COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
-    INVALID_REQUEST, NON_EMPTY_GROUP, NOT_COORDINATOR, Refusal, UNKNOWN_MEMBER_ID,
+    COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_MAX_SIZE_REACHED, INVALID_REQUEST,
+    NON_EMPTY_GROUP, NOT_COORDINATOR, Refusal, UNKNOWN_MEMBER_ID,
 };
 use crate::group::TEXT_BYTES_MAX;
 use crate::messages::describe::{AssignedPartitions, MemberAssignment};
