@@ -675,7 +675,7 @@ impl Copy {
     fn note_copied(&self, position: OriginPosition) {
         self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
             status.end_offset = position.tip.end_offset;
-            status.append_time_ms = position.tip.append_time_ms;
+            status.append_time_ms = append_time_at(&self.job.handle, position);
         });
     }
 
@@ -698,7 +698,7 @@ impl Copy {
             status.received_bytes += received_bytes;
             if let Some(position) = position {
                 status.end_offset = position.tip.end_offset;
-                status.append_time_ms = position.tip.append_time_ms;
+                status.append_time_ms = append_time_at(&self.job.handle, position);
             }
             if let Some(response) = response {
                 // The response can have waited on the way, behind a limit or a slow line.
@@ -707,6 +707,13 @@ impl Copy {
         });
         received_bytes
     }
+}
+
+/// Returns the append time of the last entry of a copy that has reached `position`, in milliseconds
+/// since 1970. A position after compacted records has no time, so the local log supplies it.
+pub(super) fn append_time_at(copy: &Handle, position: OriginPosition) -> i64 {
+    let tip = if position.is_after_records() { copy.reader().tip() } else { position.tip };
+    tip.append_time_ms
 }
 
 /// Returns the position that the entries after a start follow.

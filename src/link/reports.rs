@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
+use super::copy::append_time_at;
 use super::partner::Partner;
 use super::wait_for_change;
 
@@ -191,8 +192,8 @@ impl Reporter {
         let has_contact =
             self.context.feature::<Copies>().get(log).is_some_and(|status| status.has_contact);
         if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
-            let tip = position.tip;
-            self.context.feature::<Copies>().note_stored(log, tip.end_offset, tip.append_time_ms);
+            let time_ms = append_time_at(&copy.handle, position);
+            self.context.feature::<Copies>().note_stored(log, position.tip.end_offset, time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
         let mut needed = if copy.topic.config.is_kept_until_consumed {

@@ -6,14 +6,15 @@ use std::time::Duration;
 use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
-use quipu::proto::v1::{DeleteLinkRequest, DescribeLinkResponse, MirrorState};
+use quipu::proto::v1::{CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, MirrorState};
 use quipu_testing::wait_for;
+use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::kafka::transactions::Producer;
 use crate::links::faults::has_state;
 use crate::links::owners::promote;
-use crate::links::{link_to, pause, produce, records, wait_for_link};
+use crate::links::{LINK, link_to, pause, produce, records, wait_for_link};
 
 const TOPIC: &str = "prices";
 const KEYS: u32 = 20;
@@ -262,4 +263,33 @@ async fn a_copy_finds_the_outcome_that_compaction_has_deleted() {
         let values: Vec<_> = copied.into_iter().map(|record| record.value.unwrap()).collect();
         assert_eq!(values, expected);
     }
+}
+
+#[apply(simulated)]
+async fn a_copy_that_restarts_among_compacted_records_reports_their_age() {
+    const RECORDS: u32 = 300;
+    let mut clusters = Clusters::start().await;
+    let origin = clusters.client(0);
+    let copy = clusters.client(1);
+    origin.create_topic(compacted("orders").partitions(1)).await.unwrap();
+    // The values are incompressible, so that the link needs several responses for them.
+    let producer = origin.producer(ProducerConfig::new("orders")).await.unwrap();
+    let mut rng = crate::kernel::rng();
+    for key in (0..RECORDS).map(u32::to_le_bytes) {
+        let value: Vec<_> = (0..1_250).flat_map(|_| rng.next().to_le_bytes()).collect();
+        let record = ProducerRecord { key: Some(&key), value: Some(&value), ..Default::default() };
+        producer.send(&record).await.unwrap().await.unwrap();
+    }
+    sleep(Duration::from_secs(60)).await;
+    let link = link_to(&clusters.nodes[0], &["orders"]);
+    copy.create_link(CreateLinkRequest { rate_bytes: 65_536, ..link }).await.unwrap();
+    wait_for_link(&copy, "empty", |link| link.partitions.iter().any(|it| it.end_offset > 0)).await;
+
+    clusters.nodes[0].node(1).kill();
+    clusters.nodes[1].node(1).kill();
+    clusters.nodes[1].node(1).start();
+    sleep(Duration::from_secs(5)).await;
+    let partition = copy.describe_link(LINK).await.unwrap().partitions.remove(0);
+    assert!((1..RECORDS.into()).contains(&partition.end_offset), "{partition:?}");
+    assert!(partition.lag_ms >= 60_000, "{partition:?}");
 }
