@@ -39,6 +39,8 @@ pub(super) struct MetadataReplay {
     /// The metadata was `state` at this time or later.
     pub(super) known_ms: i64,
     time_ms: i64,
+    /// True if the replay has stopped at a change whose time is from a clock that was ahead.
+    is_at_wrong_time: bool,
 }
 
 impl Changes {
@@ -80,7 +82,7 @@ impl Changes {
 impl MetadataReplay {
     /// Begins with the metadata of the time `known_ms`.
     pub(super) fn new(state: State, known_ms: i64, time_ms: i64) -> Self {
-        Self { state, known_ms, time_ms }
+        Self { state, known_ms, time_ms, is_at_wrong_time: false }
     }
 
     /// Returns true if the state is the metadata at the wanted time.
@@ -88,14 +90,20 @@ impl MetadataReplay {
         self.known_ms >= self.time_ms
     }
 
-    /// Applies the changes that continue the state. The changes of several tails can overlap.
-    pub(super) fn apply(&mut self, changes: &Changes) {
+    /// Applies the changes that continue the state, from a tail with the time `tail_ms`. The
+    /// changes of several tails can overlap.
+    pub(super) fn apply(&mut self, changes: &Changes, tail_ms: i64) {
         for change in &changes.entries {
             if change.index != self.state.applied_index() + 1 {
                 continue;
             }
             if change.time_ms > self.time_ms {
-                self.known_ms = self.time_ms;
+                // DURABILITY: a change cannot be later than its upload. If it appears to be, then
+                // this change and the following ones may in fact precede the wanted time.
+                self.is_at_wrong_time |= change.time_ms > tail_ms + CLOCK_JUMP_MS;
+                if !self.is_at_wrong_time {
+                    self.known_ms = self.time_ms;
+                }
                 return;
             }
             if change.time_ms < self.known_ms - CLOCK_JUMP_MS {
@@ -159,9 +167,9 @@ mod tests {
     #[test]
     fn a_replay_ends_before_the_first_later_change() {
         let mut replay = MetadataReplay::new(State::starting_after(4), 100, 120);
-        replay.apply(&changes(&[(4, 90), (5, 110), (6, 120)]));
+        replay.apply(&changes(&[(4, 90), (5, 110), (6, 120)]), 120);
         assert!(!replay.is_complete(), "the next change can have the same time");
-        replay.apply(&changes(&[(6, 120), (7, 121), (8, 122)]));
+        replay.apply(&changes(&[(6, 120), (7, 121), (8, 122)]), 130);
         assert!(replay.is_complete());
         assert_eq!(replay.state.applied_index(), 6);
     }
@@ -169,9 +177,20 @@ mod tests {
     #[test]
     fn a_replay_does_not_pass_a_missing_change() {
         let mut replay = MetadataReplay::new(State::starting_after(4), 100, 120);
-        replay.apply(&changes(&[(6, 110), (7, 130)]));
+        replay.apply(&changes(&[(6, 110), (7, 130)]), 140);
         replay.confirm(7, 140);
         assert_eq!((replay.state.applied_index(), replay.known_ms), (4, 100));
+    }
+
+    #[test]
+    fn a_change_from_a_clock_that_was_ahead_does_not_complete_a_replay() {
+        let mut replay = MetadataReplay::new(State::starting_after(4), 100, 120);
+        // The last tail repeats the changes so late that their times look credible.
+        for tail_ms in [130, 2 * CLOCK_JUMP_MS] {
+            replay.apply(&changes(&[(5, 2 * CLOCK_JUMP_MS), (6, 110)]), tail_ms);
+            replay.confirm(6, tail_ms);
+            assert!(!replay.is_complete(), "the replay lacks change 6");
+        }
     }
 
     #[test]

@@ -399,7 +399,8 @@ impl History {
                 // the metadata.
                 let mut replay =
                     MetadataReplay::new(last.state.clone(), last.tail.time_ms, i64::MAX);
-                replay.apply(&self.changes(tail, &index).await?.unwrap_or_default());
+                let changes = self.changes(tail, &index).await?.unwrap_or_default();
+                replay.apply(&changes, tail.time_ms);
                 if claim_of(&replay.state) != claim_of(&next.state) {
                     return Ok(Some(format!(
                         "all topics: the cluster seems to have returned to disk snapshots after \
@@ -478,7 +479,7 @@ impl History {
             && index.cluster == base.cluster
         {
             if let Some(changes) = self.changes(tail, &index).await? {
-                replay.apply(&changes);
+                replay.apply(&changes, tail.time_ms);
             }
             let Some(next) = self.metadata(tail, &index).await? else { continue };
             checkpoints += 1;
