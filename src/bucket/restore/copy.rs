@@ -145,11 +145,7 @@ impl Target<'_> {
     ) -> Result<(), Error> {
         // DURABILITY: compacted records skip offsets, so only the objects show that one of them is
         // missing.
-        let base_start = match source.base.first() {
-            Some(first) => first.log_start,
-            None => source.archive.start_offset,
-        };
-        let mut covered = base_start.max(source.log_start);
+        let mut covered = source.first_offset().max(source.log_start);
         for name in &source.base {
             let object =
                 read_object(&self.job.history.store, source.archive.directory, name).await?;

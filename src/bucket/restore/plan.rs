@@ -81,6 +81,15 @@ async fn replay(
         readers.push(Reader::new(source, sink, None));
     }
     read_all(history, &mut readers).await?;
+    // DURABILITY: uploads begin or resume at the oldest record that is still on disk. The objects
+    // then have no gap, although the log may have had older records at the time of the restore.
+    for Reader { source, sink, .. } in &mut readers {
+        let Some(replay) = &sink.replay else { continue };
+        let missing = replay.log_start().max(source.log_start)..source.first_offset();
+        if source.is_new_chain && !missing.is_empty() {
+            sink.losses.push(Loss::Deleted(missing));
+        }
+    }
     Ok(readers.into_iter().map(|reader| (reader.source.log, reader)).collect())
 }
 

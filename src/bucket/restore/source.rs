@@ -48,6 +48,8 @@ pub(crate) struct Source {
     pub(super) log_start: u64,
     /// The last entry that the bucket had at the time of the restore.
     known_index: u64,
+    /// True if the chain may have begun after the time of the restore.
+    pub(super) is_new_chain: bool,
     /// A time at which the log did not exist yet, or `i64::MIN` if no such time is known.
     created_after_ms: i64,
     /// The chain of the archive.
@@ -69,6 +71,8 @@ pub(crate) enum Loss {
     Start,
     /// Records that compaction had removed before the bucket got them.
     Compacted,
+    /// Records that were deleted after the time of the restore, but before the bucket got them.
+    Deleted(Range<u64>),
     /// The exact end of the log, because the append times around the time of the restore are wrong.
     WrongClock,
     /// The entries after this time, which the leader has not uploaded. `None` stands for all
@@ -107,6 +111,11 @@ impl fmt::Display for Loss {
                 f,
                 "compaction has removed records of that time before their upload, so keys can be \
                  missing; choose a later --time"
+            ),
+            Self::Deleted(Range { start, end }) => write!(
+                f,
+                "the records {start} to {} were deleted before their upload; choose a later --time",
+                end - 1
             ),
             Self::WrongClock => write!(
                 f,
@@ -201,6 +210,9 @@ impl Sources {
             known_index: earlier.map_or(0, |row| {
                 row.last_index.max(row.archive.map_or(0, |archive| archive.last_index()))
             }),
+            is_new_chain: earlier
+                .and_then(|row| row.archive)
+                .is_none_or(|earlier| earlier.start_offset != archive.start_offset),
             created_after_ms: self.moment.new_logs.get(&log).copied().unwrap_or(i64::MIN),
             objects,
             base: Vec::new(),
@@ -232,6 +244,11 @@ impl Source {
             _ => Loss::Entries(gap.offsets.clone()),
         };
         self.gaps.iter().map(loss).collect()
+    }
+
+    /// Returns the offset from which the log has been uploaded.
+    pub(super) fn first_offset(&self) -> u64 {
+        self.base.first().map_or(self.archive.start_offset, |first| first.log_start)
     }
 
     /// Returns the position in the chain of the last object that begins before the window of the

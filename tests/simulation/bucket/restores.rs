@@ -582,6 +582,58 @@ async fn records_that_have_expired_without_an_upload_leave_no_hole() {
 }
 
 #[apply(simulated)]
+async fn a_restore_names_records_that_were_deleted_while_uploads_were_paused() {
+    let site = Site::start(1).await;
+    wait_for_backup(&site.client).await;
+    site.client.call(SetBucketRequest { is_paused: true, ..Default::default() }).await.unwrap();
+    let time_ms = produce_and_delete(&site, TOPIC).await;
+    site.client.call(SetBucketRequest::default()).await.unwrap();
+    expect_loss_of_deleted_records(&site, TOPIC, time_ms).await;
+}
+
+#[apply(simulated)]
+async fn a_restore_names_records_that_were_deleted_before_the_first_upload() {
+    let site = Site::start(1).await;
+    wait_for_backup(&site.client).await;
+    site.store.state().failures = 1000;
+    site.client.create_topic(NewTopic::new("new").partitions(1)).await.unwrap();
+    let time_ms = produce_and_delete(&site, "new").await;
+    site.store.state().failures = 0;
+    expect_loss_of_deleted_records(&site, "new", time_ms).await;
+}
+
+/// Produces 100 records and deletes the first 60. Returns a time at which all of them existed.
+async fn produce_and_delete(site: &Site, topic: &str) -> i64 {
+    produce(&site.client, topic, 0..100).await;
+    let time_ms = now_ms() + 1_000;
+    sleep(Duration::from_secs(2)).await;
+    site.client.delete_records(topic, 0, 60).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    time_ms
+}
+
+/// Expects that a restore to `time_ms` fails, and that a restore to just after the deletion works.
+async fn expect_loss_of_deleted_records(site: &Site, topic: &str, time_ms: i64) {
+    site.keep_history().await;
+    wait_for_backup(&site.client).await;
+    let request = |time_ms, name: &str| RestoreRequest {
+        topics: vec![topic.to_owned()],
+        rename: name.to_owned(),
+        ..of_topic(time_ms)
+    };
+    restore(&site.client, request(time_ms + 3_000, "after")).await;
+    assert_eq!(content(&site.client, "after").await[&0].len(), 40);
+
+    site.client.call(request(time_ms, "before")).await.unwrap();
+    let Some(error) = restore_error(&site.client).await else {
+        panic!("restored {} of 100 records", content(&site.client, "before").await[&0].len());
+    };
+    // The disk keeps whole segments, so the end of the range depends on their size.
+    assert!(error.contains("the records 0 to"), "{error}");
+    assert!(error.contains("were deleted before their upload"), "{error}");
+}
+
+#[apply(simulated)]
 async fn a_deleted_topic_returns_as_it_was_at_its_deletion() {
     let site = Site::start(3).await;
     site.keep_history().await;

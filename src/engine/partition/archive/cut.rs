@@ -90,6 +90,7 @@ pub struct Replay {
     has_passed_time: bool,
     is_uncertain: bool,
     is_complete: bool,
+    log_start: u64,
     facts: Facts,
 }
 
@@ -165,6 +166,7 @@ impl Replay {
             decisions: state.coordinator.commits().map(|transaction| (transaction, 0)).collect(),
         };
         let mut replay = Self {
+            log_start: state.log_start(),
             state,
             boundary,
             // A later time can be from a clock that was ahead.
@@ -191,6 +193,11 @@ impl Replay {
         self.is_complete
     }
 
+    /// Returns the offset before which the records had been deleted at the time of the restore.
+    pub fn log_start(&self) -> u64 {
+        self.log_start
+    }
+
     /// Returns the index of the last replayed entry.
     pub fn last_index(&self) -> u64 {
         self.state.applied_index
@@ -205,6 +212,9 @@ impl Replay {
             return;
         }
         self.place(entry);
+        if self.facts.last_index == index {
+            self.log_start = self.state.log_start();
+        }
         if let Effect::Control(Ok(Reply::Coordinated(result))) = &applied.effect
             && let Some(TransactionEnd { producer_id, number, is_committed: true, .. }) =
                 result.ended
