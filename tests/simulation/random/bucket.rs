@@ -18,6 +18,7 @@ use super::faults::{COMMON, Fault, WITH_THREE_REPLICAS};
 use crate::bucket::store::{Store, URL};
 use crate::bucket::{Content, content, restore, start_cluster, wait_for_backup};
 use crate::cluster::Cluster;
+use crate::kafka::transactions::Producer;
 use crate::kernel;
 use crate::node::Node;
 
@@ -29,6 +30,9 @@ pub async fn run() -> Result<()> {
     let client = run.shared.client();
     let request = SetBucketRequest { url: URL.to_owned(), ..SetBucketRequest::default() };
     wait_for("the bucket", async || client.call(request.clone()).await).await;
+    // Create the transaction coordinators while the store works. A log whose first upload comes
+    // late may have dropped its first entries, and a restore to an earlier time reports that loss.
+    Producer::start(&run.cluster.addresses(), 60_000).await;
     sleep(Duration::from_secs(3)).await;
     run.end += Duration::from_secs(3);
     run.plan.per_mille = 200;
