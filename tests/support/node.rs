@@ -62,6 +62,8 @@ pub struct Node {
     arguments: Vec<String>,
     environment: Vec<(String, OsString)>,
     process: Option<Process>,
+    /// The length of the log in bytes before the last start.
+    log_start: usize,
 }
 
 impl Node {
@@ -88,6 +90,7 @@ impl Node {
             arguments: Vec::new(),
             environment: Vec::new(),
             process: None,
+            log_start: 0,
         };
         node.seeds = seeds([&node]);
         node.set_addresses(addresses);
@@ -128,6 +131,7 @@ impl Node {
 
     /// Starts the process. It appends its log to the log file.
     pub fn start(&mut self) {
+        self.log_start = self.log().len();
         let log = File::options().create(true).append(true).open(&self.log_path);
         self.start_with_stderr(log.expect("the log file can be opened"));
     }
@@ -234,6 +238,12 @@ impl Node {
 
     pub fn is_ready(&self) -> bool {
         self.get("/readyz").is_some()
+    }
+
+    /// Returns true if the log shows that the last start has completed. Unlike [`Self::is_ready`],
+    /// this works for a node that is suspended or unreachable.
+    pub fn has_started(&self) -> bool {
+        self.log().get(self.log_start..).is_some_and(|log| log.contains("ready clients="))
     }
 
     pub fn wait_until_ready(&mut self) {

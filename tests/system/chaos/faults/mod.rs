@@ -330,6 +330,10 @@ impl Schedule {
     /// Injects a fault of the disk or of system calls on one host.
     fn disturb_host(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<()> {
         let host = self.random_host(cluster);
+        // A node needs all of its threads to start.
+        if fault == ThreadLimit && !cluster.node(host).has_started() {
+            return Ok(());
+        }
         log_fault(cluster, fault, &[host]);
         if !cluster.testbed.has_power(host) {
             return Ok(());
