@@ -101,12 +101,12 @@ impl Client {
     }
 
     /// Returns a new name for a queue that belongs to the client's user.
-    pub(super) fn generate_name(&self, prefix: &str) -> String {
+    pub(super) fn generate_name(&self, prefix: &str) -> Result<String, Exception> {
         let random = Uuid::new_v4().simple();
-        match self.caller().user_name() {
+        Ok(match self.caller().unique_name()?.as_str() {
             "" => format!("{prefix}{random}"),
             user => format!("{prefix}{random}.{user}"),
-        }
+        })
     }
 
     /// Returns the queue with an AMQP name, if it exists.

@@ -238,7 +238,7 @@ impl Consumers {
                 Code::PreconditionFailed.because("reply consumer cannot acknowledge; set no_ack")
             );
         }
-        let name = self.client.generate_name(REPLY_PREFIX);
+        let name = self.client.generate_name(REPLY_PREFIX)?;
         let declare =
             QueueDeclare { exclusive: true, auto_delete: true, ..QueueDeclare::default() };
         queues::create(&self.client, caller, &name, &declare).await?;

@@ -31,7 +31,7 @@ pub(super) async fn declare(
     // RabbitMQ removes line breaks, too.
     let name = declare.queue.replace(['\n', '\r'], "");
     if name.is_empty() {
-        let name = client.generate_name(GENERATED_PREFIX);
+        let name = client.generate_name(GENERATED_PREFIX)?;
         create(client, caller, &name, declare).await?;
         return Ok(QueueDeclareOk { queue: name, messages: 0, consumers: 0 });
     }

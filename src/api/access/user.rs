@@ -2,13 +2,13 @@
 
 use quipu_engine::cluster::command::{CommandKind, Grant, Quota, SetUser, User, UserToken};
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::user_of_generated;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::RouteAction;
 use quipu_protocol::tls::{ADMIN, Scram, token_id};
 use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::{AccessError, View, routes};
 use crate::convert::{check_group_name, check_name};
@@ -44,6 +44,7 @@ pub async fn create(
         identities: identities(request.identities)?,
         // A new user has no earlier quota, so the fields that are not set mean no limit.
         quota: changed_quota(None, request.quota)?,
+        unique_name: new_unique_name(&request.name),
     };
     check_counts(&user)?;
     let create = |known: Option<User>| match known {
@@ -169,8 +170,12 @@ pub async fn edit(
                         `quipu user grant --identity`";
         return Err(Error::field("user", expected));
     }
-    let empty = User { name: name.to_owned(), ..User::default() };
     let edited = |known: Option<User>| {
+        let unique_name = match &known {
+            Some(known) => known.unique_name.clone(),
+            None => new_unique_name(name),
+        };
+        let empty = User { name: name.to_owned(), unique_name, ..User::default() };
         let mut user = known.unwrap_or_else(|| empty.clone());
         edit(&mut user)?;
         check_counts(&user)?;
@@ -203,11 +208,6 @@ async fn change(
             return Err(undecided_routes(name, &described));
         }
         let removed_routes = (action == RouteAction::Unbind).then_some(routes);
-        if before.is_none()
-            && let Some(user) = &after
-        {
-            check_former_user(&state, user)?;
-        }
         let new_identities = match &after {
             Some(user) => new_identities_of(&state, user)?,
             None => Vec::new(),
@@ -237,24 +237,26 @@ fn undecided_routes(user: &str, routes: &[String]) -> Error {
     ))
 }
 
-/// Fails if a new user would get messages of a former user of the same name without a permission.
-fn check_former_user(state: &State, user: &User) -> Result<(), Error> {
-    let name = &user.name;
-    // No other connection can use an exclusive queue.
-    for group in state.groups().iter().filter(|group| !group.is_temporary()) {
-        let queue = &group.name;
-        if user_of_generated(queue) != Some(name.as_str()) {
-            continue;
-        }
-        if !user.may(Permission::Read, queue) || !user.may(Permission::Group, queue) {
-            return Err(Error::Precondition(format!(
-                "the new user would get the queue {queue} of a former user {name}; choose another \
-                 name, delete the queue, or create the user with --read and --group for the queue"
-            )));
-        }
-    }
+/// Draws the [unique name](User::unique_name) of a new user.
+fn new_unique_name(name: &str) -> String {
+    // The first field of a random UUID contains no version bits.
+    let (suffix, ..) = Uuid::new_v4().as_fields();
+    format!("{name}.{suffix:08x}")
+}
 
-    Ok(())
+/// Returns the [unique name](User::unique_name) of a client's user. The built-in administrator, and
+/// the empty name of a client that has not logged in, are returned unchanged.
+///
+/// # Errors
+/// [`AccessError::UnknownUser`] if the user was deleted after the client logged in.
+pub(crate) fn unique_name(context: &Context, name: &str) -> Result<String, Error> {
+    if name.is_empty() || name == ADMIN {
+        return Ok(name.to_owned());
+    }
+    match context.node().state().user(name) {
+        Some(user) => Ok(user.unique_name().to_owned()),
+        None => Err(AccessError::UnknownUser(name.to_owned()).into()),
+    }
 }
 
 /// Validates the identities in a request. Returns them sorted and without duplicates.

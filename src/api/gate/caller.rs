@@ -15,6 +15,7 @@ use quipu_protocol::proto::{Method, UnaryRequest};
 
 use super::authorized::need;
 use crate::access::audit::{Actor, Change};
+use crate::access::user::unique_name;
 use crate::access::{Access, AccessError, Credential, Principal, View, invalid};
 use crate::gate::{Authorized, Gate, to};
 use crate::limits::calls::Holder;
@@ -167,6 +168,15 @@ impl Caller {
         self.user().map_or("", Principal::name)
     }
 
+    /// Returns the name that marks a generated queue as the user's own. It is empty if the client
+    /// has not logged in.
+    ///
+    /// # Errors
+    /// [`Error::Access`] if the user has been deleted.
+    pub fn unique_name(&self) -> Result<String, Error> {
+        unique_name(self.context(), self.user_name())
+    }
+
     /// Returns true for a client of a node with TLS, whose credential this node has examined.
     pub fn is_checked(&self) -> bool {
         self.gate().access().is_some() && !matches!(self.login.origin, Origin::Node)
@@ -219,7 +229,7 @@ impl Caller {
 
     async fn find_denial(&self, request: &dyn Guarded) -> Option<Error> {
         let (access, user) = self.subject()?;
-        let own_queues = WithOwnQueues { user: user.name(), request };
+        let own_queues = WithOwnQueues { caller: self, request };
         let request = if matches!(self.login.origin, Origin::Amqp) { &own_queues } else { request };
         access.authorize(user, request).await.err()
     }
@@ -371,14 +381,17 @@ impl Guarded for Login {
 /// A request of an AMQP client. The queues whose names the server has generated for its user need
 /// fewer permissions.
 struct WithOwnQueues<'a> {
-    user: &'a str,
+    caller: &'a Caller,
     request: &'a dyn Guarded,
 }
 
 impl Guarded for WithOwnQueues<'_> {
     fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
         self.request.needs(&mut |need| {
-            if user_of_generated(&need.name) != Some(self.user) {
+            // A deleted user owns no queue.
+            let is_own = user_of_generated(&need.name)
+                .is_some_and(|owner| self.caller.unique_name().is_ok_and(|user| user == owner));
+            if !is_own {
                 visit(need);
                 return;
             }

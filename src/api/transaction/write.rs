@@ -26,6 +26,7 @@ use uuid::Uuid;
 
 use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
 use crate::Error;
+use crate::access::user::unique_name;
 use crate::commands::execute_in_generation;
 use crate::context::Context;
 use crate::convert::check_name;
@@ -269,7 +270,12 @@ async fn run(
 ) -> Result<WriteResponse, Error> {
     let is_numbered = !name.starts_with(POOL_PREFIX);
     // Each user has its own writers, so a name needs no permission.
-    let id = if user.is_empty() { name } else { format!("{user}/{name}") };
+    // DURABILITY: with the plain name, a new user's call could pass for a retry of a deleted user's
+    // last call, and would be acknowledged without being stored.
+    let id = match unique_name(context, &user)?.as_str() {
+        "" => name,
+        owner => format!("{owner}/{name}"),
+    };
     let coordinator = coordinator_of(context, &id, call).await?;
     // A refused call only asks whether an earlier attempt has committed, so it needs no partitions.
     let is_refused = changes.refusal.is_some();

@@ -39,6 +39,9 @@ pub struct User {
     /// Missing if the user has no limit.
     #[prost(message, optional, tag = "5")]
     pub quota: Option<Quota>,
+    /// See [`Self::unique_name`]. Empty if an older version created the user.
+    #[prost(string, tag = "6")]
+    pub unique_name: String,
 }
 
 /// The limits of a user. 0 stands for no limit. All limits except those for partitions and groups
@@ -155,6 +158,13 @@ const LINK_PREFIX: &str = "link.";
 const INTERNAL_PREFIX: &str = "__quipu";
 
 impl User {
+    /// Returns the name with a random suffix, like `shop.5f0c2a91`, which no deleted user and no
+    /// user of another cluster shares. The user's writers and generated queues are named after it,
+    /// because they can outlive the user or move to another cluster.
+    pub fn unique_name(&self) -> &str {
+        if self.unique_name.is_empty() { &self.name } else { &self.unique_name }
+    }
+
     /// Returns true if the user has a permission for the topics or groups with a name, or for all
     /// that match a pattern. An empty name stands for any topic or group.
     pub fn may(&self, permission: Permission, name: &str) -> bool {
@@ -226,7 +236,7 @@ impl User {
         if name.starts_with(INTERNAL_PREFIX) {
             return false;
         }
-        if user_of_generated(name) == Some(self.name.as_str()) {
+        if user_of_generated(name) == Some(self.unique_name()) {
             // A user needs no permission for its own queues with generated names.
             return true;
         }

@@ -176,8 +176,9 @@ impl Group {
     }
 }
 
-/// Returns the user for whom the server has generated the name of a queue. Such a name has a
-/// prefix, a random part without dots, a dot, and the name of the user.
+/// Returns the [unique name](crate::cluster::command::User::unique_name) of the user for whom the
+/// server has generated a queue name. Such a name consists of a prefix, a random part without dots,
+/// a dot, and that unique name.
 pub fn user_of_generated(name: &str) -> Option<&str> {
     let rest = name.strip_prefix(GENERATED_PREFIX).or_else(|| name.strip_prefix(REPLY_PREFIX))?;
     Some(rest.split_once('.')?.1)

@@ -11,8 +11,8 @@ use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, Descri
 use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, LogRecord,
-    MaxLength, OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
+    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, Grant, LogRecord, MaxLength,
+    OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
@@ -162,15 +162,29 @@ async fn a_generated_queue_belongs_to_its_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_user_needs_the_permissions_for_the_queues_of_its_name() {
+async fn a_new_user_does_not_inherit_the_generated_queues_of_its_name() {
     let mut site = Site::start().await;
-    site.user(&[(Read, "x")]).await.declare(QueueDeclare::default()).await.unwrap();
+    let mut former = site.user(&[(Read, "x")]).await;
+    let queue = former.declare(QueueDeclare::default()).await.unwrap().queue;
     let name = "user-1".to_owned();
-    site.admin.call(DeleteUserRequest { name: name.clone(), ..Default::default() }).await.unwrap();
-    let refused =
-        site.admin.call(CreateUserRequest { name, ..Default::default() }).await.unwrap_err();
-    assert!(refused.to_string().contains("amq.gen-"), "{refused}");
-    create_user(&site.admin, "user-1", &[(Read, "amq.gen-*"), (Group, "amq.gen-*")]).await;
+    site.admin.call(DeleteUserRequest { name, ..Default::default() }).await.unwrap();
+
+    let token = create_user(&site.admin, "user-1", &[(Read, "x"), (Group, "amq.gen-*")]).await;
+    let mut successor = site.log_in(&token).await.unwrap();
+    assert_eq!(successor.get(&queue).await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+/// A restore or a move brings a queue to a cluster whose users already exist.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generated_queue_does_not_belong_to_a_namesake_in_another_cluster() {
+    let mut origin = Site::start().await;
+    let mut owner = origin.user(&[(Read, "x")]).await;
+    let queue = owner.declare(QueueDeclare::default()).await.unwrap().queue;
+
+    let mut site = Site::start().await;
+    let mut namesake = site.user(&[(Read, "x")]).await;
+    site.admin.create_group(queues::with_own_topic(&queue)).await.unwrap();
+    assert_eq!(namesake.get(&queue).await.unwrap_err().code, ACCESS_REFUSED);
 }
 
 #[tokio::test(flavor = "multi_thread")]

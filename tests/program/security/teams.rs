@@ -134,6 +134,26 @@ async fn a_team_cannot_take_the_transactional_ids_and_writers_of_another_team() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_does_not_inherit_the_writers_of_its_name() {
+    let site = Site::start();
+    let write = numbered_write("a.orders", "outbox", 1);
+    let (_, former) = site.add_team("a").await;
+    former.create_topic(NewTopic::new("a.orders")).await.unwrap();
+    former.call(write.clone()).await.unwrap();
+
+    // A change of the user keeps its writers.
+    let grant = vec![api::Grant { permission: Read.into(), name: "b.*".to_owned() }];
+    let alter = api::AlterUserRequest { name: "a".to_owned(), grant, ..Default::default() };
+    site.admin.call(alter).await.unwrap();
+    assert!(former.call(write.clone()).await.unwrap().is_repeated);
+
+    let delete = api::DeleteUserRequest { name: "a".to_owned(), ..Default::default() };
+    site.admin.call(delete).await.unwrap();
+    let (_, successor) = site.add_team("a").await;
+    assert!(!successor.call(write).await.unwrap().is_repeated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_team_that_does_its_worst_leaves_room_for_the_other_team() {
     const STORED_BYTES: u64 = 2 << 20;
     let site = Site::start();
