@@ -2,16 +2,23 @@
 //!
 //! The property is stored in a header that clients of other protocols can write, too. A check of
 //! all produced records would slow down each producer, and would refuse workers that forward
-//! records with their headers. So `basic.publish` signs the name and the body, and a delivery
+//! records with their headers. So `basic.publish` signs the body and the properties, and a delivery
 //! checks the signature. A node without TLS has no users, and does neither.
+//!
+//! The signature omits what dead-lettering changes: the exchange, the routing keys, the expiration
+//! and the history of deaths. It therefore proves who wrote a message, but not where they sent it.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
-use bytes::Bytes;
-use quipu_api::exchange::message::{Message, SIGNATURE, signature_of};
+use bytes::{Bytes, BytesMut};
+use quipu_api::exchange::message::{CC, Message, SIGNATURE, signature_of};
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::client::Client;
+
+/// The beginning of all signed bytes. It is as long as the hash with which those of
+/// [`older_content`] begin, so that neither form can pass for the other.
+const LABEL: &[u8; 32] = b"quipu: body and AMQP properties\0";
 
 /// Returns the header with the signature for a message that has a `user_id`. The caller must have
 /// compared that property with the name of the client.
@@ -31,7 +38,10 @@ pub(super) fn checked_message(client: &Client, record: LogRecord, queue: &str) -
     let mut message = Message::of(record, queue);
     let Some(keys) = client.gate().user_id_keys() else { return message };
     let Some(content) = signed_content(&message) else { return message };
-    if keys.iter().any(|key| hmac::verify(key, &content, signature.value()).is_ok()) {
+    let signs = |content: &[u8]| {
+        keys.iter().any(|key| hmac::verify(key, content, signature.value()).is_ok())
+    };
+    if signs(&content) || older_content(&message).is_some_and(|content| signs(&content)) {
         return message;
     }
     message.properties.user_id = None;
@@ -39,17 +49,37 @@ pub(super) fn checked_message(client: &Client, record: LogRecord, queue: &str) -
         tracing::warn!(
             ?queue,
             count,
-            "delivering messages without their user_id, which this cluster's key has not signed"
+            "delivering messages without their user_id, because they were changed after they were \
+             published, or were not signed with this cluster's key"
         );
     }
     message
 }
 
-/// Returns the bytes that a signature covers, or `None` for a message without `user_id`. The hash
-/// has a fixed length, so no part of a body can pass as a part of a name.
-fn signed_content(message: &Message) -> Option<Vec<u8>> {
-    let user_id = message.properties.user_id.as_ref()?;
-    let mut content = digest(&SHA256, &message.body).as_ref().to_vec();
-    content.extend_from_slice(user_id.bytes());
+/// Returns the bytes that a signature covers, or `None` for a message without `user_id`.
+fn signed_content(message: &Message) -> Option<BytesMut> {
+    message.properties.user_id.as_ref()?;
+    let mut properties = message.properties.clone();
+    properties.expiration = None;
+    let headers = &mut properties.headers.get_or_insert_default().0;
+    headers.retain(|(name, _)| !is_changed_by_dead_lettering(name));
+    // A record stores the text headers apart from the others, which changes their order.
+    headers.sort_by(|(a, first), (b, second)| (a, first.encoded()).cmp(&(b, second.encoded())));
+
+    let mut content = BytesMut::from(&LABEL[..]);
+    content.extend_from_slice(digest(&SHA256, &message.body).as_ref());
+    properties.put(&mut content);
     Some(content)
+}
+
+fn is_changed_by_dead_lettering(header: &str) -> bool {
+    let of_death = header.strip_prefix("x-first-death-").or(header.strip_prefix("x-last-death-"));
+    matches!(header, CC | "x-death") || matches!(of_death, Some("queue" | "reason" | "exchange"))
+}
+
+/// Returns the bytes that older versions signed, whose messages may still wait in a queue: the hash
+/// of the body, and the name.
+fn older_content(message: &Message) -> Option<Vec<u8>> {
+    let user_id = message.properties.user_id.as_ref()?;
+    Some([digest(&SHA256, &message.body).as_ref(), user_id.bytes()].concat())
 }

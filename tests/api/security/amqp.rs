@@ -11,7 +11,7 @@ use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, Descri
 use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, Grant, LogRecord, MaxLength,
+    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, Grant, Header, LogRecord, MaxLength,
     OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
 };
 use quipu::tls::TlsConfig;
@@ -214,7 +214,14 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
     let expiring = Table::default().with("x-dead-letter-exchange", "x").with("x-message-ttl", 1);
     admin.declare(durable("first", expiring)).await.unwrap();
     let user_id = Short::new("user-1");
-    let properties = Properties { user_id: user_id.clone(), ..Properties::default() };
+    let properties = Properties {
+        user_id: user_id.clone(),
+        reply_to: Short::new("receipts"),
+        expiration: Short::new("60000"),
+        // A record stores the text before the number.
+        headers: Some(Table::default().with("retries", 3).with("task", "pay")),
+        ..Properties::default()
+    };
     let frames = message("", "first", properties, "pay 1");
     execute(site.user(&[(Write, "first")]).await, &frames).await.unwrap();
 
@@ -224,8 +231,22 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
     let genuine = delivery.record.unwrap();
     let changed = LogRecord { value: Some("pay 9".into()), ..genuine.clone() };
     let mut unsigned = genuine.clone();
-    unsigned.headers.retain(|header| header.name == "amqp:typed");
-    for (record, expected) in [(genuine, user_id), (changed, None), (unsigned, None)] {
+    unsigned.headers.retain(|header| header.name != "amqp:signature");
+    let with_header = |name: &str, value: &'static str| {
+        let mut record = genuine.clone();
+        record.headers.retain(|header| header.name != name);
+        record.headers.push(Header { name: name.to_owned(), value: Some(value.into()) });
+        record
+    };
+    for (record, expected) in [
+        (with_header("task", "pay"), user_id.clone()),
+        (with_header("task", "refund"), None),
+        (with_header("account", "eve"), None),
+        (with_header("reply-to", "eve"), None),
+        (changed, None),
+        (unsigned, None),
+        (genuine, user_id),
+    ] {
         let request = PublishRequest { exchange: "x".to_owned(), records: vec![record] };
         site.admin.call(request).await.unwrap();
         assert_eq!(admin.get("q").await.unwrap().unwrap().properties.user_id, expected);
