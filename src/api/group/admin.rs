@@ -360,6 +360,22 @@ pub fn check_cluster(context: &Context, group: &Group) -> Result<(), Error> {
     })
 }
 
+/// Checks that workers other than the AMQP connection of its owner may use a queue.
+///
+/// # Errors
+/// [`Error::Precondition`] for an exclusive queue, whose owner would miss the records that other
+/// workers take.
+pub fn check_not_exclusive(queue: &Group) -> Result<(), Error> {
+    if queue.is_temporary() {
+        return Err(Error::Precondition(format!(
+            "queue {:?} is exclusive to the AMQP connection that declared it; to share it, declare \
+             it without `exclusive`",
+            queue.name
+        )));
+    }
+    Ok(())
+}
+
 pub async fn describe(
     context: &Context,
     request: api::DescribeGroupRequest,
@@ -444,9 +460,7 @@ pub async fn list(
 /// leaves the others. Fails for a group that is not a queue.
 pub async fn alter(
     context: &Context,
-
     request: api::AlterGroupRequest,
-
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
     let (_, group) = find(context, &request.group).await?;
@@ -459,6 +473,7 @@ pub async fn alter(
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
         Some(webhook) => {
+            check_not_exclusive(&group)?;
             Some(webhook::checked(context, webhook, group.settings().webhook.as_ref()).await?)
         }
         None => None,

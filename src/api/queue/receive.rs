@@ -26,7 +26,7 @@ use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
 use super::{declared, failed, full};
 use crate::counters::add;
-use crate::group::admin::{check_cluster, find};
+use crate::group::admin::{check_cluster, check_not_exclusive, find};
 use crate::group::partitions::{self, GroupPartition};
 use crate::peer::{Backoff, CallSource, RequestContext};
 use crate::{Context, Error};
@@ -68,6 +68,7 @@ pub async fn receive(
             return Err(Rejection::UnknownGroup(request.group.clone()).into());
         }
         check_cluster(context, &group)?;
+        check_not_exclusive(&group)?;
         let group = declared::renew_for_worker(context, group).await?;
         let mut response = api::ReceiveResponse { group_id, ..Default::default() };
         if group.settings().is_paused {

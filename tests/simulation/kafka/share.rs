@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::kafka::codec::Uuid;
 use quipu::kafka::messages::admin::{
     AlterConfigsResource, AlterConfigsResponse, AlterableConfig, IncrementalAlterConfigsRequest,
@@ -11,7 +12,7 @@ use quipu::kafka::messages::groups::{DeleteGroupsRequest, DeleteGroupsResponse};
 use quipu::kafka::messages::share::{
     AcknowledgementBatch, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, SharePartition,
 };
-use quipu::proto::v1::GroupMode;
+use quipu::proto::v1::{AlterGroupRequest, GroupMode, ReceiveRequest, Webhook};
 use quipu_testing::kafka::Client;
 use quipu_testing::queues::{QUEUE, TOPIC, ack, create_group, next, send, send_one, value};
 use quipu_testing::share::{ACCEPT, Acquired, REJECT, RELEASE, RENEW, ShareConsumer};
@@ -229,4 +230,29 @@ async fn a_member_of_a_deleted_queue_is_not_told_to_rejoin() {
     cluster.start_all().await;
     let kafka = &mut Client::connect(cluster.addresses()[0]).await.unwrap();
     assert_eq!(heartbeat(kafka, QUEUE, epoch).await.error_code, GROUP_ID_NOT_FOUND);
+}
+
+#[apply(simulated)]
+async fn no_other_protocol_takes_the_messages_of_an_exclusive_queue() {
+    let (cluster, mut consumer) = start().await;
+    let mut owner = crate::amqp::connect(&cluster, 1).await;
+    let exclusive = QueueDeclare { queue: QUEUE.into(), exclusive: true, ..Default::default() };
+    owner.declare(exclusive).await.unwrap();
+    owner.publish("", QUEUE, "reply").await.unwrap();
+
+    let client = cluster.client();
+    let receive = ReceiveRequest { group: QUEUE.into(), ..Default::default() };
+    let refused = client.call(receive).await.unwrap_err();
+    assert!(refused.to_string().contains("exclusive"), "{refused}");
+
+    let webhook = Some(Webhook { url: Some("https://example.org/".into()), ..Default::default() });
+    let alter = AlterGroupRequest { group: QUEUE.into(), webhook, ..Default::default() };
+    let refused = client.call(alter).await.unwrap_err();
+    assert!(refused.to_string().contains("exclusive"), "{refused}");
+
+    let refused = heartbeat(&mut consumer.client, QUEUE, 0).await;
+    assert_eq!(refused.error_code, INVALID_REQUEST);
+    assert!(refused.error_message.unwrap().contains("exclusive"));
+
+    assert_eq!(owner.drain(QUEUE).await.unwrap(), ["reply"]);
 }
