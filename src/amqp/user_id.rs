@@ -11,7 +11,7 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
 use bytes::{Bytes, BytesMut};
-use quipu_api::exchange::message::{CC, Message, SIGNATURE, signature_of};
+use quipu_api::exchange::message::{CC, Message, SIGNATURE, Value, signature_of};
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::client::Client;
@@ -63,8 +63,15 @@ fn signed_content(message: &Message) -> Option<BytesMut> {
     properties.expiration = None;
     let headers = &mut properties.headers.get_or_insert_default().0;
     headers.retain(|(name, _)| !is_changed_by_dead_lettering(name));
+    for (_, value) in headers.iter_mut() {
+        // The client libraries and the command line forward an empty value like a missing one.
+        if value.as_text() == Some("") {
+            *value = Value::VOID;
+        }
+    }
     // A record stores the text headers apart from the others, which changes their order.
-    headers.sort_by(|(a, first), (b, second)| (a, first.encoded()).cmp(&(b, second.encoded())));
+    // Repeated names keep their order, because it decides which value a consumer sees.
+    headers.sort_by(|(a, _), (b, _)| a.cmp(b));
 
     let mut content = BytesMut::from(&LABEL[..]);
     content.extend_from_slice(digest(&SHA256, &message.body).as_ref());

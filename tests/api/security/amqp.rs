@@ -5,7 +5,7 @@ use quipu::amqp::codec::methods::{
     BasicConsume, BasicGet, ExchangeBind, ExchangeDelete, ExchangeUnbind, QueueDeclare,
     QueueDelete, QueuePurge, TxCommit, TxSelect,
 };
-use quipu::amqp::codec::{Frame, Method, Properties, Short, Table};
+use quipu::amqp::codec::{Frame, Method, Properties, Short, Table, Value};
 use quipu::client::{ClientConfig, Token};
 use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest};
 use quipu::kafka::messages::apis::Api;
@@ -214,12 +214,15 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
     let expiring = Table::default().with("x-dead-letter-exchange", "x").with("x-message-ttl", 1);
     admin.declare(durable("first", expiring)).await.unwrap();
     let user_id = Short::new("user-1");
+    // A record stores the text before the number.
+    let mut headers =
+        Table::default().with("retries", 3).with("task", "pay").with("eta", Value::VOID);
+    headers.0.extend(["old", "new"].map(|value| ("repeated".to_owned(), value.into())));
     let properties = Properties {
         user_id: user_id.clone(),
         reply_to: Short::new("receipts"),
         expiration: Short::new("60000"),
-        // A record stores the text before the number.
-        headers: Some(Table::default().with("retries", 3).with("task", "pay")),
+        headers: Some(headers),
         ..Properties::default()
     };
     let frames = message("", "first", properties, "pay 1");
@@ -232,6 +235,8 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
     let changed = LogRecord { value: Some("pay 9".into()), ..genuine.clone() };
     let mut unsigned = genuine.clone();
     unsigned.headers.retain(|header| header.name != "amqp:signature");
+    let mut reversed = genuine.clone();
+    reversed.headers.reverse();
     let with_header = |name: &str, value: &'static str| {
         let mut record = genuine.clone();
         record.headers.retain(|header| header.name != name);
@@ -240,9 +245,11 @@ async fn a_consumer_gets_only_a_user_id_that_a_node_has_checked() {
     };
     for (record, expected) in [
         (with_header("task", "pay"), user_id.clone()),
+        (with_header("eta", ""), user_id.clone()),
         (with_header("task", "refund"), None),
         (with_header("account", "eve"), None),
         (with_header("reply-to", "eve"), None),
+        (reversed, None),
         (changed, None),
         (unsigned, None),
         (genuine, user_id),
