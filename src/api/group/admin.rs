@@ -360,11 +360,11 @@ pub fn check_cluster(context: &Context, group: &Group) -> Result<(), Error> {
     })
 }
 
-/// Checks that workers other than the AMQP connection of its owner may use a queue.
+/// Checks that clients other than the AMQP connection that declared a queue may use it.
 ///
 /// # Errors
 /// [`Error::Precondition`] for an exclusive queue, whose owner would miss the records that other
-/// workers take.
+/// clients take.
 pub fn check_not_exclusive(queue: &Group) -> Result<(), Error> {
     if queue.is_temporary() {
         return Err(Error::Precondition(format!(
@@ -468,12 +468,13 @@ pub async fn alter(
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
         return Err(Error::WrongGroupMode(text));
     }
+    // A webhook, or a TTL with a dead-letter route, would divert the owner's records.
+    check_not_exclusive(&group)?;
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
     let webhook = match request.webhook {
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
         Some(webhook) => {
-            check_not_exclusive(&group)?;
             Some(webhook::checked(context, webhook, group.settings().webhook.as_ref()).await?)
         }
         None => None,

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use quipu_api::gate::to;
+use quipu_api::group::admin::check_not_exclusive;
 use quipu_engine::cluster::State;
 use quipu_engine::group::TOPICS_MAX;
 use quipu_protocol::proto::access::Permission;
@@ -191,6 +192,7 @@ async fn serve_heartbeat(
     };
     // The heartbeat fails if another cluster has taken over the queue.
     allowed.check_cluster(&queue).map_err(|error| client.group_refusal(&error))?;
+    check_not_exclusive(&queue).map_err(|error| client.group_refusal(&error))?;
     let state = allowed.state();
     let mut assigned = Vec::new();
     for topic in member.topics.iter().filter_map(|name| state.topic_named(name)) {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use quipu_api::Error;
 use quipu_api::convert::check_group_name;
 use quipu_api::gate::{Authorized, to};
-use quipu_api::group::admin::check_not_exclusive;
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::Group;
 use quipu_engine::partition::FAILURES_MAX;
@@ -63,8 +62,7 @@ pub(super) async fn find(
     Ok(group)
 }
 
-/// Like [`find`], but first creates a queue without topics if no group has the name. Refuses an
-/// exclusive queue, which a share group cannot use.
+/// Like [`find`], but first creates a queue without topics if no group has the name.
 pub(super) async fn find_or_create(
     client: &Client,
     allowed: &Authorized<to::UseGroup>,
@@ -77,9 +75,7 @@ pub(super) async fn find_or_create(
             Err(error) => return Err(client.group_refusal(&error)),
         }
     }
-    let queue = find(client, allowed).await?;
-    check_not_exclusive(&queue).map_err(|error| client.group_refusal(&error))?;
-    Ok(queue)
+    find(client, allowed).await
 }
 
 /// Adds a topic to a queue, unless the queue reads the topic already.

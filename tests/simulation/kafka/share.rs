@@ -12,7 +12,7 @@ use quipu::kafka::messages::groups::{DeleteGroupsRequest, DeleteGroupsResponse};
 use quipu::kafka::messages::share::{
     AcknowledgementBatch, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, SharePartition,
 };
-use quipu::proto::v1::{AlterGroupRequest, GroupMode, ReceiveRequest, Webhook};
+use quipu::proto::v1::{AlterGroupRequest, GroupMode, ReceiveRequest};
 use quipu_testing::kafka::Client;
 use quipu_testing::queues::{QUEUE, TOPIC, ack, create_group, next, send, send_one, value};
 use quipu_testing::share::{ACCEPT, Acquired, REJECT, RELEASE, RENEW, ShareConsumer};
@@ -235,24 +235,28 @@ async fn a_member_of_a_deleted_queue_is_not_told_to_rejoin() {
 #[apply(simulated)]
 async fn no_other_protocol_takes_the_messages_of_an_exclusive_queue() {
     let (cluster, mut consumer) = start().await;
+    let client = cluster.client();
+    let epoch = heartbeat(&mut consumer.client, QUEUE, 0).await.member_epoch;
+    client.delete_group(QUEUE, true).await.unwrap();
     let mut owner = crate::amqp::connect(&cluster, 1).await;
     let exclusive = QueueDeclare { queue: QUEUE.into(), exclusive: true, ..Default::default() };
     owner.declare(exclusive).await.unwrap();
     owner.publish("", QUEUE, "reply").await.unwrap();
 
-    let client = cluster.client();
+    // The share consumer of a former queue with this name fails, and cannot join again.
+    for epoch in [epoch, 0] {
+        let refused = heartbeat(&mut consumer.client, QUEUE, epoch).await;
+        assert_eq!(refused.error_code, INVALID_REQUEST);
+        assert!(refused.error_message.unwrap().contains("exclusive"));
+    }
+
     let receive = ReceiveRequest { group: QUEUE.into(), ..Default::default() };
     let refused = client.call(receive).await.unwrap_err();
     assert!(refused.to_string().contains("exclusive"), "{refused}");
 
-    let webhook = Some(Webhook { url: Some("https://example.org/".into()), ..Default::default() });
-    let alter = AlterGroupRequest { group: QUEUE.into(), webhook, ..Default::default() };
+    let alter = AlterGroupRequest { group: QUEUE.into(), ttl_ms: Some(1), ..Default::default() };
     let refused = client.call(alter).await.unwrap_err();
     assert!(refused.to_string().contains("exclusive"), "{refused}");
-
-    let refused = heartbeat(&mut consumer.client, QUEUE, 0).await;
-    assert_eq!(refused.error_code, INVALID_REQUEST);
-    assert!(refused.error_message.unwrap().contains("exclusive"));
 
     assert_eq!(owner.drain(QUEUE).await.unwrap(), ["reply"]);
 }
