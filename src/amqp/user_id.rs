@@ -64,7 +64,7 @@ fn signed_content(message: &Message) -> Option<BytesMut> {
     let headers = &mut properties.headers.get_or_insert_default().0;
     headers.retain(|(name, _)| !is_changed_by_dead_lettering(name));
     for (_, value) in headers.iter_mut() {
-        // The client libraries and the command line forward an empty value like a missing one.
+        // The client libraries and the command line forward a missing value as an empty one.
         if value.as_text() == Some("") {
             *value = Value::VOID;
         }

@@ -168,9 +168,10 @@ fn check_batch(measure: Measure, found: usize, max: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the headers of a record. An empty value is omitted, as in protobuf.
+/// Returns the headers of a record. An empty value is kept, because Kafka and AMQP clients would
+/// read an omitted one as null.
 fn headers_of<'a>(record: &Record<'a>) -> impl Iterator<Item = Header<'a>> + Clone + use<'a> {
-    record.headers.iter().map(|(name, value)| (*name, Some(*value).filter(|it| !it.is_empty())))
+    record.headers.iter().map(|(name, value)| (*name, Some(*value)))
 }
 
 fn record_bytes<'a>(record: &Record<'_>, headers: impl Iterator<Item = Header<'a>>) -> usize {

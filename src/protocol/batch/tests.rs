@@ -22,7 +22,7 @@ const CODECS: &[Codec] = if cfg!(feature = "zstd") {
 };
 
 /// An uncompressed batch of three records: one with all fields, one without fields, one with an
-/// empty key and an empty header.
+/// empty key and a header without a name or value.
 const GOLDEN: &[u8] =
     b"\x12\x1e\x0a\x01\x6b\x12\x02\x76\x31\x1a\x06\x0a\x01\x68\x12\x01\x78\x1a\x06\x0a\x01\
     \x68\x12\x01\x79\x20\x80\xd0\x95\xff\xbc\x31\x12\x00\x12\x04\x0a\x00\x1a\x00";
@@ -85,9 +85,25 @@ fn verified_records(payload: &[u8]) -> Vec<v1::LogRecord> {
     decoded(&verify(payload, None, &Limits::default(), &mut scratch).unwrap())
 }
 
+fn build_golden(codec: Codec) -> Bytes {
+    let [full, bare, empty] = golden_records();
+    let mut builder = BatchBuilder::new(Limits::default());
+    builder.append(&full).unwrap();
+    builder.append(&bare).unwrap();
+    builder.append_with(&empty, [("", None)].into_iter()).unwrap();
+    builder.build(codec).unwrap()
+}
+
+#[test]
+fn an_empty_header_value_does_not_become_null() {
+    let record = Record { headers: &[("h", b"")], ..Record::default() };
+    let found = verified_records(&build(&[record], Codec::None));
+    assert_eq!(found[0].headers[0].value, Some(Bytes::new()));
+}
+
 #[test]
 fn a_plain_batch_has_the_golden_bytes() {
-    let batch = build(&golden_records(), Codec::None);
+    let batch = build_golden(Codec::None);
     assert_eq!(batch, GOLDEN, "{}", batch.escape_ascii());
     assert_eq!(payload_crc(GOLDEN), GOLDEN_CRC);
 }
@@ -182,7 +198,7 @@ fn the_scratch_buffer_grows_to_the_size_of_the_largest_batch() {
 
 #[test]
 fn a_batch_that_does_not_shrink_is_built_plain() {
-    assert_eq!(build(&golden_records(), Codec::Lz4), GOLDEN);
+    assert_eq!(build_golden(Codec::Lz4), GOLDEN);
 }
 
 #[test]
@@ -280,8 +296,7 @@ prop_compose! {
         headers in prop::collection::vec(("\\PC{0,20}", any_bytes()), 0..4),
         event_time_ms in prop::option::of(any::<i64>()),
     ) -> v1::LogRecord {
-        let present = |value: Bytes| Some(value).filter(|value| !value.is_empty());
-        let header = |(name, value)| v1::Header { name, value: present(value) };
+        let header = |(name, value)| v1::Header { name, value: Some(value) };
         let headers = headers.into_iter().map(header).collect();
         v1::LogRecord { key, value, headers, event_time_ms }
     }
