@@ -17,6 +17,7 @@
 //! group append to one file, so its lines have the order in which the records were processed. The
 //! programs connect to host names with TLS, as a user without administrative rights.
 
+mod disconnects;
 mod libraries;
 mod lost_response;
 
@@ -57,6 +58,10 @@ pub(super) struct Program {
 pub(super) async fn check(program: Program) {
     tls::require();
     lost_response::check(program).await;
+    // A library would connect to the advertised address, past the proxy.
+    if !program.is_library {
+        disconnects::check(program).await;
+    }
     let mut test = Test::start_on(program, Cluster::new(3)).await;
     test.members_come_and_go_during_a_backlog().await;
     if program.is_library {

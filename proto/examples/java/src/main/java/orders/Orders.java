@@ -14,6 +14,7 @@ import io.grpc.StatusRuntimeException;
 import io.grpc.TlsChannelCredentials;
 import io.grpc.stub.MetadataUtils;
 import io.quipu.v1.*;
+import java.nio.channels.ClosedChannelException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.Scanner;
@@ -37,12 +38,18 @@ public final class Orders {
     // that reads must not write. `read` also reports the error of a failed write.
     static final ExecutorService SENDER = Executors.newSingleThreadExecutor();
 
+    static boolean isTemporary(Status status) {
+        // If the connection breaks during a write, grpc-java reports UNKNOWN, not UNAVAILABLE.
+        return TEMPORARY.contains(status.getCode())
+                || status.getCause() instanceof ClosedChannelException;
+    }
+
     static <T> T repeat(Callable<T> call) throws Exception {
         while (true) {
             try {
                 return call.call();
             } catch (StatusException | StatusRuntimeException error) {
-                if (!TEMPORARY.contains(Status.fromThrowable(error).getCode())) throw error;
+                if (!isTemporary(Status.fromThrowable(error))) throw error;
                 System.err.println("trying again: " + error.getMessage());
                 Thread.sleep(200);
             }
