@@ -126,9 +126,10 @@ after() {
         ;;
     'kubectl rollout status'*) eventually are_ready ;;
     'helm uninstall'*)
+        [[ ! $(kubectl get pod/quipu-{1,2,3} --ignore-not-found) ]] || fail 'the pods still exist'
         helm install quipu deploy/chart --values values.yaml --wait
         eventually has_record plates
-        helm uninstall quipu --wait
+        helm uninstall quipu --cascade foreground --wait
         ;;
     *replicas=5*) eventually has_nodes 5 ;;
     # The fourth node then finds the volume of a removed node.
