@@ -102,7 +102,9 @@ impl Client {
     /// Sends messages with their lengths, so that they arrive at once.
     pub async fn send_together(&mut self, messages: &[&[u8]]) -> io::Result<()> {
         let framed = |message: &&[u8]| [&(message.len() as u32).to_be_bytes(), *message].concat();
-        self.stream.write_all(&messages.iter().map(framed).collect::<Vec<_>>().concat()).await
+        self.stream.write_all(&messages.iter().map(framed).collect::<Vec<_>>().concat()).await?;
+        // TLS keeps the last bytes in its buffer if the socket is full.
+        self.stream.flush().await
     }
 
     /// Sends only the length of a message.
