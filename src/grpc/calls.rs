@@ -303,7 +303,7 @@ fn dispatch(call: Call) -> Answering {
         Method::ListExchanges => list!(call, exchange::list),
         Method::DeleteExchange => unary!(call, exchange::delete),
         Method::Bind => unary!(call, exchange::bind),
-        Method::Unbind => unary!(call, exchange::unbind),
+        Method::Unbind => with_caller!(call, exchange::unbind),
         Method::ListBindings => list!(call, exchange::list_bindings),
         Method::Publish => call.unary(async |call, request| {
             let publisher = &call.features.publisher;

@@ -22,10 +22,12 @@ use quipu_engine::cluster::command::{
     Binding, CommandKind, DeleteExchange, Exchange, ExchangeKind, SetBinding,
 };
 use quipu_engine::cluster::{MATCH_ARGUMENT, MATCH_VALUES, Rejection, State};
+use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;
 use crate::access::View;
+use crate::gate::Caller;
 use crate::page::{Page, page_size};
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness, convert};
@@ -97,11 +99,19 @@ pub async fn bind(
 /// Serves an Unbind request.
 pub async fn unbind(
     context: &Context,
+    caller: &Caller,
     request: api::UnbindRequest,
     call: RequestContext,
 ) -> Result<api::UnbindResponse, Error> {
     let binding = binding_of(request.binding)?;
     let state = context.state(Freshness::Linearizable).await?;
+    // Every RPC server may write to exclusive queues, but must not cut off their owners. An AMQP
+    // connection gets here only with its own exclusive queues.
+    let is_exclusive = !binding.is_to_exchange
+        && state.groups().named(&binding.destination).is_some_and(|queue| queue.is_temporary());
+    if is_exclusive && !caller.is_amqp() {
+        caller.check(&Need::new(Permission::Manage, Object::Name, &binding.source)).await?;
+    }
     let changed = set_binding(context, state, SetBinding { binding, is_removed: true }, call);
     Ok(api::UnbindResponse { changed: changed.await? })
 }

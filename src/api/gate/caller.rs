@@ -182,6 +182,10 @@ impl Caller {
         self.gate().access().is_some() && !matches!(self.login.origin, Origin::Node)
     }
 
+    pub(crate) fn is_amqp(&self) -> bool {
+        matches!(self.login.origin, Origin::Amqp)
+    }
+
     /// Returns the user or IP address whose call limit applies.
     pub fn holder(&self) -> Holder {
         self.user().map_or(Holder::Address(self.login.address), Principal::holder)
@@ -230,7 +234,7 @@ impl Caller {
     async fn find_denial(&self, request: &dyn Guarded) -> Option<Error> {
         let (access, user) = self.subject()?;
         let own_queues = WithOwnQueues { caller: self, request };
-        let request = if matches!(self.login.origin, Origin::Amqp) { &own_queues } else { request };
+        let request = if self.is_amqp() { &own_queues } else { request };
         access.authorize(user, request).await.err()
     }
 

@@ -63,7 +63,7 @@ calls! {
     CreateExchangeRequest => exchange::create,
     DeleteExchangeRequest => exchange::delete,
     BindRequest => exchange::bind,
-    UnbindRequest => exchange::unbind,
+    UnbindRequest => exchange::unbind with caller,
 }
 
 impl Caller {

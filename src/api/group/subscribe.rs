@@ -18,7 +18,7 @@ use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::admin::{check_cluster, check_topics, find, settings_of};
+use super::admin::{check_cluster, check_not_exclusive, check_topics, find, settings_of};
 use super::lag;
 use super::partitions::{self, GroupPartition};
 use crate::commands::execute;
@@ -318,13 +318,15 @@ pub(crate) async fn remove_if_finished(
 ///
 /// # Errors
 /// The subscription cannot be changed here: the group has moved to another cluster, reads the topic
-/// in another cluster, belongs to a link, or reads the topic only through a pattern.
+/// in another cluster, belongs to a link, is an exclusive queue, or reads the topic only through a
+/// pattern.
 fn subscription_to_change(
     context: &Context,
     group: &Group,
     topic: &str,
 ) -> Result<Option<Subscription>, Error> {
     check_cluster(context, group)?;
+    check_not_exclusive(group)?;
     // If only some topics have moved, both clusters have the group. A change counts only in the
     // cluster of its topic.
     let state = context.node().state();

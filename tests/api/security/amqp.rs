@@ -11,8 +11,9 @@ use quipu::kafka::messages::acls::{DeleteAclsRequest, DeleteAclsResponse, Descri
 use quipu::kafka::messages::apis::Api;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
-    AlterGroupRequest, AlterUserRequest, DeleteUserRequest, Grant, Header, LogRecord, MaxLength,
-    OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
+    AlterGroupRequest, AlterUserRequest, Binding, DeleteUserRequest, Grant, Header, LogRecord,
+    MaxLength, OffsetSpec, Permission, PublishRequest, RouteAction, SubscribeRequest,
+    UnbindRequest, UnsubscribeRequest,
 };
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{Client, Confirm, Result, bind, durable, exchange, message, unbind};
@@ -108,6 +109,11 @@ impl Site {
         self.log_in(&token).await.unwrap()
     }
 
+    async fn grpc_user(&self, name: &str, grants: &[(Permission, &str)]) -> quipu::client::Client {
+        let token = Some(create_user(&self.admin, name, grants).await);
+        quipu::client::Client::new(ClientConfig { token, ..self.admin.config().clone() }).unwrap()
+    }
+
     async fn revoke(&self, user: &str, lost: (Permission, &str)) {
         self.admin.call(revocation(user, lost, RouteAction::Keep)).await.unwrap();
     }
@@ -159,6 +165,52 @@ async fn a_generated_queue_belongs_to_its_user() {
     assert_eq!(owner.drain(&name).await.unwrap(), ["reply"]);
     site.revoke("user-1", (Read, "x")).await;
     assert_eq!(owner.get(&name).await.unwrap_err().code, ACCESS_REFUSED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_owner_or_a_manager_of_the_exchange_unbinds_an_exclusive_queue() {
+    let mut site = Site::start().await;
+    let mut owner = site.user(&[(Read, "x")]).await;
+    let exclusive = QueueDeclare { exclusive: true, ..Default::default() };
+    let queue = owner.declare(exclusive).await.unwrap().queue;
+    for key in ["kept", "removed"] {
+        owner.call(bind("x", key, &queue)).await.unwrap();
+    }
+    owner.call(unbind("x", "removed", &queue)).await.unwrap();
+
+    let binding = Binding {
+        source: "x".into(),
+        destination: queue,
+        key: "kept".into(),
+        ..Default::default()
+    };
+    let request = UnbindRequest { binding: Some(binding) };
+    let responder = site.grpc_user("responder", &[(Read, "x"), (Write, "amq.gen-*")]).await;
+    let refused = responder.call(request.clone()).await.unwrap_err();
+    assert!(refused.to_string().contains("--manage x"), "{refused}");
+
+    let manager = site.grpc_user("manager", &[(Manage, "x")]).await;
+    assert!(manager.call(request).await.unwrap().changed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_changes_the_topics_of_an_exclusive_queue() {
+    let mut site = Site::start().await;
+    let mut owner = site.user(&[(Write, "amq.gen-*")]).await;
+    let arguments = Table::default().with("x-max-priority", 2);
+    let exclusive = QueueDeclare { exclusive: true, arguments, ..Default::default() };
+    let group = owner.declare(exclusive).await.unwrap().queue;
+    owner.publish("", &group, "waiting").await.unwrap();
+
+    let remove = UnsubscribeRequest { group: group.clone(), topic: group.clone(), force: true };
+    let refused = site.admin.call(remove).await.unwrap_err();
+    assert!(refused.to_string().contains("exclusive"), "{refused}");
+    let start = Some(OffsetSpec { spec: Some(Spec::Offset(0)), allow_future_time: false });
+    let add =
+        SubscribeRequest { group: group.clone(), topic: "q".into(), start, ..Default::default() };
+    let refused = site.admin.call(add).await.unwrap_err();
+    assert!(refused.to_string().contains("exclusive"), "{refused}");
+    assert_eq!(owner.drain(&group).await.unwrap(), ["waiting"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -345,10 +397,7 @@ async fn only_a_manager_of_a_topic_can_let_its_queue_reject_records_or_delete_it
     let max_length = Some(MaxLength { records: 1, reject_new: true });
     let request = AlterGroupRequest { group: "q".to_owned(), max_length, ..Default::default() };
     for (name, may, is_allowed) in [("reader", Read, false), ("manager", Manage, true)] {
-        let token = Some(create_user(&site.admin, name, &[(Group, "q"), (may, "q")]).await);
-        let user =
-            quipu::client::Client::new(ClientConfig { token, ..site.admin.config().clone() });
-        let user = user.unwrap();
+        let user = site.grpc_user(name, &[(Group, "q"), (may, "q")]).await;
         assert_eq!(user.alter_group(request.clone()).await.is_ok(), is_allowed, "{name}");
         assert_eq!(user.delete_group("q", true).await.is_ok(), is_allowed, "{name}");
     }
@@ -391,10 +440,8 @@ async fn a_queue_with_its_own_topic_needs_the_permissions_for_that_topic() {
         if let Some((_, name)) = grants.get_mut(missing) {
             *name = "other";
         }
-        let token = Some(create_user(&site.admin, &format!("user-{missing}"), &grants).await);
-        let user =
-            quipu::client::Client::new(ClientConfig { token, ..site.admin.config().clone() });
-        let created = user.unwrap().create_group(queues::with_own_topic("new")).await;
+        let user = site.grpc_user(&format!("user-{missing}"), &grants).await;
+        let created = user.create_group(queues::with_own_topic("new")).await;
         assert_eq!(created.is_ok(), missing == needs.len(), "{created:?}");
     }
 }
