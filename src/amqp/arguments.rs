@@ -227,7 +227,6 @@ impl Arguments<'_> {
                 exchange,
                 routing_key,
                 virtual_host: virtual_host.to_owned(),
-                user: String::new(),
             })),
             None if routing_key.is_some() => {
                 Err(invalid(ROUTING_KEY, "it needs x-dead-letter-exchange"))

@@ -16,8 +16,7 @@ use quipu_protocol::proto::v1::{Header, LogRecord};
 
 use super::client::Client;
 
-/// The beginning of all signed bytes. It is as long as the hash with which those of
-/// [`older_content`] begin, so that neither form can pass for the other.
+/// The beginning of all signed bytes, so that no signature for another purpose is valid here.
 const LABEL: &[u8; 32] = b"quipu: body and AMQP properties\0";
 
 /// Returns the header with the signature for a message that has a `user_id`. The caller must have
@@ -38,10 +37,7 @@ pub(super) fn checked_message(client: &Client, record: LogRecord, queue: &str) -
     let mut message = Message::of(record, queue);
     let Some(keys) = client.gate().user_id_keys() else { return message };
     let Some(content) = signed_content(&message) else { return message };
-    let signs = |content: &[u8]| {
-        keys.iter().any(|key| hmac::verify(key, content, signature.value()).is_ok())
-    };
-    if signs(&content) || older_content(&message).is_some_and(|content| signs(&content)) {
+    if keys.iter().any(|key| hmac::verify(key, &content, signature.value()).is_ok()) {
         return message;
     }
     message.properties.user_id = None;
@@ -82,11 +78,4 @@ fn signed_content(message: &Message) -> Option<BytesMut> {
 fn is_changed_by_dead_lettering(header: &str) -> bool {
     let of_death = header.strip_prefix("x-first-death-").or(header.strip_prefix("x-last-death-"));
     matches!(header, CC | "x-death") || matches!(of_death, Some("queue" | "reason" | "exchange"))
-}
-
-/// Returns the bytes that older versions signed, whose messages may still wait in a queue: the hash
-/// of the body, and the name.
-fn older_content(message: &Message) -> Option<Vec<u8>> {
-    let user_id = message.properties.user_id.as_ref()?;
-    Some([digest(&SHA256, &message.body).as_ref(), user_id.bytes()].concat())
 }

@@ -135,24 +135,6 @@ pub(super) fn encode_checkpoint(state: &State) -> Bytes {
     seal(&checkpoint)
 }
 
-/// Returns true if two states have the same topics, groups and exchanges, apart from their
-/// replicas and members.
-pub(super) fn has_same_definitions(first: &State, second: &State) -> bool {
-    let topics = |state: &State| -> Vec<_> {
-        let topics = state.topics();
-        topics
-            .map(|topic| (topic.id, topic.config, topic.settings.clone(), topic.partitions.len()))
-            .collect()
-    };
-    let groups = |state: &State| -> Vec<_> {
-        let groups = state.groups().iter().map(|group| group.definition(true));
-        groups.map(|group| quipu_engine::group::Group { idle_since_ms: 0, ..group }).collect()
-    };
-    topics(first) == topics(second)
-        && groups(first) == groups(second)
-        && first.exchanges() == second.exchanges()
-}
-
 #[cfg(test)]
 mod tests {
     use quipu_engine::cluster::command::{Link, LinkAccess, SetLink};

@@ -19,7 +19,7 @@ use quipu_protocol::types::text::time;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, Id, LogId};
 use uuid::Uuid;
 
-use super::changes::{Changes, MetadataReplay, has_same_definitions};
+use super::changes::{Changes, MetadataReplay};
 use super::is_uploaded;
 use super::order::Tails;
 use super::tail::{Index, LEADERSHIP_DELAY_MS, TailName, TailRow, decode_metadata};
@@ -484,16 +484,6 @@ impl History {
             let Some(next) = self.metadata(tail, &index).await? else { continue };
             checkpoints += 1;
             replay.confirm(next.state.applied_index(), tail.time_ms);
-            // Tails of generation 0 have the first format, which stores no changes. If the next
-            // checkpoint has the same topics and groups, the replay assumes that nothing changed.
-            let has_no_changes = base.tail.generation == 0;
-            if has_no_changes
-                && checkpoints == 1
-                && has_same_definitions(&replay.state, &next.state)
-            {
-                // Every state has reached index 0, so this confirms the time unconditionally.
-                replay.confirm(0, tail.time_ms);
-            }
         }
         Ok(replay)
     }

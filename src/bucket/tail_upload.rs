@@ -252,7 +252,7 @@ impl Upload<'_> {
     /// A part that cannot be read is left out, and returned as a failure after the upload.
     async fn run(&mut self, state: &State, bucket: &Bucket, time_ms: i64) -> Result<(), Failures> {
         let node = self.context.node();
-        // Names have the generation plus 1, because 0 marks the first format of tails.
+        // Names have the generation plus 1, so that 0 stands for a bucket without tails.
         let generation = bucket.lease.generation + 1;
         let name = TailName {
             time_ms,
@@ -299,10 +299,8 @@ impl Upload<'_> {
         draft.index.metadata_bytes = draft.push(encode_checkpoint(state));
         let reader = self.context.node().metadata_reader().clone();
         let last = state.applied_index().min(reader.last_index());
-        // A bucket in the first format has no changes, so the next tail begins with them.
-        let saved = if bucket.metadata_index == 0 { last } else { bucket.metadata_index };
         // After a long outage, the log can lack older changes. A restore to their time names that.
-        let first = (saved + 1).max(reader.first_index());
+        let first = (bucket.metadata_index + 1).max(reader.first_index());
         let entries =
             self.context.read_cold(move || read(&reader, first, last, CHANGES_BYTES_MAX)).await??;
         draft.metadata_index = Some(entries.last().map_or(last, |entry| entry.header.index));

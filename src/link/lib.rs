@@ -276,7 +276,7 @@ pub async fn delete(
         return forget(context, &state, request.name).await;
     }
     let link = find(&state, &request.name)?;
-    let remove = RemoveLink { name: request.name, lost_cluster: None, adopts_added_topics: true };
+    let remove = RemoveLink { name: request.name, lost_cluster: None };
     context.propose(CommandKind::RemoveLink(remove)).await?;
     let cluster = context.node().cluster().0;
     let is_renamed = !link.rename.is_empty();
@@ -338,7 +338,7 @@ async fn forget(
         )));
     }
     let name = link.map(|link| link.name.clone()).unwrap_or_default();
-    let remove = RemoveLink { name, lost_cluster: Some(lost.id), adopts_added_topics: true };
+    let remove = RemoveLink { name, lost_cluster: Some(lost.id) };
     context.propose(CommandKind::RemoveLink(remove)).await?;
     let cluster_id = lost.id.uuid().to_string();
     Ok(api::DeleteLinkResponse { cluster_id, ..Default::default() })

@@ -281,15 +281,7 @@ async fn open(
     copies: &[MirroredPartition],
 ) -> Result<(), Error> {
     let skips = skips_for(&*context.local_state()?, &hand_over, copies);
-    let open = OpenMirrors {
-        link: link.name.clone(),
-        hand_over,
-        is_forced: true,
-        latest_starts: Vec::new(),
-        skips,
-        updates_returned_groups: true,
-        removes_members: true,
-    };
+    let open = OpenMirrors { link: link.name.clone(), hand_over, is_forced: true, skips };
     context.propose(CommandKind::OpenMirrors(open)).await.map(drop)
 }
 

@@ -334,10 +334,7 @@ pub(crate) fn next_command(
         link: link.name.clone(),
         hand_over: hand_over.clone(),
         is_forced: false,
-        latest_starts: Vec::new(),
         skips: 0,
-        updates_returned_groups: true,
-        removes_members: true,
     };
     match (hand_over.phase(), accepted) {
         (HandOverPhase::Sealing, Some(true)) if has_all_seals => {

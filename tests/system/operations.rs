@@ -14,5 +14,4 @@ mod recovery;
 mod remedies;
 mod restored;
 mod status;
-mod stored_data;
 mod upgrades;

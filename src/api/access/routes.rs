@@ -20,7 +20,7 @@ pub(super) fn outliving(
 ) -> (Routes, Vec<String>) {
     // A user needs no permission for its own queues with generated names.
     let may = |user: &User, permission, name: &str| {
-        user.may(permission, name) || user_of_generated(name) == Some(user.unique_name())
+        user.may(permission, name) || user_of_generated(name) == Some(&user.unique_name)
     };
     let loses = |permission, name: &str| {
         may(before, permission, name) && !after.is_some_and(|user| may(user, permission, name))

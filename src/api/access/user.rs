@@ -254,7 +254,7 @@ pub(crate) fn unique_name(context: &Context, name: &str) -> Result<String, Error
         return Ok(name.to_owned());
     }
     match context.node().state().user(name) {
-        Some(user) => Ok(user.unique_name().to_owned()),
+        Some(user) => Ok(user.unique_name.clone()),
         None => Err(AccessError::UnknownUser(name.to_owned()).into()),
     }
 }

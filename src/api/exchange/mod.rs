@@ -201,7 +201,6 @@ pub fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Error> {
         is_internal: given.internal,
         is_auto_deleted: given.auto_delete,
         is_transient: given.transient,
-        users: Vec::new(),
     })
 }
 
@@ -227,7 +226,6 @@ pub fn binding_of(given: Option<api::Binding>) -> Result<Binding, Error> {
         destination: given.destination,
         is_to_exchange: given.to_exchange,
         arguments: given.arguments.into_iter().collect(),
-        users: Vec::new(),
     })
 }
 

@@ -105,7 +105,7 @@ impl TransactionCoordinator<'_> {
         timeout_ms: u64,
     ) -> Result<Coordinated, Error> {
         let Sender { id, user } = self.sender();
-        let start = Start { id, user, known, timeout_ms, is_abort: false, is_permitted: true };
+        let start = Start { id, user, known, timeout_ms, is_abort: false };
         self.execute(Step::Start(start)).await
     }
 

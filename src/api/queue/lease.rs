@@ -187,7 +187,6 @@ impl Lease {
             upcoming,
             is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
             breaker_failures: group.settings().breaker_failures,
-            has_current_breaker: true,
             returns_first: group.settings().returns_first,
             failures_max: group.settings().failures_max,
             call: call_id,

@@ -151,10 +151,8 @@ pub async fn recover(
         nodes: response.replicas.clone(),
         leader_epoch,
         log_end_offset,
-        limits_offsets: false,
         skips: skips::needed_for(longest - log_end_offset),
         is_empty,
-        restarts_members: true,
         preferred_leader,
     };
     context.propose(CommandKind::RecoverPartition(recover)).await?;

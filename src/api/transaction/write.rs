@@ -280,7 +280,7 @@ async fn run(
     // A refused call only asks whether an earlier attempt has committed, so it needs no partitions.
     let is_refused = changes.refusal.is_some();
     let log_ids = if is_refused { Vec::new() } else { changes.logs() };
-    let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS, is_permitted: true };
+    let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS };
     let begun = loop {
         let step = Step::Write(write.clone());
         let begun: Coordinated = coordinate(context, coordinator, step, call).await?;

@@ -319,7 +319,7 @@ impl Job {
             cuts,
             skips,
             ends: BTreeMap::new(),
-            downtime_start_ms: Some(outcome::downtime_start_ms(&self.sources.moment, source)),
+            downtime_start_ms: outcome::downtime_start_ms(&self.sources.moment, source),
         };
         let command = RestoreTopic {
             restore_id: self.restore.id,
@@ -421,14 +421,8 @@ impl Job {
         }
         let groups = outcome.final_groups();
         let topology = outcome.topology().unless_empty();
-        let outcome = Some(RestoreOutcome { groups, generation, report, topology });
-        let finish = FinishRestore {
-            restore_id: id,
-            users,
-            oldest_ms: owner.oldest_ms,
-            outcome,
-            ..Default::default()
-        };
+        let outcome = RestoreOutcome { groups, generation, report, topology };
+        let finish = FinishRestore { restore_id: id, users, oldest_ms: owner.oldest_ms, outcome };
         tracing::info!(
             topics = self.restore.topics.len(),
             time = time(time_ms),

@@ -170,8 +170,8 @@ pub struct TopicRestore {
     #[prost(btree_map = "uint32, uint64", tag = "3")]
     pub ends: BTreeMap<u32, u64>,
     /// The start of [`Topic::downtime`](super::command::Topic::downtime).
-    #[prost(int64, optional, tag = "4")]
-    pub downtime_start_ms: Option<i64>,
+    #[prost(int64, tag = "4")]
+    pub downtime_start_ms: i64,
     /// The skips that become due in each partition. Empty for a topic with a new name.
     #[prost(message, repeated, tag = "5")]
     pub skips: Vec<DueSkips>,
@@ -217,18 +217,14 @@ pub struct FinishPartitions {
 pub struct FinishRestore {
     #[prost(message, required, tag = "1")]
     pub restore_id: Id,
-    /// The groups in the first format of this command, which has no `outcome`. Old logs still have
-    /// such commands.
-    #[prost(message, repeated, tag = "2")]
-    pub unmapped_groups: Vec<StoredGroup>,
     /// Users that the cluster has already stay as they are.
     #[prost(message, repeated, tag = "3")]
     pub users: Vec<User>,
     /// The earliest time for a restore, if the cluster takes the bucket over.
     #[prost(int64, tag = "4")]
     pub oldest_ms: i64,
-    #[prost(message, optional, tag = "5")]
-    pub outcome: Option<RestoreOutcome>,
+    #[prost(message, required, tag = "5")]
+    pub outcome: RestoreOutcome,
 }
 
 /// The decisions of the node that ends a restore.
@@ -375,15 +371,13 @@ impl State {
                 return Err(Rejection::TopicExists(topic.name.clone()));
             }
         }
-        let groups = &to_groups(finish.outcome.as_ref().map_or(&[], |outcome| &outcome.groups));
+        let groups = &to_groups(&finish.outcome.groups);
         let places: Vec<_> = groups.iter().map(|group| self.place_of(group)).collect();
         self.check_places(groups, &places, restore.is_partial)?;
 
         // Nothing below can fail.
-        let mut local_ids = BTreeMap::new();
         for (id, hidden) in hidden {
             self.reveal_topic(id, &hidden, time_ms);
-            local_ids.insert(hidden.target.source, id);
         }
         let names: Vec<_> = restore.topics.iter().map(|topic| topic.name.as_str()).collect();
         let mut queues = BTreeSet::new();
@@ -394,12 +388,8 @@ impl State {
                 queues.insert(&*group.name);
             }
         }
-        if let Some(topology) = finish.outcome.as_ref().and_then(|it| it.topology.as_ref()) {
+        if let Some(topology) = &finish.outcome.topology {
             self.adopt_topology(topology, &queues);
-        }
-        self.adopt_unmapped_groups(&to_groups(&finish.unmapped_groups), &local_ids, time_ms);
-        for id in local_ids.values() {
-            self.on_lost_records(*id);
         }
         self.add_missing_users(&finish.users);
         if restore.is_whole {
@@ -441,44 +431,24 @@ impl State {
             partition.skips = Some(*due);
             self.skips_max = self.skips_max.max(due.total);
         }
-        // The first format of a restore knows neither the downtime nor the ends of the logs.
-        if let Some(from_ms) = hidden.downtime_start_ms {
-            topic.downtime =
-                Some(ClockJump { from_ms, by_ms: time_ms.saturating_sub(from_ms).max(0) });
-            // A keyed queue would otherwise wait for records that never come.
-            for addition in &mut topic.additions {
-                hidden.limit(&mut addition.log_ends);
-            }
+        let from_ms = hidden.downtime_start_ms;
+        topic.downtime = Some(ClockJump { from_ms, by_ms: time_ms.saturating_sub(from_ms).max(0) });
+        // A keyed queue would otherwise wait for records that never come.
+        for addition in &mut topic.additions {
+            hidden.limit(&mut addition.log_ends);
         }
         self.topics.insert(topic);
-    }
-
-    /// Applies [`FinishRestore::unmapped_groups`].
-    fn adopt_unmapped_groups(
-        &mut self,
-        groups: &[Group],
-        local_ids: &BTreeMap<Id, Id>,
-        time_ms: i64,
-    ) {
-        let groups = groups.iter().map(|former| match self.groups.get(former.id) {
-            Some(current) => Group { starts: former.starts.clone(), ..Group::clone(current) },
-            None => former.clone(),
-        });
-        self.adopt_groups(groups.collect(), &Topology::default(), local_ids, time_ms);
     }
 
     fn end_restore(&mut self, restore: &Restore, finish: &FinishRestore) {
         let mut bucket = self.bucket().expect("it has the restore").clone();
         bucket.restore = None;
-        bucket.last_restore = finish.outcome.as_ref().map(|outcome| outcome.report.clone());
+        bucket.last_restore = Some(finish.outcome.report.clone());
         if restore.takes_over {
             bucket.set_mode(BucketMode::Active);
-            bucket.lease = Lease::new(restore.id, 0);
+            bucket.lease = Lease::new(restore.id, finish.outcome.generation);
             bucket.oldest_ms = finish.oldest_ms;
-            if let Some(outcome) = &finish.outcome {
-                bucket.lease.generation = outcome.generation;
-                bucket.metadata_index = self.applied_index();
-            }
+            bucket.metadata_index = self.applied_index();
         }
         self.bucket = Some(bucket.into());
     }

@@ -32,7 +32,7 @@ pub use super::users::{Grant, KafkaAcl, Quota, SetUser, User, UserToken};
 use crate::group::{
     AlterGroup, CreateGroup, DeleteGroup, JoinGroup, LeaveGroups, LeavePartitions,
     RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,
-    SetTargetAssignment, StoredGroup, TopicStartOffsets,
+    SetTargetAssignment, StoredGroup,
 };
 
 /// Administrative state of a node.
@@ -339,21 +339,13 @@ pub struct RecoverPartition {
     /// See [`Recovery::log_end_offset`].
     #[prost(uint64, tag = "6")]
     pub log_end_offset: u64,
-    /// Lowers the offsets in the metadata to `log_end_offset`. True only in logs from before
-    /// `skips`, whose replay must give the results of their time.
-    #[prost(bool, tag = "7")]
-    pub limits_offsets: bool,
     /// See [`Recovery::is_empty`].
     #[prost(bool, tag = "8")]
     pub is_empty: bool,
-    /// Makes the members of groups start again from their committed offsets. False only in old
-    /// logs.
-    #[prost(bool, tag = "9")]
-    pub restarts_members: bool,
     /// The number of skips that become due, unless a link copies the lost records again.
     #[prost(uint64, tag = "10")]
     pub skips: u64,
-    /// The node that leads after the recovery, if it is among `nodes`. 0 in old logs.
+    /// The node that leads after the recovery, if it is among `nodes`.
     #[prost(uint64, tag = "11")]
     pub preferred_leader: u64,
 }
@@ -405,10 +397,6 @@ pub struct RemoveLink {
     /// A cluster that is gone for good. This one forgets it, with the records that it keeps for it.
     #[prost(message, optional, tag = "2")]
     pub lost_cluster: Option<Id>,
-    /// True if groups that this cluster has had before get the topics that they have added in the
-    /// origin. False only in older logs, whose replay must give the same state as before.
-    #[prost(bool, tag = "3")]
-    pub adopts_added_topics: bool,
 }
 
 /// Creates a topic that copies one of another cluster.
@@ -464,20 +452,9 @@ pub struct OpenMirrors {
     /// True to continue without the origin.
     #[prost(bool, tag = "3")]
     pub is_forced: bool,
-    /// Only in logs from before `skips`: no group starts after these offsets.
-    #[prost(message, repeated, tag = "4")]
-    pub latest_starts: Vec<TopicStartOffsets>,
-    /// True to restart the idle time of groups that come back, and to adopt all their changes.
-    /// False only in older logs, whose replay must give the same state as before.
-    #[prost(bool, tag = "5")]
-    pub updates_returned_groups: bool,
     /// In a forced move, the number of skips that become due in each partition.
     #[prost(uint64, tag = "6")]
     pub skips: u64,
-    /// True to remove the Kafka members of groups that come back, and the topics that consumer
-    /// groups have left meanwhile. False only in older logs.
-    #[prost(bool, tag = "7")]
-    pub removes_members: bool,
 }
 
 /// Changes the roles of topics: either all, or none if one of the events is late.
@@ -488,9 +465,6 @@ pub struct ChangeRoles {
     /// The other cluster, with its current addresses.
     #[prost(message, optional, tag = "2")]
     pub cluster: Option<RemoteCluster>,
-    /// Only in logs from before `skips`: the reopened topics, with the latest starts of groups.
-    #[prost(message, repeated, tag = "3")]
-    pub reopened: Vec<TopicStartOffsets>,
     /// If an operator reopens the topics, the number of skips that become due in each partition.
     #[prost(uint64, tag = "4")]
     pub skips: u64,
@@ -556,9 +530,6 @@ macro_rules! commands {
             /// The command. Missing if a newer version wrote it.
             #[prost(oneof = "CommandKind", tags($($($tag,)+)+))]
             pub kind: Option<CommandKind>,
-            /// False in old logs, whose queues have their topics by name: see `former_queues`.
-            #[prost(bool, tag = "1000")]
-            pub has_owners: bool,
         }
 
         impl Command {
@@ -654,7 +625,7 @@ impl Command {
 
 impl From<CommandKind> for Command {
     fn from(kind: CommandKind) -> Self {
-        Self { kind: Some(kind), has_owners: true }
+        Self { kind: Some(kind) }
     }
 }
 
@@ -719,9 +690,6 @@ pub struct Checkpoint {
     /// See [`State::skips_max`](super::State::skips_max).
     #[prost(uint64, tag = "21")]
     pub skips_max: u64,
-    /// True after the first command with [`Command::has_owners`].
-    #[prost(bool, tag = "22")]
-    pub has_owners: bool,
 }
 
 /// Incarnations of nodes and replicas.

@@ -85,9 +85,6 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
-    /// Ignored. Only old logs contain this field.
-    #[prost(string, repeated, tag = "8")]
-    pub users: Vec<String>,
 }
 
 /// A rule by which an exchange passes records on. The order of the fields is the sort order.
@@ -107,9 +104,6 @@ pub struct Binding {
     /// The headers for [`ExchangeKind::Headers`], and [`MATCH_ARGUMENT`].
     #[prost(btree_map = "string, string", tag = "5")]
     pub arguments: BTreeMap<String, String>,
-    /// Ignored. Only old logs contain this field.
-    #[prost(string, repeated, tag = "6")]
-    pub users: Vec<String>,
 }
 
 /// Adds or removes a binding. Succeeds if the binding is there already, or is gone already.
@@ -222,11 +216,6 @@ impl Binding {
     /// Returns the lowest binding with this source and key.
     fn first(source: &str, key: &str) -> Self {
         Self { source: source.to_owned(), key: key.to_owned(), ..Self::default() }
-    }
-
-    /// Returns the fields that identify the binding.
-    fn without_users(&self) -> Self {
-        Self { users: Vec::new(), ..self.clone() }
     }
 
     /// Returns true if the binding passes a record on from an exchange of this kind.
@@ -382,7 +371,7 @@ impl Exchanges {
     }
 
     pub fn has_binding(&self, binding: &Binding) -> bool {
-        self.by_source.contains(&binding.without_users())
+        self.by_source.contains(binding)
     }
 
     pub fn topology(&self) -> Topology {
@@ -509,7 +498,6 @@ impl Exchanges {
 
     /// Adds an exchange, unless an exchange has its name.
     fn insert(&mut self, exchange: Exchange) {
-        let exchange = Exchange { users: Vec::new(), ..exchange };
         if !self.by_name.contains_key(&exchange.name) {
             self.bytes += size_of(&exchange);
             self.by_name.insert_mut(exchange.name.clone(), exchange);
@@ -526,7 +514,6 @@ impl Exchanges {
     }
 
     fn insert_binding(&mut self, binding: Binding) {
-        let binding = Binding { users: Vec::new(), ..binding };
         if self.has_binding(&binding) {
             return;
         }
@@ -540,13 +527,12 @@ impl Exchanges {
 
     /// Returns false if there is no such binding.
     fn remove_binding(&mut self, binding: &Binding) -> bool {
-        let stored = binding.without_users();
-        if !self.by_source.remove_mut(&stored) {
+        if !self.by_source.remove_mut(binding) {
             return false;
         }
-        self.bytes -= size_of(&stored);
-        self.patterns.remove_mut(&stored);
-        self.by_destination.remove_mut(&(stored.destination.clone(), stored));
+        self.bytes -= size_of(binding);
+        self.patterns.remove_mut(binding);
+        self.by_destination.remove_mut(&(binding.destination.clone(), binding.clone()));
         true
     }
 }

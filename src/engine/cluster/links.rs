@@ -286,12 +286,6 @@ impl State {
                 self.groups.restart_idle_time(topic, time_ms);
             }
         }
-        for latest in &change.reopened {
-            self.limit_offsets(latest);
-            if let Some(topic) = self.topics.get(&latest.topic) {
-                self.groups.restart_idle_time(topic, time_ms);
-            }
-        }
         Ok(0)
     }
 
@@ -409,13 +403,8 @@ impl State {
             .collect();
         self.links.remove(name);
         self.adopt_groups(groups.clone(), &topology, &copies, time_ms);
-        if remove.adopts_added_topics {
-            let topics: Vec<_> = copies.values().filter_map(|id| self.topics.get(id)).collect();
-            self.groups.adopt_added_topics(&groups, &topics);
-        }
-        for id in copies.values() {
-            self.on_lost_records(*id);
-        }
+        let topics: Vec<_> = copies.values().filter_map(|id| self.topics.get(id)).collect();
+        self.groups.adopt_added_topics(&groups, &topics);
         Ok(())
     }
 
@@ -527,15 +516,7 @@ impl State {
         open: &OpenMirrors,
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
-        let OpenMirrors {
-            link,
-            hand_over,
-            is_forced,
-            latest_starts,
-            updates_returned_groups,
-            skips,
-            removes_members,
-        } = open;
+        let OpenMirrors { link, hand_over, is_forced, skips } = open;
         let groups = self.link_mut(link)?.groups.clone();
         let topology = self.link_mut(link)?.topology.clone().unwrap_or_default();
         if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
@@ -557,7 +538,7 @@ impl State {
         let groups = to_groups(&groups);
         self.delete_moved_groups(&groups, &opened);
         let ids: Vec<_> = opened.iter().map(|(id, _)| *id).collect();
-        if *removes_members {
+        {
             self.remove_former_members(&ids);
         }
         for (id, role) in opened {
@@ -571,19 +552,15 @@ impl State {
         link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
         local_ids.retain(|_, id| ids.contains(id));
         self.adopt_groups(groups.clone(), &topology, &local_ids, time_ms);
-        if *updates_returned_groups {
+        {
             let topics: Vec<_> = ids.iter().filter_map(|id| self.topics.get(id)).collect();
             self.groups.adopt_added_topics(&groups, &topics);
-            self.update_returned_groups(&groups, &ids, *removes_members, time_ms);
+            self.update_returned_groups(&groups, &ids, true, time_ms);
         }
         if *is_forced {
             for id in &ids {
                 self.add_skips(*id, None, *skips);
-                self.on_lost_records(*id);
             }
-        }
-        for latest in latest_starts.iter().filter(|latest| ids.contains(&latest.topic)) {
-            self.limit_offsets(latest);
         }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
@@ -625,18 +602,6 @@ impl State {
         for arriving in groups {
             let is_in_use = is_in_use(self, arriving.id, &names);
             self.groups.update_returned(arriving, &names, is_in_use, unsubscribes_groups, time_ms);
-        }
-    }
-
-    /// Lowers the offsets in the metadata that lie after the end of a copy.
-    ///
-    /// DURABILITY: only commands that predate skips do this. Their partitions have reused offsets,
-    /// so a replay without the limit would make groups miss records.
-    pub(super) fn limit_offsets(&mut self, latest: &TopicStartOffsets) {
-        self.groups.limit_starts(latest);
-        let Some(topic) = self.topics.get_mut(&latest.topic) else { return };
-        for addition in &mut topic.additions {
-            latest.limit(&mut addition.log_ends);
         }
     }
 

@@ -37,7 +37,6 @@ mod directories;
 mod duplicates;
 mod error;
 mod exchanges;
-mod former_queues;
 mod health;
 mod identity;
 mod links;

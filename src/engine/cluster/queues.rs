@@ -13,7 +13,6 @@ use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 
 use super::command::{CreateTopic, Id, Topic};
 use super::error::Rejection;
-use super::former_queues::was_refused;
 use super::state::{CommandResult, State};
 use crate::group::{CreateGroup, DeleteGroup, Group, LeaveGroups, Member, Mode};
 
@@ -32,9 +31,8 @@ pub struct CreateQueue {
 impl State {
     /// Returns the queue that owns a topic.
     pub fn owner_of(&self, topic: &Topic) -> Option<&Arc<Group>> {
-        let id = if self.has_owners { topic.owner } else { self.owner_by_name(topic) };
         // A queue gives a topic up by unsubscribing.
-        self.groups.get(id?).filter(|queue| queue.topics.contains(&topic.name))
+        self.groups.get(topic.owner?).filter(|queue| queue.topics.contains(&topic.name))
     }
 
     /// Returns the topic with this name, if the queue owns it.
@@ -48,7 +46,7 @@ impl State {
     }
 
     /// Describes each pair of settings that a queue may not combine, and the alternative. Only a
-    /// queue from an old log, or one that has lost a topic, can have such a pair.
+    /// queue that has lost a topic can have such a pair.
     pub fn conflicts_of(&self, queue: &Group) -> Vec<String> {
         let mut conflicts = Vec::new();
         for (setting, alternative) in queue.closed_settings() {
@@ -95,13 +93,9 @@ impl State {
         let mut next = self.clone();
         let result = change(&mut next)?;
         let group = next.groups.get(id).expect("the change has succeeded");
-        if self.has_owners {
-            let known = self.groups.get(id).map(|it| self.conflicts_of(it)).unwrap_or_default();
-            if let Some(new) = next.conflicts_of(group).into_iter().find(|it| !known.contains(it)) {
-                return Err(Rejection::Invalid(new));
-            }
-        } else if was_refused(group) {
-            return Err(Rejection::Stale);
+        let known = self.groups.get(id).map(|it| self.conflicts_of(it)).unwrap_or_default();
+        if let Some(new) = next.conflicts_of(group).into_iter().find(|it| !known.contains(it)) {
+            return Err(Rejection::Invalid(new));
         }
         *self = next;
         Ok(result)
@@ -113,7 +107,7 @@ impl State {
         id: Id,
         change: impl FnOnce(&mut Self) -> Result<CommandResult, Rejection>,
     ) -> Result<CommandResult, Rejection> {
-        let topic = self.topic(id).filter(|topic| self.has_owners && topic.origin().is_none());
+        let topic = self.topic(id).filter(|topic| topic.origin().is_none());
         match topic.and_then(|topic| self.owner_of(topic)) {
             Some(queue) => self.change_group(queue.id, change),
             None => change(self),
@@ -212,9 +206,6 @@ impl State {
     /// Returns the owner of a topic, if it has no other topic and so cannot work without this one.
     pub(super) fn queue_ending_with(&self, topic: Id) -> Option<Id> {
         let queue = self.owner_of(self.topic(topic)?)?;
-        if !self.has_owners && queue.settings().declaration.is_none() {
-            return None;
-        }
         (queue.topics == [&*queue.name]).then_some(queue.id)
     }
 
@@ -223,10 +214,6 @@ impl State {
     /// DURABILITY: consumers leave a queue when it moves to another cluster. That must not delete
     /// records which the other cluster has yet to copy.
     pub fn hosts(&self, queue: &Group) -> bool {
-        if self.has_owners {
-            return self.own_topics(queue).all(Topic::accepts_records);
-        }
-        let mut topics = queue.topics.iter().filter_map(|name| self.topic_named(name));
-        topics.all(Topic::accepts_records)
+        self.own_topics(queue).all(Topic::accepts_records)
     }
 }

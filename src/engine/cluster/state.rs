@@ -40,7 +40,7 @@ use super::topics::Topics;
 use super::users::Users;
 use crate::cluster::command::topic_of;
 use crate::group::subscription::is_abandoned;
-use crate::group::{DeleteGroup, Group, Groups, TopicStartOffsets, to_groups};
+use crate::group::{DeleteGroup, Group, Groups, to_groups};
 use crate::partition::DueSkips;
 
 /// Incarnation of the first nodes of a cluster.
@@ -90,8 +90,6 @@ pub struct State {
     pub(super) users: Users,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) skips_max: u64,
-    /// See [`Checkpoint::has_owners`].
-    pub(super) has_owners: bool,
 }
 
 /// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
@@ -120,7 +118,6 @@ impl State {
             users: Users::default(),
             bucket: None,
             skips_max: 0,
-            has_owners: false,
         }
     }
 
@@ -286,9 +283,6 @@ impl State {
         }
         self.skip(index);
         let earlier = self.topics.clone();
-        if command.has_owners && !self.has_owners {
-            self.assign_owners();
-        }
         let result = match kind {
             CommandKind::SetLevel(set) => self.set_level(*set),
             CommandKind::RegisterNode(register) => self.register(register),
@@ -768,15 +762,6 @@ impl State {
         let is_copied = self.topic(recover.id).is_some_and(|topic| topic.origin().is_some());
         if !is_copied {
             self.add_skips(recover.id, Some(recover.partition), recover.skips);
-        }
-        self.on_lost_records(recover.id);
-        if recover.limits_offsets && !is_copied {
-            // The other partitions get no limit.
-            let mut offsets = vec![u64::MAX; recover.partition as usize];
-            offsets.push(log_end_offset);
-            self.limit_offsets(&TopicStartOffsets { topic: recover.id, offsets });
-        }
-        if recover.restarts_members && !is_copied {
             self.groups.restart_members(recover.id, recover.partition);
         }
         Ok(replica)
@@ -816,15 +801,6 @@ impl State {
         topic.partitions.get(partition as usize)?.skips
     }
 
-    /// Replays a loss from a log that predates skips, after which offsets were reused.
-    pub(super) fn on_lost_records(&mut self, topic: Id) {
-        if let Some(topic) = self.topics.get(&topic)
-            && !topic.has_skips()
-        {
-            self.groups.on_lost_records(&topic.name);
-        }
-    }
-
     /// Encodes the state. Equal states have equal bytes.
     pub fn checkpoint(&self) -> Bytes {
         let checkpoint = Checkpoint {
@@ -847,7 +823,6 @@ impl State {
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
             skips_max: self.skips_max,
-            has_owners: self.has_owners,
             topology: self.exchanges.topology().unless_empty(),
         };
         checkpoint.encode_to_vec().into()
@@ -883,7 +858,7 @@ impl State {
             clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect(),
             next_incarnation: checkpoint.next_incarnation,
             next_producer_id: checkpoint.next_producer_id,
-            level: Level(checkpoint.level).max(Level::FIRST),
+            level: Level(checkpoint.level),
             upgrade: checkpoint.upgrade,
             timeline: checkpoint.timeline,
             rebalance: checkpoint.rebalance,
@@ -891,7 +866,6 @@ impl State {
             lost_incarnations: checkpoint.lost_incarnations,
             bucket: checkpoint.bucket.map(Arc::new),
             skips_max: checkpoint.skips_max,
-            has_owners: checkpoint.has_owners,
         })
     }
 }

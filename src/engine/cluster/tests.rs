@@ -473,10 +473,8 @@ fn a_recovered_partition_starts_with_one_new_replica() {
             nodes: nodes.to_vec(),
             leader_epoch: 7,
             log_end_offset: 100,
-            limits_offsets: false,
             skips: 1,
             is_empty: false,
-            restarts_members: true,
             preferred_leader: 3,
         })
     };

@@ -39,7 +39,9 @@ pub struct User {
     /// Missing if the user has no limit.
     #[prost(message, optional, tag = "5")]
     pub quota: Option<Quota>,
-    /// See [`Self::unique_name`]. Empty if an older version created the user.
+    /// The name with a random suffix, like `shop.5f0c2a91`, which no deleted user and no user of
+    /// another cluster shares. The user's writers and generated queues are named after it, because
+    /// they can outlive the user.
     #[prost(string, tag = "6")]
     pub unique_name: String,
 }
@@ -141,8 +143,7 @@ pub struct SetUser {
     /// Missing to delete the user.
     #[prost(message, optional, tag = "3")]
     pub after: Option<User>,
-    /// The identities that the user gains. The command is stale if any user has one of them. Empty
-    /// in the commands of older versions, which must keep their effect.
+    /// The identities that the user gains. The command is stale if any user has one of them.
     #[prost(string, repeated, tag = "4")]
     pub new_identities: Vec<String>,
     #[prost(message, optional, tag = "5")]
@@ -158,13 +159,6 @@ const LINK_PREFIX: &str = "link.";
 const INTERNAL_PREFIX: &str = "__quipu";
 
 impl User {
-    /// Returns the name with a random suffix, like `shop.5f0c2a91`, which no deleted user and no
-    /// user of another cluster shares. The user's writers and generated queues are named after it,
-    /// because they can outlive the user or move to another cluster.
-    pub fn unique_name(&self) -> &str {
-        if self.unique_name.is_empty() { &self.name } else { &self.unique_name }
-    }
-
     /// Returns true if the user has a permission for the topics or groups with a name, or for all
     /// that match a pattern. An empty name stands for any topic or group.
     pub fn may(&self, permission: Permission, name: &str) -> bool {
@@ -236,7 +230,7 @@ impl User {
         if name.starts_with(INTERNAL_PREFIX) {
             return false;
         }
-        if user_of_generated(name) == Some(self.unique_name()) {
+        if user_of_generated(name) == Some(&self.unique_name) {
             // A user needs no permission for its own queues with generated names.
             return true;
         }

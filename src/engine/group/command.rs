@@ -73,15 +73,6 @@ pub struct TopicStartOffsets {
     pub offsets: Vec<u64>,
 }
 
-impl TopicStartOffsets {
-    /// Lowers each of `offsets` to the start offset of its partition.
-    pub(crate) fn limit(&self, offsets: &mut [u64]) {
-        for (offset, start) in offsets.iter_mut().zip(&self.offsets) {
-            *offset = (*offset).min(*start);
-        }
-    }
-}
-
 /// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Member {

@@ -44,9 +44,6 @@ pub struct DeadLetterRoute {
     /// The virtual host to which these names belong. Empty for names in the cluster.
     #[prost(string, tag = "3")]
     pub virtual_host: String,
-    /// Ignored. Only old logs contain this field.
-    #[prost(string, tag = "4")]
-    pub user: String,
 }
 
 /// The way in which an AMQP client has declared a queue. Such a queue has topics of its own.

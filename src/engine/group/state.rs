@@ -21,7 +21,7 @@ use super::classic::KAFKA_TOPICS_MAX;
 use super::command::{
     AlterGroup, Assignment, DeleteGroup, JoinGroup, LeaveGroups, LeavePartitions, LeavingMember,
     Member, Mode, RaiseGenerations, ReleaseAssignments, SetLinkGroup, SetTargetAssignment,
-    TargetAssignment, TopicPartitions, TopicStartOffsets,
+    TargetAssignment, TopicPartitions,
 };
 use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
 use super::subscription::{Subscription, is_pattern, matches, reads};
@@ -357,18 +357,6 @@ impl Groups {
         );
     }
 
-    /// Updates the subscriptions to a topic whose log may have lost its last records.
-    pub(crate) fn on_lost_records(&mut self, topic: &str) {
-        let has_former = |known: &Subscription| known.topic == topic && !known.former.is_empty();
-        let groups = self.by_id.values_mut();
-        for group in groups.filter(|group| group.subscriptions.iter().any(has_former)) {
-            let group = Arc::make_mut(group);
-            let subscriptions = group.subscriptions.iter_mut().filter(|known| has_former(known));
-            subscriptions.for_each(Subscription::widen_former_filters);
-            group.generation += 1;
-        }
-    }
-
     /// Gives the assignments of a partition new generations, as a reset of offsets does. So their
     /// members start again from the committed offsets.
     pub(crate) fn restart_members(&mut self, topic: Id, partition: u32) {
@@ -380,15 +368,6 @@ impl Groups {
             let group = Arc::make_mut(group);
             group.generation += 1;
             group.assignments[at].generation = group.generation;
-        }
-    }
-
-    /// Lets no group start after `latest` in the topic of these offsets.
-    pub(crate) fn limit_starts(&mut self, latest: &TopicStartOffsets) {
-        for group in self.by_id.values_mut() {
-            if let Some(at) = group.starts.iter().position(|start| start.topic == latest.topic) {
-                latest.limit(&mut Arc::make_mut(group).starts[at].offsets);
-            }
         }
     }
 

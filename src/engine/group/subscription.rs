@@ -1,13 +1,8 @@
 //! Subscriptions: the topics that a group reads, and its filters for them. No I/O.
-//!
-//! # Invariants
-//! * After a log has lost records, former filters also select whatever the current filter selects,
-//!   so that they skip no new record in their range of offsets.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
-use quipu_protocol::filter::FILTER_BYTES_MAX;
 
 use crate::cluster::command::{Id, Topic};
 use crate::cluster::{Rejection, State};
@@ -126,19 +121,6 @@ impl Subscription {
         self.former.retain(|former| {
             cursors.iter().zip(&former.ends.offsets).any(|(cursor, end)| cursor < end)
         });
-    }
-
-    /// Lets the former filters also select what the present filter selects.
-    ///
-    /// DURABILITY: after a log has lost records, new records get their offsets. A former filter
-    /// must not drop these records.
-    pub(super) fn widen_former_filters(&mut self) {
-        for former in &mut self.former {
-            let both = format!("{} OR {}", former.filter, self.filter);
-            let selects_all = former.filter.is_empty() || self.filter.is_empty();
-            former.filter =
-                if selects_all || both.len() > FILTER_BYTES_MAX { String::new() } else { both };
-        }
     }
 }
 

@@ -461,6 +461,13 @@ pub(super) fn read_marker(fs: &dyn Fs, root: &Path) -> Result<Option<Level>> {
     let text = std::str::from_utf8(&bytes[..len]).unwrap_or_default();
     let level = text.strip_prefix(MARKER_TEXT).and_then(|rest| rest.trim_end().parse().ok());
     match level.map(Level) {
+        Some(level) if level < Level::FIRST => {
+            let reason = "an unreleased build of Quipu wrote it, and this version cannot read it; \
+                          to keep its records, start that build, save each topic with `quipu \
+                          topic export`, and load the files into a new cluster with `quipu topic \
+                          import`";
+            Err(Error::NotADataDirectory { path: root.to_path_buf(), reason: reason.to_owned() })
+        }
         Some(level) if level <= Level::NEWEST => Ok(Some(level)),
         Some(Level(found)) => {
             Err(Error::FutureVersion { path: marker, found, supported: Level::NEWEST.0 })

@@ -9,8 +9,8 @@
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of version 0.1.0. Data with a lower number has the same formats.
-    pub const FIRST: Self = Self(2);
+    /// The level of version 0.1.0. Data with a lower number is from an unreleased build.
+    pub const FIRST: Self = Self(3);
     /// The highest level that this version supports.
     pub const NEWEST: Self = Self::FIRST;
 }

@@ -284,8 +284,8 @@ fn only_unlocked_data_directories_are_opened() {
     assert!(rejected.to_string().contains("holiday.jpg"), "{rejected}");
     assert_eq!(fs.paths(), before, "the files must be unchanged");
     let fs = SimFs::new();
-    create(&fs, Path::new("/data/format.toml"), b"quipu_format = 3\n");
-    assert!(matches!(open_dir(&fs), Err(Error::FutureVersion { found: 3, supported: 2, .. })));
+    create(&fs, Path::new("/data/format.toml"), b"quipu_format = 4\n");
+    assert!(matches!(open_dir(&fs), Err(Error::FutureVersion { found: 4, supported: 3, .. })));
     let fs = SimFs::new();
     create(&fs, Path::new("/data/format.toml"), b"\xFF\xFE");
     assert!(matches!(open_dir(&fs), Err(Error::NotADataDirectory { .. })));

@@ -27,9 +27,6 @@ pub(super) struct Breaker {
     failed: u32,
     #[prost(uint64, tag = "3")]
     probe_at_ms: u64,
-    /// See [`LeaseRecords::has_current_breaker`].
-    #[prost(bool, tag = "4")]
-    is_current: bool,
     /// The offsets of the records that `failed` counts, sorted.
     #[prost(uint64, repeated, tag = "5")]
     failed_offsets: Vec<u64>,
@@ -42,17 +39,11 @@ impl Breaker {
         if limit == 0 {
             return None;
         }
-        Some(Self { limit, is_current: command.has_current_breaker, ..known.unwrap_or_default() })
+        Some(Self { limit, ..known.unwrap_or_default() })
     }
 
     pub(super) fn is_open(&self) -> bool {
         self.failed >= self.limit
-    }
-
-    /// Returns true if new records are the next probes. The records that have opened the breaker
-    /// may all be bad.
-    pub(super) fn prefers_new_records(&self) -> bool {
-        self.is_current && self.is_open()
     }
 
     /// Returns the time until the queue may deliver a record.
@@ -78,14 +69,11 @@ impl Breaker {
     ///
     /// Each record counts once between two successes. Otherwise, one bad record would open the
     /// breaker, and would never become a dead letter.
-    pub(super) fn on_failure(&mut self, offset: u64, earlier_failures: u32) -> bool {
+    pub(super) fn on_failure(&mut self, offset: u64) -> bool {
         if self.is_open() {
             return false;
         }
-        if !self.is_current {
-            // The rule of old logs: only the first failure in the life of a record counts.
-            self.failed += u32::from(earlier_failures == 0);
-        } else if let Err(place) = self.failed_offsets.binary_search(&offset) {
+        if let Err(place) = self.failed_offsets.binary_search(&offset) {
             self.failed_offsets.insert(place, offset);
             self.failed += 1;
         }

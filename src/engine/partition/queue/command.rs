@@ -59,11 +59,6 @@ pub struct LeaseRecords {
     /// Number of failed records in a row that opens the circuit breaker. 0 for no breaker.
     #[prost(uint32, tag = "13")]
     pub breaker_failures: u32,
-    /// False only in old logs, whose replay must give the results of their time. Their breaker
-    /// counted only the first failure in the life of a record, and did not prefer new records as
-    /// probes.
-    #[prost(bool, tag = "14")]
-    pub has_current_breaker: bool,
     /// True if records that come again go before new records, in the order of their offsets.
     #[prost(bool, tag = "15")]
     pub returns_first: bool,

@@ -657,7 +657,7 @@ impl Queue {
             return true;
         }
         match &mut self.state.breaker {
-            Some(breaker) => breaker.on_failure(offset, record.failures),
+            Some(breaker) => breaker.on_failure(offset),
             None => true,
         }
     }
@@ -764,7 +764,8 @@ impl Queue {
                 }
             }
         }
-        let is_urgent = self.state.breaker.as_ref().is_some_and(Breaker::prefers_new_records);
+        // New records are the next probes: those that opened the breaker may all be bad.
+        let is_urgent = self.state.breaker.as_ref().is_some_and(Breaker::is_open);
         let due_ms = if is_urgent { 0 } else { self.state.now_ms };
         for record in &upcoming.records {
             let UpcomingRecord { offset, deliver_at_ms, key } = *record;

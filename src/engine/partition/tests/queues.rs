@@ -135,7 +135,6 @@ impl Cluster {
             repetition: 0,
             generation: 0,
             breaker_failures: self.breaker_failures,
-            has_current_breaker: true,
             returns_first: self.returns_first,
         }
     }

@@ -113,10 +113,6 @@ pub struct Start {
     /// unknown.
     #[prost(bool, tag = "5")]
     pub is_abort: bool,
-    /// False only in old logs, in which an id belonged to its first user. Their replay must give
-    /// the results of their time.
-    #[prost(bool, tag = "6")]
-    pub is_permitted: bool,
 }
 
 /// Adds partitions to the open transaction. Begins one if none is open.
@@ -207,9 +203,6 @@ pub struct Write {
     pub log_ids: Vec<Id>,
     #[prost(uint64, tag = "5")]
     pub timeout_ms: u64,
-    /// See [`Start::is_permitted`].
-    #[prost(bool, tag = "6")]
-    pub is_permitted: bool,
 }
 
 /// The state of the last transaction of an id.
@@ -427,10 +420,7 @@ impl Coordinator {
         if self.by_name.len() >= IDS_MAX {
             return Err(Rejection::TooManyTransactions { max: IDS_MAX });
         }
-        // The limit for each user does not apply to the commands of old logs.
-        let (Step::Start(Start { user, is_permitted: true, .. })
-        | Step::Write(Write { user, is_permitted: true, .. })) = step
-        else {
+        let (Step::Start(Start { user, .. }) | Step::Write(Write { user, .. })) = step else {
             return Ok(());
         };
         if user.is_empty() || self.by_name.len() < IDS_KEPT {
@@ -566,15 +556,6 @@ fn fenced(id: &TransactionalId) -> Rejection {
     Rejection::ProducerFenced { current: id.producer.producer_epoch as u16 }
 }
 
-/// Makes `user` the owner of a transactional id. See [`Start::is_permitted`].
-fn give_to(id: &mut TransactionalId, user: &str, is_permitted: bool) -> Result<(), Rejection> {
-    if id.user != user && !is_permitted {
-        return Err(Rejection::TransactionalIdTaken);
-    }
-    user.clone_into(&mut id.user);
-    Ok(())
-}
-
 fn create(name: &str, user: &str, new_producer_id: u64) -> Result<TransactionalId, Rejection> {
     match new_producer_id {
         0 => Err(Rejection::NoProducerId),
@@ -594,7 +575,7 @@ fn start_client(
     let mut id = match known.take() {
         Some(mut id) => {
             if !start.is_abort {
-                give_to(&mut id, &start.user, start.is_permitted)?;
+                id.user.clone_from(&start.user);
             }
             if start.known.is_some() && start.known == id.former {
                 // The client retries its last command, and gets the same producer again.
@@ -636,7 +617,7 @@ fn begin_write(
         Some(id) => id,
         None => create(&write.id, &write.user, new_producer_id)?,
     };
-    give_to(&mut id, &write.user, write.is_permitted)?;
+    id.user.clone_from(&write.user);
     if id.write_number == Some(write.number) && id.status() == Status::Committed {
         // The client retries a call that is committed, and gets the same offsets again.
         let offsets = id.offsets.clone();
