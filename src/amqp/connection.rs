@@ -131,6 +131,8 @@ async fn converse(
         free_bytes: Arc::new(Semaphore::new(PENDING_BYTES_MAX)),
     };
     let end = tokio::select! {
+        biased;
+        error = client.gate().until_not_primary() => Code::ConnectionForced.because(error).into(),
         end = connection.read(&mut input) => end,
         exception = client.failed() => exception.into(),
         exception = client.loses(&NO_NEEDS) => exception.into(),

@@ -17,7 +17,6 @@ use quipu_api::peer::Backoff;
 use quipu_api::queue::receive::{Found, RECORDS_MAX};
 use quipu_engine::group::Group;
 use quipu_engine::wait;
-use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, now_ms};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -27,7 +26,6 @@ use super::Server;
 use super::client::Client;
 use super::codec::methods::BasicDeliver;
 use super::deliveries::{Deliveries, Envelope, LEASE};
-use super::exception::Code;
 use super::prefetch::{Credit, Prefetch};
 
 /// The number of records that a lease asks for while the queue is nearly empty. Under load, the
@@ -351,13 +349,7 @@ impl Task {
     }
 
     fn handle_error(&self, queue: &Group, error: &Error) {
-        if matches!(error.reason(), Some(ErrorReason::TopicMoved | ErrorReason::ReadOnlyMirror)) {
-            // AMQP cannot send a client to another cluster. The client connects again, and its
-            // address may lead there by then.
-            for consumer in self.dispatcher.consumers().iter() {
-                consumer.client.fail(Code::ConnectionForced.because(error));
-            }
-        } else if self.dispatcher.source.queue().is_some()
+        if self.dispatcher.source.queue().is_some()
             && let Some(count) = self.server.log.count()
         {
             let queue = &queue.name;

@@ -108,7 +108,7 @@ impl From<Error> for Exception {
             // Most libraries connect again after this code: with a new token, to another node, or
             // to the cluster to which their address leads by then.
             Some(
-                ErrorReason::InvalidToken | ErrorReason::NodeDraining | ErrorReason::TopicMoved,
+                ErrorReason::InvalidToken | ErrorReason::NodeDraining | ErrorReason::NotPrimary,
             ) => Code::ConnectionForced,
             _ if error.effect() == Effect::Final => Code::PreconditionFailed,
             _ => Code::InternalError,

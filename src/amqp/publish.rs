@@ -323,7 +323,7 @@ impl Publishes {
         let nack = BasicNack { delivery_tag: *confirmed, multiple: false, requeue: false };
         self.client.output.send(self.channel, nack);
         if exception.code == Code::ConnectionForced {
-            // The queue has moved to another cluster, so each further message would fail, too.
+            // The cluster is no longer the primary, so each further message would fail, too.
             return Err(exception);
         }
         if !is_expected {

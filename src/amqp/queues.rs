@@ -171,7 +171,6 @@ pub(super) async fn delete(
         return Ok(QueueDeleteOk { messages: 0 });
     };
     let allowed = topic.authorize_deletion(&queue).await?;
-    allowed.check_cluster(&queue)?;
     let described = client.describe("queue", &delete.queue);
 
     if delete.if_empty {

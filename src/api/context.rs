@@ -361,6 +361,28 @@ impl Context {
         leader.filter(|leader| *leader != node.id()).map_or(Route::Unknown, Route::Remote)
     }
 
+    /// Like [`Self::route`], for a request about the groups of a partition.
+    ///
+    /// DURABILITY: after a takeover, a partition adopts the copied offsets and leases a moment
+    /// later than the metadata changes. Until then, each group would seem to have read nothing.
+    pub(crate) fn route_for_groups(&self, log: LogId, hint: Option<NodeId>) -> Route {
+        let route = self.route(log, hint);
+        let Route::Local(handle) = &route else { return route };
+        let status = handle.status();
+        // Only groups of this cluster hold offsets in a copy. It opens after their transactions
+        // end.
+        if !status.is_copy || status.has_open_transactions {
+            return route;
+        }
+        let state = self.node().state();
+        let topic = topic_of(log).and_then(|(topic, _)| state.topic(topic));
+        if topic.is_some_and(|topic| state.link_of(topic).is_some()) {
+            route
+        } else {
+            Route::Unknown
+        }
+    }
+
     /// Waits until all partitions of topics have leaders, if a node has just ended. Its clients
     /// would otherwise ask again and again, or only after a long pause.
     pub async fn wait_for_next_leaders(&self, topics: &[Id]) {

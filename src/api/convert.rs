@@ -15,11 +15,11 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, NAME_BYTES_MAX, now_ms};
 use uuid::Uuid;
 
-use super::error::Error;
+use quipu_engine::cluster::command::{INTERNAL_PREFIX, SET_ASIDE_PREFIX};
 
+use super::error::Error;
 /// Prefixes of names that are reserved for the server.
-const INTERNAL_PREFIX: &str = "__quipu";
-const RESERVED_PREFIXES: [&str; 2] = [INTERNAL_PREFIX, "__diverged."];
+const RESERVED_PREFIXES: [&str; 2] = [INTERNAL_PREFIX, SET_ASIDE_PREFIX];
 
 /// Checks a name that a user has chosen.
 ///

@@ -159,25 +159,15 @@ pub enum Error {
     #[error("the partition is not assigned to the member; commit only assigned partitions")]
     NotOwner,
     /// The topic is a copy, so only its origin accepts the request.
-    #[error("topic {topic:?} is a copy; use the cluster that it is copied from: {addresses}")]
+    #[error("topic {topic:?} is a read-only mirror; write to its origin: {addresses}")]
     ReadOnlyMirror {
         topic: String,
         /// Addresses of the other cluster, separated by commas.
         addresses: String,
     },
-    /// Another cluster is about to take over the topic, or may have done so.
-    #[error("topic {0:?} is moving to another cluster; try again")]
-    TopicMoving(String),
-    /// Another cluster has taken over the topic.
-    #[error("topic {topic:?} has moved to another cluster; connect to {addresses}")]
-    TopicMoved {
-        topic: String,
-        cluster_id: String,
-        /// Addresses of its nodes, separated by commas.
-        addresses: String,
-        /// The id of the group, if a member has to continue there.
-        group_id: Option<String>,
-    },
+    /// The cluster does not serve applications now.
+    #[error(transparent)]
+    NotPrimary(#[from] crate::primary::NotPrimary),
     /// The log of a partition is not the one that another cluster has copied.
     #[error(
         "partition {partition} of topic {topic:?} has another log than the one that was copied"

@@ -94,12 +94,6 @@ fn bounded(metadata: Metadata) -> HashMap<String, String> {
     metadata.into_iter().map(bounded).collect()
 }
 
-/// Returns the first of these addresses, as many as metadata can have.
-fn whole_addresses(addresses: &str) -> &str {
-    let ends = addresses.match_indices(',').map(|(at, _)| at).chain([addresses.len()]);
-    &addresses[..ends.take_while(|end| *end <= VALUE_BYTES_MAX).last().unwrap_or(0)]
-}
-
 fn text(value: &(impl ToString + ?Sized)) -> String {
     value.to_string()
 }
@@ -133,14 +127,7 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::ReadOnlyMirror { topic, .. } => {
             (Reason::ReadOnlyMirror, vec![("topic", text(topic))])
         }
-        Error::TopicMoving(topic) => (Reason::TopicMoving, vec![("topic", text(topic))]),
-        Error::TopicMoved { topic, cluster_id, addresses, group_id } => {
-            let addresses = whole_addresses(addresses);
-            let cluster = [("cluster_id", text(cluster_id)), ("addresses", text(addresses))];
-            let group = group_id.as_ref().map(|id| ("group_id", text(id)));
-            let metadata = [("topic", text(topic))].into_iter().chain(cluster).chain(group);
-            (Reason::TopicMoved, metadata.collect())
-        }
+        Error::NotPrimary(reason) => (Reason::NotPrimary, vec![("role", text(&reason.role()))]),
         Error::Diverged { topic, partition } => {
             (Reason::Diverged, vec![("topic", text(topic)), ("partition", text(partition))])
         }
@@ -329,7 +316,7 @@ fn of_rejection(rejection: &Rejection) -> (Reason, Metadata) {
         Rejection::NotStored => (Reason::FailedPrecondition, vec![]),
         Rejection::LeaseLost => (Reason::ReceiptLost, vec![]),
         Rejection::ReadOnlyMirror => (Reason::ReadOnlyMirror, vec![]),
-        Rejection::Sealed => (Reason::TopicMoved, vec![]),
+        Rejection::Sealed => (Reason::NotPrimary, vec![]),
         Rejection::NotContinued | Rejection::OutdatedRole { .. } => {
             (Reason::FailedPrecondition, vec![])
         }
@@ -395,7 +382,9 @@ fn of_metadata(rejection: &MetadataRejection) -> (Reason, Metadata) {
         MetadataRejection::NodeInUse(_)
         | MetadataRejection::NodeHasReplicas(_)
         | MetadataRejection::Stale
+        | MetadataRejection::Precondition(_)
         | MetadataRejection::NotFinalized => (Reason::FailedPrecondition, vec![]),
+        MetadataRejection::NotPrimary => (Reason::NotPrimary, vec![]),
         MetadataRejection::GroupExists(group) => {
             (Reason::GroupExists, vec![("group", text(group))])
         }

@@ -91,6 +91,7 @@ pub mod obstacle;
 pub mod outbound;
 pub mod page;
 pub mod peer;
+pub mod primary;
 pub mod queue;
 pub mod receipt;
 pub mod shared;

@@ -6,13 +6,10 @@
 //! # Invariants
 //! * Reporting a topic as a mirror, or a link as unknown, also requires the latest metadata.
 //!   Otherwise, a client would give up although another node could serve it.
-//! * Writes are rejected until this node has asked the other clusters who owns the topic, so that a
-//!   former owner acknowledges no records that the new owner never receives.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use quipu_engine::cluster::command::{Id, RoleState, Topic, TopicConfig};
+use quipu_engine::cluster::command::{Id, Topic, TopicConfig, topic_of};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1 as api;
@@ -33,16 +30,16 @@ impl TopicRef {
         self.state.topic(self.id).expect("it was found in this state")
     }
 
-    /// The topic's id.
+    /// Returns the id by which clients know the topic: its [root](Topic::root).
     pub fn id(&self) -> Uuid {
-        self.id.uuid()
+        self.topic().root.uuid()
     }
 }
 
 /// A partition of a topic.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PartitionRef {
-    /// The topic's id.
+    /// The id by which clients know the topic: its [root](Topic::root).
     pub topic_id: Uuid,
     /// The partition's number.
     pub partition: u32,
@@ -56,9 +53,12 @@ pub struct PartitionRef {
     pub needs_keys: bool,
 }
 
-/// True once the node has asked the other clusters whether they have taken over topics.
-#[derive(Default)]
-struct OwnersChecked(AtomicBool);
+impl PartitionRef {
+    /// Returns the id of the topic in the metadata of this cluster.
+    pub fn topic(&self) -> Id {
+        topic_of(self.log).expect("a partition has a topic").0
+    }
+}
 
 impl Context {
     /// Finds a topic by name, and by id if one is given. Follows the newest metadata if necessary.
@@ -131,7 +131,8 @@ impl Context {
             return Err(Error::UnknownTopic(topic.to_owned()));
         };
         let id = named.id;
-        if requested.is_some_and(|requested| requested != id.uuid()) {
+        // Clients send the root. Another cluster that copies the logs of the topic sends the id.
+        if requested.is_some_and(|requested| ![named.root, id].contains(&requested.into())) {
             return Err(Error::UnknownTopicId(topic_id.to_owned()));
         }
         Ok(TopicRef { state, id })
@@ -161,25 +162,10 @@ impl Context {
         }
         let log = found_topic.log_id(partition);
         let config = found_topic.config;
-        let accepts_records = self.accepts_records(&found.state, found_topic);
+        let accepts_records = found_topic.accepts_records();
         let needs_keys = found_topic.is_compacted();
         let topic_id = found.id();
         Ok(PartitionRef { topic_id, partition, log, config, accepts_records, needs_keys })
-    }
-
-    /// Notes that this node knows which topics other clusters have taken over.
-    pub fn confirm_ownership(&self) {
-        self.feature::<OwnersChecked>().0.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns false if another cluster accepts the records of a topic, or can have taken it over
-    /// while this node was down.
-    pub(super) fn accepts_records(&self, state: &State, topic: &Topic) -> bool {
-        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner
-        // never gets.
-        let is_checked = state.clusters().len() == 0
-            || self.feature::<OwnersChecked>().0.load(Ordering::Relaxed);
-        topic.accepts_records() && is_checked
     }
 
     /// Fails with a transient error while a partition still has to skip offsets after a loss.
@@ -198,36 +184,25 @@ impl Context {
         let state = self.node().state();
         // With `NoLeader`, the client tries again, and then learns that the topic was deleted.
         let Some(found) = state.topic_named(topic) else { return Error::NoLeader };
-        if let Some(successor) = found.successor() {
-            let servers = state.cluster(successor).map(|cluster| cluster.servers.join(","));
-            return Error::TopicMoved {
-                topic: topic.to_owned(),
-                cluster_id: successor.uuid().to_string(),
-                addresses: servers.unwrap_or_default(),
-                group_id: None,
-            };
+        if found.set_aside.is_some() {
+            let text = format!("{topic} is set aside and read-only; see `quipu standby diverged`");
+            return Error::Precondition(text);
         }
-        match found.role.state {
-            Some(RoleState::Copy(_)) => {
-                let owner = owner_of(&state, found).unwrap_or_default();
-                let addresses = owner.addresses.join(",");
-                Error::ReadOnlyMirror { topic: topic.to_owned(), addresses }
-            }
-            None if self.accepts_records(&state, found) => {
-                // The metadata shows an ordinary topic, but the partition has not changed its role
-                // yet.
-                Error::NoLeader
-            }
-            // The topic is moving to another cluster. Or this node has not checked since its start
-            // whether another cluster has taken the topic over.
-            _ => Error::TopicMoving(topic.to_owned()),
+        if let Some(link) = state.link_of(found) {
+            let addresses = link.servers.join(",");
+            return Error::ReadOnlyMirror { topic: topic.to_owned(), addresses };
+        }
+        match self.check_primary(&state) {
+            Err(reason) => reason.into(),
+            // The metadata shows an ordinary topic, but the partition has not changed its role yet.
+            Ok(()) => Error::NoLeader,
         }
     }
 
     /// Returns the reason why a topic does not accept records. Follows the newest metadata first if
     /// the topic is a mirror, because clients do not retry then, and another node can have
-    /// confirmed its promotion already. If this node cannot get the newest metadata, the error lets
-    /// the client try another node.
+    /// confirmed its detachment already. If this node cannot get the newest metadata, the error
+    /// lets the client try another node.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
         if is_mirror && let Err(error) = self.state(Freshness::Linearizable).await {
@@ -237,7 +212,7 @@ impl Context {
     }
 
     /// Replaces the error `READ_ONLY_MIRROR` of a partition by the result of
-    /// [`Self::read_only_error`]. After a promotion, a partition stays a mirror for a moment longer
+    /// [`Self::read_only_error`]. After a takeover, a partition stays a mirror for a moment longer
     /// than its topic, and clients do not retry after that error.
     pub(super) fn explain_refusal(&self, topic: &str, error: Error) -> Error {
         match error.reason() {
@@ -263,13 +238,6 @@ impl Context {
             found => found,
         }
     }
-}
-
-/// Returns the owner of a topic if it is another cluster.
-pub fn owner_of(state: &State, topic: &Topic) -> Option<api::TopicOwner> {
-    let id = topic.remote_owner()?.cluster;
-    let addresses = state.cluster(id).map(|owner| owner.servers.clone()).unwrap_or_default();
-    Some(api::TopicOwner { cluster_id: id.uuid().to_string(), addresses })
 }
 
 /// Returns true if something is missing in the metadata of this node. Newer metadata may have it.

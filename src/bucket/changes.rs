@@ -179,7 +179,7 @@ mod tests {
     fn the_token_of_a_link_stays_out_of_the_bucket() {
         let access = Some(LinkAccess { ca: String::new(), token: "secret".to_owned() });
         let link = Link { access, ..Link::default() };
-        let set = SetLink { link: link.clone(), previous: Some(link), nodes: Vec::new() };
+        let set = SetLink { link: link.clone(), previous: Some(link) };
         let payload = Command::from(CommandKind::SetLink(set)).to_payload();
         let encoded = Changes::of(&[Entry::new(Kind::Control, 1, 1, payload, 0)]).encode_to_vec();
         assert!(!String::from_utf8_lossy(&encoded).contains("secret"));

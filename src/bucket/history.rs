@@ -257,9 +257,15 @@ impl History {
     ) -> Result<Option<Moment>, BucketError> {
         let Some(before) = self.before(time_ms).await? else { return Ok(None) };
         let replay = self.replay_metadata(&before.metadata, time_ms).await?;
-        let is_restorable = |topic: &Topic| topic.restore.is_none() && !topic.config.is_temporary;
-        let topics =
-            replay.state.topics().filter(|topic| is_restorable(topic) && is_selected(topic));
+        let is_restorable = |topic: &Topic| {
+            topic.restore.is_none() && topic.set_aside.is_none() && !topic.config.is_temporary
+        };
+        // The topics of one queue belong together.
+        let named = replay.state.topics().filter(|topic| is_selected(topic));
+        let queues: BTreeSet<_> = named.filter_map(|topic| topic.owner).collect();
+        let is_wanted =
+            |it: &Topic| is_selected(it) || it.owner.is_some_and(|id| queues.contains(&id));
+        let topics = replay.state.topics().filter(|topic| is_restorable(topic) && is_wanted(topic));
         let topics: Vec<_> = topics.cloned().collect();
         let logs = logs_of(topics.iter().filter(|topic| is_uploaded(topic)));
         let mut earlier_rows = before.rows;

@@ -122,7 +122,7 @@ impl Client {
         response.await
     }
 
-    fn route(&self, target: Target<'_>) -> Route {
+    pub(super) fn route(&self, target: Target<'_>) -> Route {
         match target {
             Target::Any => self.nodes().any(),
             Target::Leader { topic, partition } => self.nodes().leader(topic, partition),
@@ -141,6 +141,9 @@ impl Client {
             FailureSource::Server => nodes.on_response(&route.address),
             FailureSource::NotSent | FailureSource::Connection => nodes.on_silence(&route.address),
         }
+        if failure.reason == ErrorReason::NotPrimary {
+            nodes.on_not_primary(&route.address);
+        }
         let Target::Leader { topic, partition } = target else {
             return false;
         };
@@ -158,8 +161,8 @@ impl Client {
         }
     }
 
-    /// Fetches the addresses of the other nodes and clusters in the background, once a minute. The
-    /// client needs them when this node, or the whole cluster, fails.
+    /// Fetches the addresses of the other nodes in the background, once a minute. The
+    /// client needs them when this node fails.
     pub(super) fn refresh(&self) {
         if self.nodes().begin_refresh() {
             let client = self.clone();

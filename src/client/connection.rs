@@ -9,15 +9,19 @@
 //!   or rejects it with the address of the leader.
 //! * An address may lead to several nodes, for example through a load balancer. Requests to such an
 //!   address are always forwarded.
+//! * The addresses may belong to a primary and to its standby. When a node refuses a request as
+//!   `NOT_PRIMARY`, or falls silent, the client asks all addresses at once which one serves, and
+//!   then avoids the others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use futures_util::stream::FuturesUnordered;
 use quipu_protocol::proto::Method;
-use quipu_protocol::proto::limits::ACCEPTED_BYTES_HEADER;
+use quipu_protocol::proto::limits::{ACCEPTED_BYTES_HEADER, READ_STANDBY_HEADER};
 use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
-use quipu_protocol::proto::v1::{ErrorReason, GetTopologyResponse};
+use quipu_protocol::proto::v1::{ErrorReason, GetTopologyRequest, GetTopologyResponse};
 use quipu_protocol::tls::{self, Tls, Token};
 use quipu_protocol::types::{TRACEPARENT, TraceContext};
 use tokio::sync::watch;
@@ -55,11 +59,16 @@ const AUTHORIZATION: &str = "authorization";
 const TOPOLOGY_FRESH: Duration = Duration::from_millis(200);
 /// Age up to which the file of a token is not read again.
 const TOKEN_FRESH: Duration = Duration::from_secs(1);
-/// Time after which a client that has no failures fetches the addresses of the nodes and clusters
+/// Time after which a client that has no failures fetches the addresses of the nodes
 /// again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time that a request waits for the first connection to a node before it uses another node.
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time limit for the answers in a search for the primary, and the age up to which a search without
+/// a result is not repeated.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+const SEARCH_FRESH: Duration = Duration::from_millis(100);
 
 /// The node that a request is sent to.
 #[derive(Debug, Clone)]
@@ -76,6 +85,7 @@ pub(super) struct Route {
 struct Headers {
     trace: Option<TraceContext>,
     token: Option<Arc<Mutex<Bearer>>>,
+    reads_standby: bool,
 }
 
 /// The token of a client.
@@ -90,7 +100,7 @@ struct Bearer {
 impl Headers {
     fn of(config: &ClientConfig) -> Self {
         let token = config.token.as_ref().map(|token| Arc::new(Mutex::new(Bearer::latest(token))));
-        Self { trace: config.trace, token }
+        Self { trace: config.trace, token, reads_standby: false }
     }
 }
 
@@ -119,6 +129,9 @@ impl Route {
         request.metadata_mut().insert(ACCEPTED_BYTES_HEADER, MESSAGE_BYTES_MAX.into());
         if self.is_direct {
             request.metadata_mut().insert(FORWARD_HEADER, MetadataValue::from_static("off"));
+        }
+        if self.headers.reads_standby {
+            request.metadata_mut().insert(READ_STANDBY_HEADER, MetadataValue::from_static("on"));
         }
         if let Some(token) = &self.headers.token {
             request.metadata_mut().insert(
@@ -166,8 +179,6 @@ impl Route {
 pub(super) struct Topology {
     /// The topic's id.
     pub(super) topic_id: String,
-    /// The id that the topic has in common with its copies in other clusters.
-    pub(super) root_id: String,
     /// The leaders by partition. 0 if unknown.
     leaders: Vec<u64>,
     fetched: Instant,
@@ -197,6 +208,11 @@ pub(super) struct Nodes {
     state: Arc<Mutex<State>>,
     /// Held while a topology is fetched, so that concurrent callers share one request.
     pub(super) fetching: tokio::sync::Mutex<()>,
+    /// Held during a search for the primary. Holds the end of the last one that found none.
+    searching: tokio::sync::Mutex<Option<Instant>>,
+    /// See [`ClientConfig`].
+    reads_standby: bool,
+    discovers_nodes: bool,
 }
 
 /// The flow-control windows and the frame size with which a connection receives.
@@ -225,8 +241,12 @@ struct State {
     /// The node that answered last.
     last_responding: Option<Arc<str>>,
     topics: HashMap<String, Arc<Topology>>,
-    /// Addresses of other clusters, as in the topology.
-    partners: Vec<String>,
+    /// The id and the epoch of the cluster to which the known leaders belong.
+    cluster: (String, u64),
+    /// True if another cluster may be the primary by now.
+    needs_search: bool,
+    /// A node of a standby, while no primary answers.
+    standby: Option<Arc<str>>,
     /// The time when the addresses were last fetched without a failure.
     refreshed: Option<Instant>,
 }
@@ -238,6 +258,8 @@ struct Node {
     first: FirstConnection,
     /// Several nodes have this address.
     is_shared: bool,
+    /// The node has refused a request as `NOT_PRIMARY`, or may belong to the other cluster.
+    is_avoided: bool,
 }
 
 /// The first connection to a node.
@@ -276,6 +298,9 @@ impl Nodes {
             headers: Headers::of(config),
             state: Arc::new(Mutex::new(state)),
             fetching: Default::default(),
+            searching: Default::default(),
+            reads_standby: config.reads_standby,
+            discovers_nodes: config.discovers_nodes,
         })
     }
 
@@ -312,7 +337,11 @@ impl Nodes {
     /// answered last, which forwards calls to leaders.
     ///
     /// Cancel safe: the connection is opened anyway.
-    pub(super) async fn reachable(&self, route: Route) -> Route {
+    pub(super) async fn reachable(&self, mut route: Route) -> Route {
+        if self.state().needs_search {
+            self.search_primary().await;
+            route = self.reroute(route);
+        }
         let Some(mut is_made) = self.first_connection(&route.address) else { return route };
         let made = async { is_made.wait_for(|is_made| *is_made).await.is_ok() };
         if let Ok(true) = tokio::time::timeout(FIRST_CONNECTION_TIMEOUT, made).await {
@@ -329,6 +358,93 @@ impl Nodes {
         let channel = node.channel.clone();
         let headers = self.headers.clone();
         Route { address: address.clone(), channel, is_direct: false, headers }
+    }
+
+    /// Asks all addresses for the topology at once, and continues with the first primary that
+    /// answers. A silent cluster therefore delays no request for long.
+    async fn search_primary(&self) {
+        let mut failed_at = self.searching.lock().await;
+        if !self.state().needs_search || failed_at.is_some_and(|at| at.elapsed() < SEARCH_FRESH) {
+            // Another request has just searched.
+            return;
+        }
+        let mut answers = FuturesUnordered::new();
+        let addresses = self.state().addresses.clone();
+        for address in addresses {
+            let route = self.route_to(address);
+            answers.push(async move {
+                let request = BytesList::encode(GetTopologyRequest::default(), None);
+                let answer = route.call_encoded(Method::GetTopology, request, SEARCH_TIMEOUT).await;
+                (route.address, answer.and_then(BytesList::decode::<GetTopologyResponse>))
+            });
+        }
+        let mut standby = None;
+        let mut primary = None;
+        let deadline = tokio::time::Instant::now() + SEARCH_TIMEOUT;
+        while let Ok(Some((address, answer))) =
+            tokio::time::timeout_at(deadline, answers.next()).await
+        {
+            match answer.map_err(ErrorDetail::from) {
+                Ok(topology) => {
+                    // A former primary serves for a moment after its connection has returned.
+                    let is_current = topology.epoch >= self.state().cluster.1;
+                    primary = Some((address, topology));
+                    if is_current {
+                        break;
+                    }
+                }
+                Err(failure) if failure.metadata.get("role").is_some_and(|it| it == "standby") => {
+                    standby = Some(address);
+                }
+                Err(failure) if failure.reason == ErrorReason::NotPrimary => {
+                    standby.get_or_insert(address);
+                }
+                // The request itself will report what is wrong, such as its token.
+                Err(_) => {}
+            }
+        }
+        if let Some((address, topology)) = primary {
+            self.state().on_primary_found(&address, &topology);
+            self.learn(&[], topology);
+            return;
+        }
+        let mut state = self.state();
+        // Without a standby, the usual retries wait for the cluster to return.
+        state.needs_search = standby.is_some();
+        state.standby = standby;
+        *failed_at = Some(Instant::now());
+    }
+
+    /// Returns the route for a request after a search.
+    fn reroute(&self, route: Route) -> Route {
+        let mut state = self.state();
+        let standby = state.standby.clone();
+        let is_avoided = state.node_mut(&route.address).is_avoided;
+        drop(state);
+        match standby {
+            // Unlike a silent node, the standby refuses at once, and says why.
+            Some(address) => {
+                let mut route = self.route_to(address);
+                route.headers.reads_standby = self.reads_standby;
+                route
+            }
+            None if is_avoided => self.any(),
+            None => route,
+        }
+    }
+
+    fn route_to(&self, address: Arc<str>) -> Route {
+        let channel = self.state().node_mut(&address).channel.clone();
+        Route { address, channel, is_direct: false, headers: self.headers.clone() }
+    }
+
+    /// Notes that a node has refused a request, because its cluster is not the primary.
+    pub(super) fn on_not_primary(&self, address: &str) {
+        if self.discovers_nodes || self.reads_standby {
+            let mut state = self.state();
+            state.node_mut(address).is_avoided = true;
+            state.needs_search = true;
+        }
     }
 
     /// Opens the first connection to a node, and returns a channel that reports its success.
@@ -389,9 +505,16 @@ impl Nodes {
 
     /// Notes that a node did not answer.
     pub(super) fn on_silence(&self, address: &str) {
-        if let Some(node) = self.state().nodes.get_mut(address) {
+        let mut state = self.state();
+        if let Some(node) = state.nodes.get_mut(address) {
             node.breaker.on_failure(Instant::now());
         }
+        // The other addresses may be those of a standby that has taken over.
+        let is_other = |(address, node): (&Arc<str>, &Node)| {
+            node.is_avoided || state.addresses_by_id.values().all(|known| known != address)
+        };
+        let has_others = state.nodes.len() > 1 && state.nodes.iter().any(is_other);
+        state.needs_search |= has_others && self.discovers_nodes;
     }
 
     pub(super) fn topology(&self, topic: &str) -> Option<Arc<Topology>> {
@@ -401,25 +524,24 @@ impl Nodes {
     /// Stores the topology from a response. Removes requested topics that are not in it.
     pub(super) fn learn(&self, requested: &[String], response: GetTopologyResponse) {
         let mut state = self.state();
-        for node in response.nodes {
+        if state.cluster.0 != response.cluster_id {
+            // The ids of nodes have another meaning in each cluster.
+            state.addresses_by_id.clear();
+            state.topics.clear();
+        }
+        state.cluster = (response.cluster_id, response.epoch);
+        for node in response.nodes.iter().filter(|_| self.discovers_nodes) {
             state.learn_address(node.id, &node.address, &self.config);
         }
-        state.partners = response.partners;
         for topic in requested {
             state.topics.remove(topic);
         }
         let fetched = Instant::now();
         for topic in response.topics {
             let leaders = topic.partitions.iter().map(|partition| partition.leader_id).collect();
-            let topology =
-                Topology { topic_id: topic.id, root_id: topic.root_id, leaders, fetched };
+            let topology = Topology { topic_id: topic.id, leaders, fetched };
             state.topics.insert(topic.name, Arc::new(topology));
         }
-    }
-
-    /// Returns the addresses of other clusters that may take over topics, each separated by commas.
-    pub(super) fn partners(&self) -> Vec<String> {
-        self.state().partners.clone()
     }
 
     /// Stores the leader from the `NOT_LEADER` error of a request. Returns false if the error names
@@ -456,6 +578,18 @@ impl Nodes {
 }
 
 impl State {
+    /// Avoids all nodes but those of the primary, which has answered at `address`.
+    fn on_primary_found(&mut self, address: &Arc<str>, topology: &GetTopologyResponse) {
+        for (known, node) in &mut self.nodes {
+            let is_listed = topology.nodes.iter().any(|listed| *listed.address == **known);
+            node.is_avoided = known != address && !is_listed;
+        }
+        self.node_mut(address).breaker.on_success();
+        self.last_responding = Some(address.clone());
+        self.needs_search = false;
+        self.standby = None;
+    }
+
     /// Adds a node by its address. Returns `None` if the address is invalid.
     fn add(&mut self, address: &str, config: &ConnectionConfig) -> Option<Arc<str>> {
         if let Some((address, _)) = self.nodes.get_key_value(address) {
@@ -464,7 +598,13 @@ impl State {
         let channel = tls::connect_lazy(&endpoint(address, config)?, config.tls.as_ref());
         let address: Arc<str> = address.into();
         let breaker = Breaker::default();
-        let node = Node { channel, breaker, first: FirstConnection::None, is_shared: false };
+        let node = Node {
+            channel,
+            breaker,
+            first: FirstConnection::None,
+            is_shared: false,
+            is_avoided: false,
+        };
         self.nodes.insert(address.clone(), node);
         self.addresses.push(address.clone());
         Some(address)
@@ -490,7 +630,6 @@ impl State {
             leaders[partition as usize] = leader;
             *topology = Arc::new(Topology {
                 topic_id: topology.topic_id.clone(),
-                root_id: topology.root_id.clone(),
                 leaders,
                 fetched: topology.fetched,
             });
@@ -501,7 +640,7 @@ impl State {
         let leader = *self.topics.get(topic)?.leaders.get(partition as usize)?;
         let address = self.addresses_by_id.get(&leader)?.clone();
         let node = self.nodes.get_mut(&address)?;
-        let passes = node.breaker.allow(now);
+        let passes = !node.is_avoided && node.breaker.allow(now);
         passes.then(|| Route {
             address,
             channel: node.channel.clone(),
@@ -515,6 +654,10 @@ impl State {
         let first = self.next % count;
         let mut order: Vec<usize> = (0..count).map(|n| (first + n) % count).collect();
         order.sort_by_key(|n| *self.addresses[*n] == *but);
+        let is_wanted = |n: &usize| !self.nodes[&self.addresses[*n]].is_avoided;
+        if order.iter().any(is_wanted) {
+            order.retain(is_wanted);
+        }
         let trusted = order.iter().copied().find(|n| {
             let breaker = &mut self.node_at(*n).breaker;
             breaker.is_closed(now) && breaker.allow(now)
@@ -600,12 +743,7 @@ mod tests {
     fn topology(leader: u64) -> GetTopologyResponse {
         let node = |id: u64| ApiNode { id, address: format!("n{id}:1"), ..Default::default() };
         let partition = PartitionLeader { leader_id: leader, ..Default::default() };
-        let topic = TopicTopology {
-            name: "t".into(),
-            id: "x".into(),
-            partitions: vec![partition],
-            ..TopicTopology::default()
-        };
+        let topic = TopicTopology { name: "t".into(), id: "x".into(), partitions: vec![partition] };
         GetTopologyResponse {
             nodes: vec![node(1), node(2)],
             topics: vec![topic],

@@ -14,6 +14,8 @@
 //!
 //! * Any node answers any call. Producers connect to the leaders of their partitions. If a leader
 //!   cannot be reached, another node forwards the requests.
+//! * With the addresses of a primary and of its standby, a client continues in whichever cluster
+//!   is the primary.
 //! * Retries are limited by a deadline for each call or record, by exponential backoff, and by a
 //!   retry budget for the whole client.
 //! * If the client cannot tell whether a change was made, the call fails with
@@ -29,7 +31,6 @@ mod conditional;
 mod connection;
 mod consumer;
 mod credit;
-mod current_cluster;
 mod decode;
 mod error;
 mod group;
@@ -42,8 +43,7 @@ mod retry;
 mod topic;
 mod transform;
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub use admin::GroupStart;
@@ -66,7 +66,7 @@ pub use quipu_protocol::tls::{Tls, TlsError, Token};
 pub use quipu_protocol::types::TraceContext;
 pub use record::{Gap, Header, Record, deliver_at, expires_at};
 pub use request::{ReplyTo, Requester};
-use retry::{Budget, random_fraction};
+use retry::Budget;
 use tokio::sync::watch;
 use tokio::time::sleep;
 pub use topic::NewTopic;
@@ -79,7 +79,7 @@ const BUDGET_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// Addresses of nodes, `HOST:PORT`. One is enough. With several, the client can start while a
-    /// node is down.
+    /// node is down. If the cluster has a standby, add addresses of that cluster, too.
     pub servers: Vec<String>,
     /// The timeout for a call, including retries. Default: 30 s.
     pub timeout: Duration,
@@ -98,6 +98,12 @@ pub struct ClientConfig {
     /// The trace context that the client sends with each call. It is also added to records that
     /// have no `traceparent` header. Default: none.
     pub trace: Option<TraceContext>,
+    /// Lets calls that change nothing use a standby if no primary answers. Its data can be
+    /// outdated. Default: false.
+    pub reads_standby: bool,
+    /// Also connects to the addresses that the nodes advertise. Otherwise, the nodes at `servers`
+    /// forward all requests. Default: true.
+    pub discovers_nodes: bool,
 }
 
 impl ClientConfig {
@@ -111,6 +117,8 @@ impl ClientConfig {
             tls: None,
             token: None,
             trace: None,
+            reads_standby: false,
+            discovers_nodes: true,
         }
     }
 }
@@ -121,17 +129,12 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
-/// The clients of clusters that have taken over topics, by address. All of them share this map, so
-/// a topic that often moves back and forth does not need more and more clients.
-type Successors = Mutex<HashMap<String, Weak<Shared>>>;
-
 #[derive(Debug)]
 struct Shared {
     config: ClientConfig,
     nodes: Nodes,
     budget: Mutex<Budget>,
     retried: watch::Sender<Option<Arc<ErrorDetail>>>,
-    successors: Arc<Successors>,
     /// The producer ids for conditional appends, each with its next epoch.
     idle_producers: Mutex<Vec<ProducerSequence>>,
 }
@@ -146,10 +149,6 @@ impl Client {
     /// # Panics
     /// Panics if it is called outside of a Tokio runtime.
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        Self::with_successors(config, Arc::default())
-    }
-
-    fn with_successors(config: ClientConfig, successors: Arc<Successors>) -> Result<Self, Error> {
         let nodes = Nodes::new(&config)?;
         let budget = Mutex::new(Budget::new(Instant::now()));
         let retried = watch::Sender::new(None);
@@ -159,7 +158,6 @@ impl Client {
                 nodes,
                 budget,
                 retried,
-                successors,
                 idle_producers: Mutex::default(),
             }),
         })
@@ -199,50 +197,6 @@ impl Client {
         });
     }
 
-    /// Returns a client of the cluster that has taken over a topic, if the failure names it.
-    fn successor(&self, failure: &ErrorDetail) -> Option<Self> {
-        self.at(failure.metadata.get("addresses")?)
-    }
-
-    /// Returns another cluster to try if this one does not help: one that shares topics with it, or
-    /// `first`, the configured one. `None` if there is no other one.
-    fn other_cluster(&self, first: &Self) -> Option<Self> {
-        let partners = first
-            .nodes()
-            .partners()
-            .into_iter()
-            .chain(self.nodes().partners())
-            .filter_map(|addresses| self.at(&addresses));
-        let all = std::iter::once(first.clone()).chain(partners);
-        let others: Vec<_> = all.filter(|client| client.id() != self.id()).collect();
-        // Some of them can be down, or have only copies. Random ones include the right one soon.
-        let next = (random_fraction() * others.len() as f64) as usize;
-        others.get(next).or(others.first()).cloned()
-    }
-
-    /// Returns a client of another cluster with these addresses.
-    ///
-    /// A server has named them. If the client trusts public certificate authorities, it sends its
-    /// token only to configured servers.
-    fn at(&self, addresses: &str) -> Option<Self> {
-        let ClientConfig { servers, tls, token, .. } = self.config();
-        let trusts_public = tls.as_ref().is_some_and(|tls| tls.trusts_public);
-        let mut named = addresses.split(',');
-        if token.is_some() && trusts_public && !named.all(|name| servers.iter().any(|s| s == name))
-        {
-            return None;
-        }
-        let mut successors = self.shared.successors.lock().expect("no thread panics with the lock");
-        if let Some(shared) = successors.get(addresses).and_then(Weak::upgrade) {
-            return Some(Self { shared });
-        }
-        let servers = addresses.split(',').map(str::to_owned).collect();
-        let config = ClientConfig { servers, ..self.config().clone() };
-        let client = Self::with_successors(config, self.shared.successors.clone()).ok()?;
-        successors.insert(addresses.to_owned(), Arc::downgrade(&client.shared));
-        Some(client)
-    }
-
     /// Returns a number that only clones of this client share.
     #[doc(hidden)]
     pub fn id(&self) -> usize {
@@ -276,28 +230,5 @@ impl Client {
 
     fn note_success(&self) {
         self.shared.budget.lock().expect("no thread panics with the lock").deposit();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_topic_that_moves_often_needs_one_client_for_each_cluster() {
-        let mut client = Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap();
-        let moved_to = |cluster: usize| {
-            let addresses = ["127.0.0.1:2", "127.0.0.1:3"][cluster % 2].to_owned();
-            let metadata = HashMap::from([("addresses".to_owned(), addresses)]);
-            let code = tonic::Code::FailedPrecondition;
-            let moved = ErrorDetail::local(code, ErrorReason::TopicMoved, String::new());
-            ErrorDetail { metadata, ..moved }
-        };
-        // If each client kept the next one, this would overflow the stack at the end.
-        for cluster in 0..5_000 {
-            client = client.successor(&moved_to(cluster)).unwrap();
-        }
-        let other = client.successor(&moved_to(0)).unwrap();
-        assert_eq!(other.successor(&moved_to(1)).unwrap().id(), client.id());
     }
 }

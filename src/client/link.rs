@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quipu_protocol::proto::Method;
+use quipu_protocol::proto::stream::{DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::v1 as api;
 
 use super::call::Target;
@@ -50,15 +51,13 @@ impl Client {
     /// [`Error::NotFound`], [`Error::Unavailable`].
     pub async fn describe_link(&self, name: &str) -> Result<api::DescribeLinkResponse, Error> {
         let mut partitions = Vec::new();
-        let mut groups = Vec::new();
         let mut page_token = String::new();
         loop {
             let request = api::DescribeLinkRequest { name: name.to_owned(), page_token };
             let page = self.call(request).await?;
             partitions.extend(page.partitions);
-            groups.extend(page.groups);
             if page.next_page_token.is_empty() {
-                return Ok(api::DescribeLinkResponse { partitions, groups, ..page });
+                return Ok(api::DescribeLinkResponse { partitions, ..page });
             }
             page_token = page.next_page_token;
         }
@@ -70,27 +69,6 @@ impl Client {
     /// [`Error::NotFound`], [`Error::InvalidRequest`], [`Error::Unavailable`].
     pub async fn alter_link(&self, request: api::AlterLinkRequest) -> Result<api::Link, Error> {
         Ok(self.call(request).await?.link.unwrap_or_default())
-    }
-
-    /// Moves copied topics to this cluster.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if the copies are not up to date or the
-    /// other cluster does not answer, [`Error::OutcomeUnknown`], [`Error::Unavailable`].
-    pub async fn promote_link(
-        &self,
-        request: api::PromoteLinkRequest,
-    ) -> Result<api::PromoteLinkResponse, Error> {
-        self.call(request).await
-    }
-
-    /// Performs one step of handing topics over to another cluster, or reopens them. Returns false
-    /// if the role of a topic has changed, so that the step has no effect.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].
-    pub async fn hand_over(&self, request: api::HandOverRequest) -> Result<bool, Error> {
-        Ok(self.call(request).await?.accepted)
     }
 
     /// Asks the cluster to retain the records that another cluster needs.
@@ -112,43 +90,52 @@ impl Client {
         Ok(self.call(request).await?.lags)
     }
 
-    /// Deletes a link. Its topics are kept.
+    /// Deletes a link. If it has mirror topics, `detach` must be true, and makes them writable.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::OutcomeUnknown`], [`Error::Unavailable`].
-    pub async fn delete_link(&self, name: &str) -> Result<api::DeleteLinkResponse, Error> {
-        let request = api::DeleteLinkRequest { name: name.to_owned(), forget: false };
+    /// [`Error::NotFound`], [`Error::InvalidRequest`], [`Error::OutcomeUnknown`],
+    /// [`Error::Unavailable`].
+    pub async fn delete_link(
+        &self,
+        name: &str,
+        detach: bool,
+    ) -> Result<api::DeleteLinkResponse, Error> {
+        let request = api::DeleteLinkRequest { name: name.to_owned(), detach };
         self.call(request).await
     }
 
-    /// Lists all topics and groups of the cluster, for a link of another cluster.
+    /// Lists the topics of the cluster, for a link of the cluster with this id.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
     #[doc(hidden)]
     pub async fn describe_origin(
         &self,
-        first: api::DescribeOriginRequest,
+        cluster_id: String,
     ) -> Result<api::DescribeOriginResponse, Error> {
-        let mut all = api::DescribeOriginResponse::default();
+        let mut topics = Vec::new();
+        let mut page_token = String::new();
         loop {
-            let page_token = all.next_page_token.clone();
-            let request = api::DescribeOriginRequest { page_token, ..first.clone() };
+            let request = api::DescribeOriginRequest { page_token, cluster_id: cluster_id.clone() };
             let page = self.call(request).await?;
-            all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
-            all.cluster_id = page.cluster_id;
-            if all.next_page_token.is_empty() {
-                all.topology = page.topology;
+            topics.extend(page.topics);
+            if page.next_page_token.is_empty() {
+                return Ok(api::DescribeOriginResponse { topics, ..page });
             }
-            all.topics.extend(page.topics);
-            all.groups.extend(page.groups);
-            all.servers.extend(page.servers);
-            all.partners.extend(page.partners);
-            all.next_page_token = page.next_page_token;
-            if all.next_page_token.is_empty() {
-                return Ok(all);
-            }
+            page_token = page.next_page_token;
         }
+    }
+
+    /// Reads the definitions of a primary, for its standby. Makes one attempt.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`], [`Error::FailedPrecondition`].
+    #[doc(hidden)]
+    pub async fn get_definitions(
+        &self,
+        request: api::GetDefinitionsRequest,
+    ) -> Result<BoxStream<'static, Result<api::GetDefinitionsResponse, Error>>, Error> {
+        self.open_once(Target::Any, Method::GetDefinitions, request).await
     }
 
     /// Reads the log of a partition from its leader. Makes one attempt.
@@ -165,19 +152,42 @@ impl Client {
         let partition = request.partition;
         let topology = self.nodes().topology(&topic);
         // Another node would forward the stream, which is slower.
-        if topology.is_none_or(|topology| !topology.has_leader(partition)) {
+        let is_unknown = topology.is_none_or(|topology| !topology.has_leader(partition));
+        if is_unknown && self.config().discovers_nodes {
             self.fetch_topology(&topic, Some(partition)).await?;
         }
-        let route = self.nodes().reachable(self.nodes().leader(&topic, partition)).await;
-        let opened = route.open(Method::Pull, tokio_stream::once(request));
+        self.open_once(Target::Leader { topic: &topic, partition }, Method::Pull, request).await
+    }
+
+    /// Opens a stream of responses. After a failure, the next attempt goes to another node.
+    async fn open_once<Q, R>(
+        &self,
+        target: Target<'_>,
+        method: Method,
+        request: Q,
+    ) -> Result<BoxStream<'static, Result<R, Error>>, Error>
+    where
+        Q: EncodeMessage + Send + 'static,
+        R: DecodeMessage + Send + 'static,
+    {
+        let route = self.nodes().reachable(self.route(target)).await;
+        let opened = route.open(method, tokio_stream::once(request));
         let opened = match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
             Ok(opened) => opened.map_err(ErrorDetail::from),
             Err(_) => Err(ErrorDetail::silent(OPEN_TIMEOUT)),
         };
         let client = self.clone();
+        let leader = match target {
+            Target::Leader { topic, partition } => Some((topic.to_owned(), partition)),
+            _ => None,
+        };
         let fail = move |failure: ErrorDetail| {
             let failure = failure.requested_from(&route.address);
-            client.note_failure(Target::Leader { topic: &topic, partition }, &route, &failure);
+            let target = match &leader {
+                Some((topic, partition)) => Target::Leader { topic, partition: *partition },
+                None => Target::Any,
+            };
+            client.note_failure(target, &route, &failure);
             Error::of_read(failure)
         };
         match opened {

@@ -79,7 +79,7 @@ pub struct Gap {
     pub from_offset: u64,
     /// The offset at which reading continues.
     pub to_offset: u64,
-    /// True if the partition has skipped these offsets after a recovery, a forced move or a
+    /// True if the partition has skipped these offsets after a recovery, a failover or a
     /// restore. Records previously stored at these offsets may have been lost.
     pub is_skip: bool,
 }

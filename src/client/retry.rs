@@ -5,7 +5,7 @@
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::time::{Duration, Instant};
 
-use super::ErrorDetail;
+use super::{ErrorDetail, ErrorReason};
 
 /// The upper limit of a pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -73,6 +73,10 @@ impl Failures {
         if names_leader && self.hints < HINTS_MAX {
             self.hints += 1;
             return Duration::ZERO;
+        }
+        if failure.reason == ErrorReason::NotPrimary {
+            // A refusal costs the standby nothing, and a takeover should be noticed quickly.
+            self.backoff = Backoff::default();
         }
         self.backoff.next(random_fraction(), failure.retry_after)
     }

@@ -322,9 +322,6 @@ impl Coordinator {
             if !is_expired(group, |age| time.before(age)) {
                 continue;
             }
-            if group.settings().declaration.is_some() && !state.hosts(group) {
-                continue;
-            }
             let return_time =
                 Duration::from_millis(group.expire_after_idle_ms).min(RETURN_TIME_MAX);
             if group.settings().declaration.is_some() && self.leading_since.elapsed() < return_time
@@ -400,10 +397,6 @@ fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
     if group.has_consumers() {
         return false;
     }
-    if group.has_moved_topics {
-        // The group stays, so that it can tell its members to which cluster it has moved.
-        return false;
-    }
     group.idle_since_ms < before(idle_ms_max)
 }
 
@@ -421,7 +414,6 @@ mod tests {
             ("idle for the expiry time", Group { idle_since_ms: 900, ..idle.clone() }, false),
             ("no expiry time", Group { expire_after_idle_ms: 0, ..idle.clone() }, false),
             ("a member", Group { members: vec![Member::default()], ..idle.clone() }, false),
-            ("moved", Group { has_moved_topics: true, ..idle }, false),
         ];
         for (case, group, expires) in cases {
             assert_eq!(is_expired(&group, |age_ms| 1_000 - age_ms as i64), expires, "{case}");

@@ -12,6 +12,8 @@
 //!   and permits.
 //! * Users cannot be created without TLS. Otherwise, any client could make itself an administrator
 //!   before TLS is enabled.
+//! * A standby refuses the calls of applications before it checks their tokens. It may not know a
+//!   new token yet, and the client would give up instead of trying the primary.
 //! * A call that waits for records or holds them is terminated when its user loses the permission,
 //!   so that it delivers no further records.
 
@@ -25,7 +27,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Buf as _;
-use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::future::{BoxFuture, FutureExt as _, select};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_api::access::audit::Change;
 use quipu_api::access::{Credential, Principal, user};
@@ -38,6 +40,7 @@ use quipu_api::limits::calls::{CallPermit, Holder};
 use quipu_api::limits::quota::{Throttle, WAIT_MAX};
 use quipu_api::log::{conditional, fetch, init_producer, offsets, produce, produce_stream};
 use quipu_api::peer::RequestContext;
+use quipu_api::primary::Availability;
 use quipu_api::queue::session::Session;
 use quipu_api::queue::work::WorkStream;
 use quipu_api::shared::Shared;
@@ -47,12 +50,17 @@ use quipu_api::{
 };
 use quipu_control::problems;
 use quipu_engine::telemetry::tracing::request_span;
+use quipu_link::standby;
 use quipu_protocol::proto::access::Guarded;
+use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
-use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use quipu_protocol::proto::limits::{
+    MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, READ_STANDBY_HEADER,
+};
 use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage, Share};
 use quipu_protocol::proto::v1::{
-    FetchRequest, FindProblemsRequest, ProduceRequest, PullRequest, PullResponse,
+    FetchRequest, FindProblemsRequest, GetDefinitionsRequest, ProduceRequest, PullRequest,
+    PullResponse,
 };
 use quipu_protocol::proto::{Method, UnaryRequest};
 use tokio::time::{Instant, timeout};
@@ -101,6 +109,7 @@ struct Features {
 /// A call that has arrived.
 struct Call {
     method: Method,
+    availability: Availability,
     state: Context,
     gate: Gate,
     port: Listener,
@@ -112,6 +121,7 @@ struct Call {
 /// A unary call whose request has arrived. It holds its permit and its memory until it is dropped.
 struct Received {
     method: Method,
+    availability: Availability,
     arrived: Instant,
 
     request_bytes: usize,
@@ -145,6 +155,7 @@ impl ApiService {
 
     /// Admits a request that needs several calls, before its body is received.
     pub async fn admit(&self, request: &mut Request<Body>) -> Result<(Caller, CallPermit), Error> {
+        self.state.check_available(Availability::OnlyPrimary)?;
         admit(&self.gate, Listener::Clients, Method::Receive, request).await
     }
 
@@ -162,7 +173,13 @@ impl ApiService {
         let gate = self.gate.clone();
         let state = self.state.clone();
         let features = self.features.clone();
-        let call = Call { method, state, gate, port, features, context, request };
+        let availability = match port {
+            Listener::Clients => {
+                Availability::of(method, request.headers().contains_key(READ_STANDBY_HEADER))
+            }
+            Listener::Peers => Availability::Always,
+        };
+        let call = Call { method, availability, state, gate, port, features, context, request };
         let Some(trace) = context.trace else { return dispatch(call) };
         let span = request_span(method.path().trim_start_matches('/'), &trace);
         let answering = span.in_scope(|| dispatch(call));
@@ -337,12 +354,22 @@ fn dispatch(call: Call) -> Answering {
         Method::ListLinks => list!(call, quipu_link::list),
         Method::DescribeLink => unary!(call, quipu_link::describe::describe),
         Method::AlterLink => unary!(call, quipu_link::alter),
-        Method::PromoteLink => unary!(call, quipu_link::promote::promote),
         Method::DeleteLink => unary!(call, quipu_link::delete),
-        Method::DescribeOrigin => call.unary(async |call, request| {
-            quipu_link::origin::describe(&call.state, request, &call.caller).await
+        Method::DescribeStandby => unary!(call, standby::status::describe),
+        Method::Switchover => unary!(call, standby::switch_over),
+        Method::Failover => unary!(call, standby::fail_over),
+        Method::ResyncStandby => unary!(call, standby::resync),
+        Method::DetachStandby => unary!(call, standby::detach),
+        Method::ListDiverged => unary!(call, standby::diverged::list),
+        Method::ResendDiverged => unary!(call, standby::diverged::resend),
+        Method::WatchPeer => unary!(call, standby::status::watch),
+        Method::GetDefinitions => call.stream(async |state, caller, request, _| {
+            let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
+            let request: GetDefinitionsRequest = decode(message)?;
+            caller.check(&request).await?;
+            standby::status::send_definitions(&state, request).await
         }),
-        Method::HandOver => unary!(call, quipu_link::hand_over::respond),
+        Method::DescribeOrigin => unary!(call, quipu_link::origin::describe),
         Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),
         Method::ReportCopies => unary!(call, quipu_link::progress::report),
         Method::Pull => call.stream(async |state, caller, request, stream| {
@@ -391,7 +418,8 @@ impl Call {
 
     /// Logs in the client of a unary call, and receives its request.
     async fn receive(self) -> Result<(Received, BytesList), Error> {
-        let Self { method, state, gate, port, features, context, mut request } = self;
+        let Self { method, availability, state, gate, port, features, context, mut request } = self;
+        state.check_available(availability)?;
         let arrived = Instant::now();
         let bytes_max = match method {
             Method::Produce | Method::Write | Method::Publish => PRODUCE_MESSAGE_BYTES_MAX,
@@ -406,6 +434,7 @@ impl Call {
         items.set_roughly(item_bytes(method, &message)?);
         let received = Received {
             method,
+            availability,
             arrived,
 
             request_bytes: message.remaining(),
@@ -426,11 +455,13 @@ impl Call {
         A: EncodeMessage + Send + 'static,
         F: Future<Output = Result<Messages<A>, Error>> + Send + 'static,
     {
-        let Self { method, state, gate, port, context, mut request, .. } = self;
+        let Self { method, availability, state, gate, port, context, mut request, .. } = self;
         let client = account(&request);
         Box::pin(async move {
             let counters = state.counters().clone();
+            let unavailable = state.until_unavailable(availability);
             let opening = async {
+                state.check_available(availability)?;
                 let (caller, permit) = admit(&gate, port, method, &mut request).await?;
                 // A stream ends in order when its token expires, so that clients open it again with
                 // their next token.
@@ -460,7 +491,8 @@ impl Call {
                         // ended earlier, the client would not know which batches are stored.
                         None
                     } else {
-                        Some(caller.refused().boxed())
+                        let ends = select(unavailable.boxed(), caller.refused().boxed());
+                        Some(ends.map(|ended| ended.factor_first().0).boxed())
                     };
                     let span = Span::current();
                     let responses = Responses { messages, refused, span, method, counters };
@@ -505,13 +537,19 @@ impl Received {
         serving: Pin<&mut (dyn Future<Output = Result<BytesList, Error>> + Send)>,
         change: Option<Change>,
     ) -> Result<BytesList, Error> {
-        let caller = &self.call.caller;
+        let Admitted { caller, state, .. } = &self.call;
         // A call that waits for records ends as soon as its user loses the permission.
         let response = tokio::select! {
             biased;
             response = serving => response,
             error = caller.clone().refused(), if waits(self.method) => Err(error),
+            error = state.until_unavailable(self.availability), if waits(self.method) => Err(error),
         };
+        // A cluster that has become a standby meanwhile seems to lack its groups and exchanges.
+        let response = response.map_err(|error| match state.check_available(self.availability) {
+            Err(not_primary) if error.effect() == Effect::Final => not_primary,
+            _ => error,
+        });
         let response = Change::end(change, response)?;
         if reads_records(self.method) {
             caller.throttle().count_read(response.remaining());

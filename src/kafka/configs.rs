@@ -65,7 +65,7 @@ pub(super) struct RecordSettings {
 impl RecordSettings {
     /// Returns the settings of a topic, or the defaults if the topic was just deleted.
     pub(super) fn of(state: &State, topic_id: Uuid) -> Self {
-        let Some(topic) = state.topic(topic_id.into()) else { return Self::default() };
+        let Some(topic) = state.topic_with_root(topic_id.into()) else { return Self::default() };
         let value = |name| topic.settings.get(name).map(String::as_str);
         Self {
             times: if value(TIMESTAMP_TYPE) == Some("LogAppendTime") {

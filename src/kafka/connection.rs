@@ -121,6 +121,7 @@ pub(super) async fn serve(
     let disconnect = account.disconnect().clone();
     let admission = Admission::new(server, &stream, disconnect.clone());
     let logged_out = admission.logged_out();
+    let not_primary = server.gate.until_not_primary();
     let connection = Connection {
         server: server.clone(),
         admission,
@@ -146,6 +147,8 @@ pub(super) async fn serve(
             tracing::debug!(%error, "closing the connection of a Kafka client");
         },
         error = logged_out => tracing::debug!(%error, "closing the connection of a Kafka client"),
+        // The client connects again, and a load balancer or its list of servers finds the primary.
+        error = not_primary => tracing::debug!(%error, "closing the connection of a Kafka client"),
         () = disconnect.cancelled() => {}
     }
 }

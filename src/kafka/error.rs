@@ -186,9 +186,8 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::NodeDraining
         | Reason::NodeStarting
         | Reason::ConnectionExpired
-        | Reason::TopicMoving
         | Reason::GroupHasKafkaClients
-        | Reason::TopicMoved => NOT_LEADER_OR_FOLLOWER,
+        | Reason::NotPrimary => NOT_LEADER_OR_FOLLOWER,
         Reason::OutcomeUnknown => REQUEST_TIMED_OUT,
         Reason::Overloaded | Reason::UnknownProducerId => NOT_ENOUGH_REPLICAS,
         Reason::DiskFull | Reason::StorageFailed | Reason::DataLoss | Reason::BucketUnavailable => {

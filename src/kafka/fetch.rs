@@ -500,6 +500,7 @@ impl Conversion<'_> {
             bytes_max,
             needs_one,
             has_zstd: self.has_zstd,
+            first_epoch: self.gate.topology().first_leader_epoch(),
             settings: settings.unwrap_or_default(),
         };
         let convert = move |scratch: &mut Scratch| convert(&batches, offsets, shape, scratch);
@@ -545,13 +546,14 @@ struct Shape {
     needs_one: bool,
     has_zstd: bool,
     settings: RecordSettings,
+    first_epoch: u64,
 }
 
 /// Converts the records with some offsets, as far as they fit.
 fn convert(
     batches: &[Entry],
     offsets: Range<u64>,
-    Shape { bytes_max, needs_one, has_zstd, settings }: Shape,
+    Shape { bytes_max, needs_one, has_zstd, settings, first_epoch }: Shape,
     scratch: &mut Scratch,
 ) -> Result<Converted, Error> {
     let bytes: usize = batches.iter().map(|batch| batch.payload.len()).sum();
@@ -564,7 +566,7 @@ fn convert(
         let header = batch.header;
         let place = Place {
             base_offset: header.base_offset,
-            leader_epoch: header.term,
+            leader_epoch: first_epoch + header.term,
             append_time_ms: header.append_time_ms,
         };
         let verified = verify_stored(&batch.payload, None, header.record_count, scratch)

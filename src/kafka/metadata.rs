@@ -133,7 +133,7 @@ impl Named {
         let state = self.allowed.as_ref()?.state();
         match &self.wanted.name {
             Some(name) => state.topic_named(name).map(read),
-            None => state.topic(self.wanted.topic_id.into()).map(read),
+            None => state.topic_with_root(self.wanted.topic_id.into()).map(read),
         }
     }
 
@@ -373,7 +373,7 @@ fn shown(
     });
     MetadataResponseTopic {
         name: Some(topic.name.clone()),
-        topic_id: topic.id.uuid(),
+        topic_id: topic.root.uuid(),
         partitions: partitions.collect(),
         ..MetadataResponseTopic::default()
     }
@@ -402,7 +402,7 @@ fn shown_partition(
         error_code: if leader.is_some() { NONE } else { LEADER_NOT_AVAILABLE },
         partition_index,
         leader_id: leader.map_or(-1, |leader| id(leader.node)),
-        leader_epoch: leader.map_or(-1, |leader| epoch(leader.term)),
+        leader_epoch: leader.map_or(-1, |leader| epoch(gate, leader.term)),
         replica_nodes: replicas().map(id).collect(),
         isr_nodes: in_sync.map(id).collect(),
         offline_replicas: replicas().filter(is_offline).map(id).collect(),
@@ -477,7 +477,7 @@ pub(super) fn current_leader(gate: &Gate, log: LogId) -> Option<(LeaderIdAndEpoc
     let address = gate.topology().client_address(leader.node)?;
     let (host, port) = host_and_port(&address);
     let leader_id = BrokerIds::of(gate.topology()).get(leader.node);
-    let leader_epoch = epoch(leader.term);
+    let leader_epoch = epoch(gate, leader.term);
     let endpoint = NodeEndpoint { node_id: leader_id, host, port, rack: None };
     Some((LeaderIdAndEpoch { leader_id, leader_epoch }, endpoint))
 }
@@ -494,8 +494,8 @@ pub(super) fn broker_id(node: NodeId) -> i32 {
     node.0 as i32
 }
 
-pub(super) fn epoch(term: u64) -> i32 {
-    i32::try_from(term).unwrap_or(i32::MAX)
+pub(super) fn epoch(gate: &Gate, term: u64) -> i32 {
+    i32::try_from(gate.topology().first_leader_epoch() + term).unwrap_or(i32::MAX)
 }
 
 /// Returns the name of the topic in a request, which has either a name or an id.

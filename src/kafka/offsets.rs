@@ -92,7 +92,9 @@ pub(super) async fn offset_for_leader_epoch(
 /// `leader_epoch`.
 fn recovered_end(client: &Client, topic: &str, partition: u32, leader_epoch: i32) -> Option<i64> {
     let state = client.caller.try_authorize::<to::Describe>(topic)?.state();
-    let leader_epoch = u64::try_from(leader_epoch).ok()?;
+    // An epoch from before the last takeover names no term of this cluster.
+    let first = client.server.gate.topology().first_leader_epoch();
+    let leader_epoch = u64::try_from(leader_epoch).ok()?.checked_sub(first)?;
     let end = state.topic_named(topic)?.recovered_end(partition, leader_epoch)?;
     Some(end as i64)
 }
@@ -176,12 +178,12 @@ async fn find_offset(
         return Ok(Found {
             offset,
             time_ms: -1,
-            leader_epoch: epoch(status.term),
+            leader_epoch: epoch(&client.server.gate, status.term),
             acknowledged_end,
         });
     }
     let found = topic.find_offset(target, spec, call).await?;
-    let leader_epoch = epoch(found.leader_epoch);
+    let leader_epoch = epoch(&client.server.gate, found.leader_epoch);
     let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
     let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };
     let start = match requested {

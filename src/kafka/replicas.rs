@@ -19,7 +19,7 @@ use super::messages::describe::{
     NamedPartitions, PartitionProducers, Quorum, QuorumReplica, QuorumTopic, Reassignment,
     TopicProducers, TopicReassignments,
 };
-use super::metadata::{broker_id, epoch};
+use super::metadata::broker_id;
 use super::{partition_of, remove_repeated_partitions};
 
 /// Time limit for the response of another node.
@@ -200,7 +200,7 @@ fn quorum(leader: &ReplicaStats) -> Quorum {
     };
     Quorum {
         leader_id: broker_id(leader.replica.node()),
-        leader_epoch: epoch(leader.term),
+        leader_epoch: i32::try_from(leader.term).unwrap_or(i32::MAX),
         high_watermark: leader.committed as i64 + 1,
         current_voters: leader.membership.voters.iter().map(shown).collect(),
         observers: leader.membership.learners.iter().map(shown).collect(),

@@ -113,8 +113,9 @@ async fn create_one(
     let state = allowed.state();
     // With `validate_only`, no topic exists, so the response has no configuration.
     let topic_id = Uuid::try_parse(&created.topic.unwrap_or_default().id).unwrap_or_default();
-    let configs =
-        state.topic(topic_id.into()).map(|topic| of_topic(topic, &gate.limits().topic_defaults));
+    let configs = state
+        .topic_with_root(topic_id.into())
+        .map(|topic| of_topic(topic, &gate.limits().topic_defaults));
     let configs = configs.into_iter().flatten().map(|config| CreatableTopicConfigs {
         name: config.name,
         value: config.value,
@@ -157,11 +158,7 @@ pub(super) async fn add_partitions(
         let mut result =
             CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
         if let Err(error) = add_to_topic(&client, topic, validate_only, call).await {
-            result.error_code = match error {
-                // The usual code is NOT_LEADER_OR_FOLLOWER, at which clients would try again.
-                Error::TopicMoved { .. } => error::INVALID_REQUEST,
-                _ => error::code(gate, &error),
-            };
+            result.error_code = error::code(gate, &error);
             result.error_message = Some(error.to_string());
         }
         result

@@ -22,7 +22,9 @@ use quipu_api::peer::Backoff;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error};
 use quipu_client::{self as client, Client};
-use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
+use quipu_engine::cluster::command::{
+    ChangePair, CommandKind, Gap, Link, PairEvent, Stage, log_of, topic_of,
+};
 use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{
     CommitCheck, CopyError, CopyStart, Handle, InterruptedTransactions, LogEnd, OriginPosition,
@@ -38,7 +40,7 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use super::partner::Partner;
+use super::source::{Source, is_primary, is_source_of, sources};
 use super::wait_for_change;
 
 /// Pauses after failed attempts. Each is twice as long as the one before.
@@ -58,7 +60,7 @@ type Responses = BoxStream<'static, Result<PullResponse, client::Error>>;
 
 /// A partition to copy.
 struct Job {
-    link: Link,
+    link: Arc<Link>,
     handle: Handle,
     /// Name and id of the topic in the origin.
     topic: String,
@@ -78,7 +80,7 @@ pub struct CopyTasks {
 }
 
 struct RunningCopy {
-    link: Link,
+    link: Arc<Link>,
     topic_id: Uuid,
     role_version: u64,
     client: Client,
@@ -88,13 +90,13 @@ struct RunningCopy {
 impl RunningCopy {
     /// Returns true if the copy uses the current addresses and credentials of this link.
     fn is_for(&self, link: &Link) -> bool {
-        Partner::of(&self.link) == Partner::of(link)
+        Source::of(&self.link) == Source::of(link)
     }
 }
 
 impl Task for CopyTasks {
     const NAME: &'static str = "link_copies";
-    const EFFECT: &'static str = "the link copies no records";
+    const EFFECT: &'static str = "the link or the standby copies no records";
 
     async fn step(&mut self) -> Result<(), Failures> {
         self.states.mark_unchanged();
@@ -137,11 +139,12 @@ impl CopyTasks {
         while self.set.try_join_next().is_some() {}
         self.set_limits(&jobs);
         let mut failures = Failures::default();
+        let mut clients = self.clients();
         for (log, job) in jobs {
             if self.running.contains_key(&log) {
                 continue;
             }
-            let client = match self.client(&job.link) {
+            let client = match free_client(&mut clients, &job.link) {
                 Ok(client) => client,
                 Err(error) => {
                     failures.add(format!("link {}", job.link.name), error);
@@ -166,11 +169,12 @@ impl CopyTasks {
     /// Gives this node its share of each link's limit: the share of the partitions that it copies.
     fn set_limits(&mut self, jobs: &HashMap<LogId, Job>) {
         let state = self.context.node().state();
-        self.limits.retain(|link, _| state.link(link).is_some());
-        for link in state.links() {
+        let sources = sources(&self.context, &state);
+        self.limits.retain(|name, _| sources.iter().any(|link| link.name == *name));
+        for link in &sources {
             let all: usize = state
                 .linked_topics()
-                .filter(|topic| state.link_of(topic) == Some(link))
+                .filter(|topic| is_source_of(link, topic))
                 .map(|topic| topic.partitions.len())
                 .sum();
             let own = jobs.values().filter(|job| job.link.name == link.name).count();
@@ -182,49 +186,66 @@ impl CopyTasks {
     }
 
     /// Returns the partitions that this node has to copy: those that it leads, unless their link is
-    /// paused.
+    /// paused or excludes them.
     fn jobs(&self) -> HashMap<LogId, Job> {
         let state = self.context.node().state();
-        if state.links().len() == 0 {
-            return HashMap::new();
-        }
         let mut jobs = HashMap::new();
-        for (log, _) in state.linked_topics().flat_map(Topic::logs) {
-            let Some(handle) = self.context.node().replica(log) else { continue };
-            if !handle.is_leader() {
-                continue;
+        for link in sources(&self.context, &state).into_iter().map(Arc::new) {
+            for topic in state.linked_topics().filter(|topic| is_source_of(&link, topic)) {
+                let name = link.original_name(&topic.name);
+                let Some(topic_id) = topic.origin().and_then(|origin| origin.topic) else {
+                    continue;
+                };
+                if link.is_paused || link.excludes(name) {
+                    continue;
+                }
+                for (partition, (log, _)) in (0..).zip(topic.logs()) {
+                    let leader = self.context.node().replica(log).filter(Handle::is_leader);
+                    let Some(handle) = leader else { continue };
+                    let job = Job {
+                        link: link.clone(),
+                        handle,
+                        topic: name.to_owned(),
+                        topic_id: topic_id.uuid(),
+                        partition,
+                        role_version: topic.role.version,
+                    };
+                    jobs.insert(log, job);
+                }
             }
-            let Some((id, partition)) = topic_of(log) else { continue };
-            let Some(topic) = state.topic(id) else { continue };
-            let Some(origin) = topic.origin() else { continue };
-            let Some(link) = state.link_of(topic) else { continue };
-            if link.is_paused {
-                continue;
-            }
-            let job = Job {
-                link: link.clone(),
-                handle,
-                topic: link.original_name(&topic.name).to_owned(),
-                topic_id: origin.remote.topic.uuid(),
-                partition,
-                role_version: topic.role.version,
-            };
-            jobs.insert(log, job);
         }
         jobs
     }
 
-    /// Returns a client with a free stream.
-    fn client(&self, link: &Link) -> Result<Client, client::Error> {
-        let mut used: HashMap<usize, (usize, &Client)> = HashMap::new();
-        for running in self.running.values().filter(|running| running.is_for(link)) {
-            used.entry(running.client.id()).or_insert((0, &running.client)).0 += 1;
+    /// Returns the clients in use.
+    fn clients(&self) -> Vec<UsedClient> {
+        let mut used: HashMap<usize, UsedClient> = HashMap::new();
+        for RunningCopy { link, client, .. } in self.running.values() {
+            let new = || UsedClient { source: Source::of(link), client: client.clone(), copies: 0 };
+            used.entry(client.id()).or_insert_with(new).copies += 1;
         }
-        match used.into_values().find(|(copies, _)| *copies < COPIES_PER_CLIENT) {
-            Some((_, client)) => Ok(client.clone()),
-            None => Partner::of(link).connect(),
+        used.into_values().collect()
+    }
+}
+
+struct UsedClient {
+    source: Source,
+    client: Client,
+    copies: usize,
+}
+
+/// Returns a client with a free stream, and counts that stream as used.
+fn free_client(clients: &mut Vec<UsedClient>, link: &Link) -> Result<Client, client::Error> {
+    let source = Source::of(link);
+    for used in clients.iter_mut() {
+        if used.source == source && used.copies < COPIES_PER_CLIENT {
+            used.copies += 1;
+            return Ok(used.client.clone());
         }
     }
+    let client = source.connect()?;
+    clients.push(UsedClient { source, client: client.clone(), copies: 1 });
+    Ok(client)
 }
 
 /// Reason for which a copy was interrupted.
@@ -248,6 +269,8 @@ enum Failure {
     Diverged { from: u64, remedy: String },
     #[error("the new leader of the origin has entries that the former leader had deleted")]
     NotDeleted,
+    #[error("the partition still accepts records of its own")]
+    NotSealed,
 }
 
 impl Failure {
@@ -272,6 +295,7 @@ impl Failure {
             | Self::NotCommitted
             | Self::Closed
             | Self::NotDeleted
+            | Self::NotSealed
             | Self::Metadata(_) => MirrorState::Connecting,
         }
     }
@@ -283,9 +307,12 @@ impl Failure {
             Self::Partition(error) => Error::from(error.clone()).detail().reason(),
             Self::Metadata(error) => error.detail().reason(),
             Self::Diverged { .. } => ErrorReason::Diverged,
-            Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed | Self::NotDeleted => {
-                ErrorReason::Unspecified
-            }
+            Self::Data(_)
+            | Self::Log(_)
+            | Self::NotCommitted
+            | Self::Closed
+            | Self::NotDeleted
+            | Self::NotSealed => ErrorReason::Unspecified,
         };
         ErrorDetail {
             code: reason.handling().code.into(),
@@ -326,11 +353,39 @@ impl Copy {
                 status.diverged_offset = diverged_offset;
                 if diverged_offset.is_some() {
                     status.end_offset = self.job.handle.reader().log_end_offset();
+                    status.confirmed_version = self.job.role_version;
                 }
             });
-            sleep(if diverged_offset.is_some() { DIVERGED_PAUSE } else { backoff.next_pause() })
-                .await;
+            if diverged_offset.is_none() {
+                sleep(backoff.next_pause()).await;
+            } else if let Err(error) = self.stop_standby().await {
+                // The status of the copy shows the divergence meanwhile.
+                tracing::debug!(%log, %error, "cannot stop the standby yet");
+                sleep(backoff.next_pause()).await;
+            } else {
+                sleep(DIVERGED_PAUSE).await;
+            }
         }
+    }
+
+    /// Stops a standby after a divergence in a topic that had followed the primary so far.
+    ///
+    /// DURABILITY: the primary has lost records that only this cluster still has. Its next changes
+    /// could delete them here, so the operator must choose between the two histories.
+    async fn stop_standby(&self) -> Result<(), Error> {
+        let state = self.context.local_state()?;
+        let topic = topic_of(self.job.handle.log()).and_then(|(id, _)| state.topic(id));
+        let topic = topic.filter(|topic| topic.role.version == self.job.role_version);
+        let stage = topic.and_then(|topic| Some(topic.origin()?.stage()));
+        if !state.pair().is_following() || stage != Some(Stage::Following) {
+            return Ok(());
+        }
+        let Job { topic, partition, .. } = &self.job;
+        let reason = format!("the primary has lost records of {topic}/{partition}");
+        tracing::error!(reason, "the standby stops");
+        let event = Some(PairEvent::Stop(reason));
+        let stop = ChangePair { version: state.pair().version, event };
+        self.context.propose(CommandKind::ChangePair(stop)).await.map(drop)
     }
 
     /// Requests the entries after those of the partition. Also returns the position that they
@@ -339,12 +394,24 @@ impl Copy {
     async fn open(&self, log_end: u64) -> Result<(Responses, Option<OriginPosition>), Failure> {
         let origin = log_of(self.job.topic_id.into(), self.job.partition);
         let position = self.job.handle.origin_position().await?;
+        if position.is_none() {
+            // The comparison needs the final end of the log, and the outcomes of its transactions.
+            let version = self.job.handle.role().await?.role.version;
+            if version + 1 < self.job.role_version
+                || log_end != self.job.handle.reader().log_end_offset()
+            {
+                return Err(Failure::NotSealed);
+            }
+        }
         // The partition can have copied another log before.
         let position = position.filter(|position| position.log == origin);
         let end = match position {
             // The partition has records, but has not copied them from this log, for example as a
-            // former owner. The origin must confirm that its log continues these records.
-            None if log_end > 0 => Some(self.end_at(log_end).await?),
+            // former primary. The origin must confirm that its log continues these records.
+            None if log_end > 0 => {
+                let is_settled = self.job.handle.status().high_watermark == log_end;
+                Some(api::LogEnd { is_settled, ..self.end_at(log_end).await? })
+            }
             _ => None,
         };
         if end.is_some()
@@ -364,10 +431,8 @@ impl Copy {
                 let common_end = self.first_difference(log_end).await?;
                 Some(self.first_lost_commit(common_end).await?.unwrap_or(common_end))
             }
-            // The other cluster has taken over before it knew of this partition.
-            Some(ErrorReason::UnknownPartition) if position.is_none() && log_end > 0 => {
-                Some(self.job.handle.log_start())
-            }
+            // The other cluster has taken over before it knew of this partition, or has lost it.
+            Some(ErrorReason::UnknownPartition) => Some(self.job.handle.log_start()),
             _ => None,
         };
         if let Some(from) = only_here_from {
@@ -468,7 +533,9 @@ impl Copy {
         let start_offset = position.tip.end_offset;
         let first_offset = before.map_or(start_offset, |before| before.tip.end_offset);
         let end_offset = start_offset.min(origin_log_start);
-        let missed = end_offset.saturating_sub(first_offset);
+        // A standby misses nothing, because it deletes all that its primary deletes.
+        let is_standby = is_primary(&self.job.link);
+        let missed = if is_standby { 0 } else { end_offset.saturating_sub(first_offset) };
         if missed > 0 {
             let (topic, partition) = topic_of(self.job.handle.log()).expect("a copy has a topic");
             let gap =
@@ -526,7 +593,7 @@ impl Copy {
         let position = OriginPosition::after_records(origin, offsets.start);
         let deleted_before = self.job.handle.copied_deletions().await?;
         // With this end, the origin fails if it may have removed a tombstone of the transactions.
-        let end = LogEnd { offset: offsets.end, ..LogEnd::default() };
+        let end = api::LogEnd { offset: offsets.end, ..Default::default() };
         let request = PullRequest { deleted_before, ..self.request(Some(position), Some(end)) };
         let mut responses = self.client.pull(request).await?;
         let mut next_offset = offsets.start;
@@ -552,17 +619,13 @@ impl Copy {
     /// Builds a request for the origin's log. The origin continues after `position` in its own log,
     /// or else at `end`, the end of local records that were not copied from that log. Without both,
     /// the origin sends its log from the start.
-    fn request(&self, position: Option<OriginPosition>, end: Option<LogEnd>) -> PullRequest {
+    fn request(&self, position: Option<OriginPosition>, end: Option<api::LogEnd>) -> PullRequest {
         PullRequest {
             topic: self.job.topic.clone(),
             topic_id: self.job.topic_id.to_string(),
             partition: self.job.partition,
             after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
-            end: end.map(|end| api::LogEnd {
-                offset: end.offset,
-                last_batch: end.last_batch,
-                log_id: self.job.handle.log().0.to_string(),
-            }),
+            end,
             // The offset before which the copy may lack tombstones. `open` sets it when it
             // continues a copy.
             deleted_before: 0,
@@ -570,10 +633,16 @@ impl Copy {
     }
 
     /// Returns the end of the record batch with the last record before `offset`.
-    async fn end_at(&self, offset: u64) -> Result<LogEnd, Failure> {
+    async fn end_at(&self, offset: u64) -> Result<api::LogEnd, Failure> {
         let reader = self.job.handle.reader().clone();
         let read = spawn_blocking(move || LogEnd::at(&reader, offset));
-        Ok(read.await.expect("reading a header does not panic")?)
+        let LogEnd { offset, last_batch, .. } =
+            read.await.expect("reading a header does not panic")?;
+        // After a takeover, the origin knows how far it has continued the former primary's log. A
+        // mirror of that log has the same records.
+        let copied = self.job.handle.origin_position().await?.map(|position| position.log);
+        let log_id = copied.unwrap_or(self.job.handle.log()).0.to_string();
+        Ok(api::LogEnd { offset, last_batch, log_id, is_settled: false })
     }
 
     /// Returns the first offset at which the local log, which ends at `log_end`, and that of the
@@ -643,32 +712,15 @@ impl Copy {
         Ok(check.first_lost().map(|first| first.max(log_start)))
     }
 
-    /// Describes a divergence. All partitions of a topic name the same commands.
     fn diverged(&self, from: u64) -> Failure {
-        let Job { link, topic: original, .. } = &self.job;
-        let topic = link.copy_name(original);
-        let file = format!("{topic}-diverged.jsonl");
-        let is_compacted =
-            self.context.node().state().topic_named(&topic).is_some_and(Topic::is_compacted);
-        let (problem, store) = if is_compacted {
-            // Compaction merges batches, so logs with the same history can look different.
-            let store = "store there only what is missing, because an old record would replace a \
-                         newer value of its key";
-            ("the topic is compacted, and the other cluster may lack records", store.to_owned())
-        } else {
-            let store = format!(
-                "unless a job computes them again, store them there with `quipu topic import \
-                 {original} {file} --server {}`",
-                link.servers.join(",")
-            );
-            ("the other cluster has continued without records that are only here", store)
-        };
+        let topic = self.job.link.copy_name(&self.job.topic);
         let remedy = format!(
-            "{problem}; save those of all partitions with `quipu topic export {topic} {file} \
-             --diverged`; {store}; then run here `quipu topic delete {topic}` and `quipu link \
-             alter {} --copy-again {original}`",
-            link.name
+            "the origin has continued without records that are only here; if you need them, save \
+             them with `quipu topic export {topic} FILE`; then run `quipu topic delete {topic}`, \
+             and the link copies the topic again"
         );
+        // Records before the start of the log can have diverged, too, and live on in a queue.
+        let from = if from <= self.job.handle.log_start() { 0 } else { from };
         Failure::Diverged { from, remedy }
     }
 
@@ -694,6 +746,7 @@ impl Copy {
         self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
             status.failure = None;
             status.is_open = true;
+            status.confirmed_version = self.job.role_version;
             status.contact = std::time::Instant::now();
             status.received_bytes += received_bytes;
             if let Some(position) = position {

@@ -1,31 +1,25 @@
 //! Describes a link. Each node describes the copies that it runs.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_api::page::{Page, parse_partition_token, partition_token};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
-use quipu_engine::cluster::command::{Link, Topic, topic_of};
-use quipu_engine::cluster::{Copies, State};
-use quipu_engine::partition::{Handle, Position};
-use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, OffsetRange};
-use tokio::time::{Instant, timeout, timeout_at};
+use quipu_engine::cluster::command::{Link, topic_of};
+use quipu_engine::cluster::{Copies, Rejection, State};
+use quipu_engine::partition::Handle;
+use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
+use tokio::time::timeout;
 
 use super::follow::{existing_topics, other_topics};
-use super::partner::{Origin, RESPONSE_TIMEOUT};
-use super::preconditions::check_selection;
-use super::rules::skipped_records;
-use super::{find, shown};
+use super::shown;
+use super::source::{Origin, PRIMARY, RESPONSE_TIMEOUT, is_primary, is_source_of, sources};
 
 /// Time limit for the response of another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the response of an origin that is probably down.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for listing the bucket, shared by all partitions. It is below [`NODE_TIMEOUT`].
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Describes a link with the copies of all nodes. Returns one page, or everything to another node.
 pub async fn describe(
     context: &Context,
@@ -37,31 +31,18 @@ pub async fn describe(
     if call.may_forward { page(all, &token) } else { Ok(all) }
 }
 
-/// Returns a page of a description: partitions, then groups.
+/// Returns a page of a description.
 fn page(
     mut all: api::DescribeLinkResponse,
     token: &str,
 ) -> Result<api::DescribeLinkResponse, Error> {
     let partitions = std::mem::take(&mut all.partitions).into_iter();
-    let groups = std::mem::take(&mut all.groups);
-    let mut page = Page::beside(&all);
-    // After the last partition, a token has the number of groups on former pages.
-    let former_groups = token.strip_prefix(':').map(|count| count.parse().unwrap_or(0));
-    if former_groups.is_none() {
-        let start = parse_partition_token(token)?;
-        let rest = partitions.skip_while(|found| (found.topic.as_str(), found.partition) < start);
-        let (partitions, next) = page.take(rest, usize::MAX);
-        all.partitions = partitions;
-        if let Some(next) = next {
-            all.next_page_token = partition_token(&next.topic, next.partition);
-            return Ok(all);
-        }
-    }
-    let former_groups = former_groups.unwrap_or(0);
-    let (groups, next) = page.take(groups.into_iter().skip(former_groups), usize::MAX);
+    let start = parse_partition_token(token)?;
+    let rest = partitions.skip_while(|found| (found.topic.as_str(), found.partition) < start);
+    let (partitions, next) = Page::beside(&all).take(rest, usize::MAX);
+    all.partitions = partitions;
     all.next_page_token =
-        next.map(|_| format!(":{}", former_groups + groups.len())).unwrap_or_default();
-    all.groups = groups;
+        next.map(|next| partition_token(&next.topic, next.partition)).unwrap_or_default();
     Ok(all)
 }
 
@@ -71,64 +52,48 @@ pub(super) async fn describe_all(
     request: api::DescribeLinkRequest,
     call: RequestContext,
 ) -> Result<api::DescribeLinkResponse, Error> {
-    if context.state(Freshness::SinceStart).await?.link(&request.name).is_none() {
+    let find = |state: &State| {
+        let found = sources(context, state).into_iter().find(|link| link.name == request.name);
+        // Only the nodes of a standby ask each other about the copies from its primary.
+        found.filter(|link| !is_primary(link) || !call.may_forward)
+    };
+    if find(&*context.state(Freshness::SinceStart).await?).is_none() {
         // It may have been created a moment ago.
         context.state(Freshness::Linearizable).await?;
     }
     let state = context.local_state()?;
-    let link = find(&state, &request.name)?;
+    let link = find(&state).ok_or_else(|| Rejection::UnknownLink(request.name.clone()))?;
     let mut response = describe_own(context, &state, &link).await;
     if !call.may_forward {
         return Ok(response);
     }
     let (others, origin) =
-        tokio::join!(others(context, &request, call), describe_origin(&link, &response));
+        tokio::join!(others(context, &request, call), describe_origin(context, &link, &response));
     for other in others {
         response.partitions.extend(other.partitions);
-        response.groups.extend(other.groups);
     }
     response.partitions = each_once(response.partitions);
     match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
         Ok(origin) => {
             response.existing_topics = existing_topics(&state, &link, &origin);
             response.other_topics = other_topics(&link, &origin);
-            mark_moved(context, &link, &origin, &mut response.partitions);
-            // The origin can have declared queues since the link was created.
-            let selection = check_selection(&state, &link, &origin);
-            response.selection_error = selection.err().map(|error| error.detail());
-            response.groups = total(response.groups, &origin);
         }
-        Err(error) => {
-            response.groups = total(response.groups, &Origin::default());
-            response.origin_error = Some(error.detail());
-        }
+        Err(error) => response.origin_error = Some(error.detail()),
     }
     Ok(response)
 }
 
-/// Marks the copies that only seem up to date, because the origin itself receives no more records.
-fn mark_moved(
-    context: &Context,
-    link: &Link,
-    origin: &Origin,
-    copies: &mut [api::MirroredPartition],
-) {
-    let own = context.node().cluster().0.to_string();
-    let mut owners = BTreeMap::new();
-    for topic in &origin.topics {
-        if topic.role() == api::TopicRole::Moved && topic.owner_cluster_id != own {
-            owners.insert(link.copy_name(&topic.name), &topic.owner_cluster_id);
-        }
-    }
-    for copy in copies.iter_mut().filter(|copy| copy.state() == MirrorState::Live) {
-        let Some(owner) = owners.get(&copy.topic) else { continue };
-        let text = format!(
-            "it has moved to cluster {owner}; run `quipu link create` in the origin, so that the \
-             origin copies it from there"
-        );
-        copy.set_state(MirrorState::OriginMoved);
-        copy.error = Some(Error::Precondition(text).detail());
-    }
+/// Returns the copies of a standby, from all nodes that answer.
+pub(crate) async fn copies_of_standby(context: &Context) -> Vec<api::MirroredPartition> {
+    let state = context.node().state();
+    let Some(link) = sources(context, &state).into_iter().find(is_primary) else {
+        return Vec::new();
+    };
+    let request = api::DescribeLinkRequest { name: PRIMARY.to_owned(), ..Default::default() };
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    let (own, others) =
+        tokio::join!(describe_own(context, &state, &link), others(context, &request, call));
+    each_once([own].into_iter().chain(others).flat_map(|node| node.partitions).collect())
 }
 
 /// Describes all links, each on one page.
@@ -145,7 +110,11 @@ pub async fn describe_links(
 }
 
 /// Asks the origin of a link. Does not wait long if it has not answered this node for some seconds.
-async fn describe_origin(link: &Link, own: &api::DescribeLinkResponse) -> Result<Origin, Error> {
+async fn describe_origin(
+    context: &Context,
+    link: &Link,
+    own: &api::DescribeLinkResponse,
+) -> Result<Origin, Error> {
     let is_silent = |copy: &api::MirroredPartition| {
         copy.last_contact_ms.is_some_and(|ms| u128::from(ms) > SILENT_TIMEOUT.as_millis())
     };
@@ -154,22 +123,7 @@ async fn describe_origin(link: &Link, own: &api::DescribeLinkResponse) -> Result
     } else {
         RESPONSE_TIMEOUT
     };
-    Origin::describe_within(timeout, &link.servers, link.access.as_ref()).await
-}
-
-/// Returns the copies that all nodes run.
-pub(super) async fn copies_of_all_nodes(
-    context: &Context,
-    link: &str,
-) -> Result<Vec<api::MirroredPartition>, Error> {
-    let state = context.local_state()?;
-    let link = find(&state, link)?;
-    let name = link.name.clone();
-    let request = api::DescribeLinkRequest { name, ..Default::default() };
-    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
-    let own = describe_own(context, &state, &link).await;
-    let others = others(context, &request, call).await;
-    Ok(each_once([own].into_iter().chain(others).flat_map(|node| node.partitions).collect()))
+    Origin::describe_within(context, timeout, &link.servers, link.access.as_ref()).await
 }
 
 /// Sorts the copies that the nodes report. During a change of the leader, two nodes can report the
@@ -198,31 +152,16 @@ async fn others(
     join_all(described).await.into_iter().flatten().collect()
 }
 
-/// Adds up the lag of each group, and adds its name.
-fn total(parts: Vec<api::OriginGroup>, origin: &Origin) -> Vec<api::OriginGroup> {
-    let mut by_id: BTreeMap<String, u64> = BTreeMap::new();
-    for part in parts {
-        *by_id.entry(part.id).or_default() += part.lag_records;
-    }
-    let name = |id: &str| origin.groups.iter().find(|group| group.id == id);
-    let groups = by_id.into_iter().map(|(id, lag_records)| api::OriginGroup {
-        name: name(&id).map(|group| group.name.clone()).unwrap_or_default(),
-        id,
-        lag_records,
-    });
-    let mut groups: Vec<_> = groups.collect();
-    groups.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-    groups
-}
-
 /// Returns the error of a copy that is damaged in this cluster.
 fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
+    let command = if is_primary(link) {
+        "quipu standby resync".to_owned()
+    } else {
+        format!("quipu topic delete {topic}")
+    };
     let message = format!(
         "this cluster cannot read some of its copied records; other replicas repair them if they \
-         can; otherwise, if the other cluster has them, copy the topic again with `quipu topic \
-         delete {topic}` and `quipu link alter {} --copy-again {}`",
-        link.name,
-        link.original_name(topic)
+         can; otherwise, run `{command}` here, and the topic is copied again"
     );
     api::ErrorDetail {
         code: ErrorReason::DataLoss.handling().code.into(),
@@ -232,27 +171,24 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     }
 }
 
-/// Describes the copies of a link whose partitions this node leads, with the lags of the origin's
-/// groups in these partitions. Asks no other node.
+/// Describes the copies of a link whose partitions this node leads. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-    let bucket_deadline = Instant::now() + BUCKET_TIMEOUT;
     for (log, status) in context.feature::<Copies>().all() {
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
-        if state.link_of(topic) != Some(link) {
+        if !is_source_of(link, topic) {
             continue;
         }
         let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
             continue;
         };
-        // During a hand-over, the seal shows that the copy has all records of the origin.
-        let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
-        let positions = handle.origin_group_positions().await.unwrap_or_default();
-        let log_start = handle.log_start();
-        // These are records that a group of the origin has not read, and that this cluster has
-        // deleted.
-        let skipped = skipped_records(link, topic, partition, &positions, log_start);
+        let mut seal = None;
+        if state.pair().switchover.is_some() {
+            // The seal shows that the copy has all records of the primary. Without an answer, the
+            // switchover asks again.
+            seal = handle.role().await.ok().and_then(|role| role.copied_seal);
+        }
         let is_damaged = !handle.reader().is_whole();
         // These are records that the origin has deleted before they were copied.
         let gap = state.gap(topic.id, partition);
@@ -277,52 +213,16 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_records: gap.map_or(0, |gap| gap.records),
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
-            skipped,
-            truncated: is_truncated(context, &handle, topic, bucket_deadline).await,
+            confirmed_version: status.confirmed_version,
         });
-        let skips = handle.skips().await.unwrap_or_default();
-        response.groups.extend(groups(&handle, positions, &skips));
     }
     response
-}
-
-/// Returns true if an earlier size limit of a copy has deleted records that the present limit would
-/// keep.
-async fn is_truncated(context: &Context, handle: &Handle, copy: &Topic, deadline: Instant) -> bool {
-    // The status has only the deletions that were copied from the origin.
-    if handle.log_start() <= handle.status().log_start {
-        return false;
-    }
-    let Some(limit) = copy.config.retention_bytes else { return true };
-    match timeout_at(deadline, context.retained_bytes(handle)).await {
-        Ok(Ok(bytes)) => bytes < limit,
-        // DURABILITY: if the size is unknown, a move must compare the log start with the origin's.
-        Ok(Err(_)) | Err(_) => true,
-    }
-}
-
-/// Returns the progress of the origin's groups in a partition.
-fn groups(
-    handle: &Handle,
-    positions: Vec<Position>,
-    skips: &[OffsetRange],
-) -> impl Iterator<Item = api::OriginGroup> {
-    let high_watermark = handle.status().high_watermark;
-    let group = move |position: Position| {
-        Some(api::OriginGroup {
-            id: position.group.uuid().to_string(),
-            name: String::new(),
-            lag_records: position.lag(position.offset?, 0, 0..high_watermark, skips).1,
-        })
-    };
-    positions.into_iter().filter_map(group)
 }
 
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
     use quipu_protocol::proto::limits::MESSAGE_BYTES_MAX;
-    use uuid::Uuid;
 
     use super::*;
 
@@ -338,20 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn pages_have_all_partitions_and_groups_once() {
+    fn pages_have_all_partitions_once() {
         let partition = |n: u32| api::MirroredPartition {
             topic: format!("{}{}", "t".repeat(200), n / 10_000),
             partition: n % 10_000,
             ..Default::default()
         };
-        let group = |n: u32| api::OriginGroup {
-            id: Uuid::from_u128(n.into()).to_string(),
-            name: "g".repeat(200),
-            ..Default::default()
-        };
         let all = api::DescribeLinkResponse {
             partitions: (0..30_000).map(partition).collect(),
-            groups: (0..10_000).map(group).collect(),
             ..Default::default()
         };
         let mut found = api::DescribeLinkResponse::default();
@@ -360,10 +254,9 @@ mod tests {
             let next = page(all.clone(), &found.next_page_token).unwrap();
             assert!(next.encoded_len() < MESSAGE_BYTES_MAX);
             found.partitions.extend(next.partitions);
-            found.groups.extend(next.groups);
             found.next_page_token = next.next_page_token;
             pages += 1;
         }
-        assert!(found == all && pages == 3, "{pages} pages");
+        assert!(found == all && pages > 1, "{pages} pages");
     }
 }

@@ -1,28 +1,23 @@
-//! Links: this cluster copies topics of other clusters, their origins, and topics move between
-//! clusters.
+//! Copies topics from other clusters: all of them for a standby, and chosen ones over a link.
+//!
+//! Both copy partitions in the same way. They differ in their metadata. A link creates read-only
+//! mirror topics beside the cluster's own, whereas a standby has nothing of its own.
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `rules` | the decisions of all other files, without I/O |
-//! | `partner` | the addresses of other clusters, and their answers |
-//! | `follow` | gives up topics that others took over; creates and changes copies of their topics |
-//! | `copy`, `rate_limit` | copies the partitions that this node leads |
+//! | `source` | the addresses of other clusters, and the credentials for them |
+//! | `copy` | copies the partitions that this node leads |
 //! | `reports` | reports the copies to their origins, and measures what they lack |
-//! | `describe` | the state of a link, collected from all nodes |
-//! | `preconditions` | refuses links and planned moves that would lose records |
-//! | `promote` | begins a move of topics to this cluster, and waits for it |
-//! | `hand_over` | the steps of a move, in both clusters |
+//! | `describe` | the state of the copies, collected from all nodes |
 //! | `roles` | writes the roles of topics to the logs of their partitions |
 //! | `origin` | the other side: sends topics and logs to other clusters |
 //! | `progress` | the other side: knows what other clusters have copied and still need |
+//! | `follow` | creates and changes the mirror topics of links |
+//! | `standby/` | synchronization, switchover and failover |
 //!
 //! The background tasks compare the desired state with the actual one at intervals, so a missed
-//! change is corrected soon. The leader of the metadata follows the other clusters and takes the
-//! steps of moves. Each node copies the partitions that it leads.
-//!
-//! # Invariants
-//! * A cluster that rejects a link is still running, and cannot be forgotten. Otherwise, a topic
-//!   could have two owners without either noticing.
+//! change is corrected soon. The leader of the metadata follows the other clusters, and each node
+//! copies the partitions that it leads.
 
 #![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
 // Nothing fails in silence: a result is handled, or ignored with a stated reason.
@@ -31,15 +26,12 @@
 pub mod copy;
 pub mod describe;
 pub(crate) mod follow;
-pub mod hand_over;
 pub mod origin;
-mod partner;
-mod preconditions;
 pub mod progress;
-pub mod promote;
 pub mod reports;
 pub(crate) mod roles;
-pub(crate) mod rules;
+mod source;
+pub mod standby;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,16 +44,14 @@ use quipu_client::{Client, ClientConfig, Tls, Token};
 use quipu_engine::cluster::command::{CommandKind, Link, LinkAccess, RemoveLink, SetLink};
 use quipu_engine::cluster::{Rejection, State, next_tick};
 use quipu_engine::group::link_group_name;
-use quipu_engine::group::subscription::is_linked;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, KeepRecordsRequest};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use self::follow::existing_topics;
-use self::partner::{Origin, client_config, connect, is_refusal, unreachable};
-use self::rules::{Counterpart, counterpart, selected};
+use self::follow::{existing_topics, selected};
+use self::source::{Origin, client_config, connect, unreachable};
 
 /// Interval at which the background tasks compare the desired state with the actual one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +75,7 @@ pub async fn create(
     if state.link(&request.name).is_some() {
         return Err(Rejection::LinkExists(request.name).into());
     }
-    let origin = Origin::describe(&request.servers, access.as_ref()).await?;
+    let origin = Origin::describe(context, &request.servers, access.as_ref()).await?;
     if access.is_some() {
         check_user(context, &request.servers, access.as_ref()).await?;
     }
@@ -94,38 +84,28 @@ pub async fn create(
         cluster: other_cluster(context, &origin)?.into(),
         servers: Vec::new(),
         given_servers: request.servers,
-        deleted_topics: Vec::new(),
         topics: request.topics,
         excluded_topics: request.excluded_topics,
         is_paused: false,
-        hand_overs: Vec::new(),
-        groups: Vec::new(),
         rename: request.rename,
         rate_bytes: request.rate_bytes,
         access,
-        with_webhooks: request.with_webhooks,
-        topology: None,
     };
     link.set_servers(&origin.servers);
-    if link.with_webhooks {
-        Origin::with_webhooks(&link).await?;
-    }
-    let copied: Vec<_> = selected(&link, &origin.topics)
-        .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
-        .collect();
-    preconditions::check_selection(&state, &link, &origin)?;
+    let existing_topics = existing_topics(&state, &link, &origin);
+    let mut copied = selected(&link, &origin);
+    copied.retain(|topic| !existing_topics.contains(&topic.name));
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
         partition_count: copied
             .iter()
             .map(|topic| topic.partition_count)
             .fold(0, u32::saturating_add),
-        existing_topics: existing_topics(&state, &link, &origin),
+        existing_topics,
         link: Some(shown(&link)),
     };
     if !request.validate_only {
-        let nodes = origin.servers.clone();
-        let set = SetLink { link: link.settings(), previous: None, nodes };
+        let set = SetLink { link: link.clone(), previous: None };
         context.propose(CommandKind::SetLink(set)).await?;
         keep_records(context, &link, &origin).await;
     }
@@ -180,24 +160,9 @@ pub async fn alter(
     } else {
         let known = find(&*context.state(Freshness::Linearizable).await?, &name)?;
         let servers = if request.servers.is_empty() { &known.servers } else { &request.servers };
-        let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
+        let origin = Origin::describe(context, servers, access.as_ref().or(known.access.as_ref()));
         Some(other_cluster(context, &origin.await?)?)
     };
-    if !request.topics.is_empty()
-        || !request.excluded_topics.is_empty()
-        || request.clear_excluded_topics
-    {
-        let state = context.state(Freshness::Linearizable).await?;
-        let mut link = find(&state, &name)?;
-        apply(&request, other, &mut link)?;
-        let servers = if request.servers.is_empty() { &link.servers } else { &request.servers };
-        // The topics of a link must remain changeable while its origin is down.
-        if let Ok(origin) =
-            Origin::describe(servers, access.as_ref().or(link.access.as_ref())).await
-        {
-            preconditions::check_selection(&state, &link, &origin)?;
-        }
-    }
     let link = change(context, &name, |link| {
         apply(&request, other, link)?;
         link.access = access.clone().or(link.access.take());
@@ -221,6 +186,7 @@ fn apply(
         }
         if !request.servers.is_empty() {
             link.given_servers.clone_from(&request.servers);
+            link.set_servers(&[]);
         }
     }
     if !request.topics.is_empty() {
@@ -229,13 +195,6 @@ fn apply(
     if !request.excluded_topics.is_empty() || request.clear_excluded_topics {
         link.excluded_topics.clone_from(&request.excluded_topics);
     }
-    for topic in &request.copy_again {
-        if !is_linked(&link.topics, &link.excluded_topics, topic) {
-            let text = format!("the topics of link {} do not include {topic}", link.name);
-            return Err(Error::Precondition(text));
-        }
-    }
-    link.deleted_topics.retain(|name| !request.copy_again.contains(name));
     link.is_paused = request.paused.unwrap_or(link.is_paused);
     link.rate_bytes = request.rate_bytes.unwrap_or(link.rate_bytes);
     Ok(())
@@ -254,10 +213,7 @@ async fn change(
         let known = find(&state, name)?;
         let mut link = known.clone();
         change(&mut link)?;
-        let nodes = state.cluster(link.cluster).map_or(&[][..], |cluster| &cluster.servers[..]);
-        link.set_servers(nodes);
-        let previous = Some(known.settings());
-        let set = SetLink { link: link.settings(), previous, nodes: nodes.to_vec() };
+        let set = SetLink { link: link.clone(), previous: Some(known) };
         match context.propose(CommandKind::SetLink(set)).await {
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < deadline => {}
             changed => return changed.map(|_| link),
@@ -265,18 +221,17 @@ async fn change(
     }
 }
 
-/// Deletes a link, and keeps its topics.
+/// Deletes a link, and tells its origin to keep no more records for this cluster.
 pub async fn delete(
     context: &Context,
     request: api::DeleteLinkRequest,
     _: RequestContext,
 ) -> Result<api::DeleteLinkResponse, Error> {
     let state = context.state(Freshness::Linearizable).await?;
-    if request.forget {
-        return forget(context, &state, request.name).await;
-    }
     let link = find(&state, &request.name)?;
-    let remove = RemoveLink { name: request.name, lost_cluster: None };
+    // DURABILITY: consumers that have also read the origin must not meet its offsets again. The
+    // origin may have skipped once more than the mirrors know.
+    let remove = RemoveLink { name: request.name, skips: if request.detach { 2 } else { 0 } };
     context.propose(CommandKind::RemoveLink(remove)).await?;
     let cluster = context.node().cluster().0;
     let is_renamed = !link.rename.is_empty();
@@ -293,55 +248,7 @@ pub async fn delete(
     Ok(api::DeleteLinkResponse {
         origin_error: failed,
         group: link_group_name(cluster, is_renamed),
-        cluster_id: link.cluster.uuid().to_string(),
     })
-}
-
-/// Forgets a cluster that is gone for good, and deletes the link to it. `name` is that of the link,
-/// or the id of the cluster.
-async fn forget(
-    context: &Context,
-    state: &State,
-    name: String,
-) -> Result<api::DeleteLinkResponse, Error> {
-    let link = state.link(&name);
-    let id = match link {
-        Some(link) => Some(link.cluster),
-        None => Uuid::try_parse(&name).ok().map(Into::into),
-    };
-    let Some(lost) = id.and_then(|id| state.cluster(id)) else {
-        return Err(Rejection::UnknownLink(name).into());
-    };
-    if link.is_none()
-        && let Some(remaining) = state.links().find(|other| other.cluster == lost.id)
-    {
-        return Err(Error::Precondition(format!(
-            "link {0} still copies that cluster; run `quipu link delete {0} --forget`",
-            remaining.name
-        )));
-    }
-    let config = client_config(&lost.servers, link.and_then(|link| link.access.as_ref()));
-    let described = match Client::new(ClientConfig { timeout: RELEASE_TIMEOUT, ..config }) {
-        Ok(client) => Origin::of(&client).await,
-        Err(error) => Err(error),
-    };
-    let is_running = match described {
-        // A new cluster can have the addresses of the lost cluster.
-        Ok(origin) => origin.cluster == lost.id.uuid(),
-        Err(error) => is_refusal(&error),
-    };
-    if is_running {
-        return Err(Error::Precondition(format!(
-            "the cluster at {} answers, so it is not lost; without `--forget`, only the link is \
-             deleted",
-            lost.servers.join(", ")
-        )));
-    }
-    let name = link.map(|link| link.name.clone()).unwrap_or_default();
-    let remove = RemoveLink { name, lost_cluster: Some(lost.id) };
-    context.propose(CommandKind::RemoveLink(remove)).await?;
-    let cluster_id = lost.id.uuid().to_string();
-    Ok(api::DeleteLinkResponse { cluster_id, ..Default::default() })
 }
 
 /// Checks that the user of a link may tell the origin which records this cluster needs.
@@ -386,7 +293,7 @@ fn find(state: &State, name: &str) -> Result<Link, Error> {
 
 /// Returns the id of the origin's cluster, unless it is this one.
 fn other_cluster(context: &Context, origin: &Origin) -> Result<Uuid, Error> {
-    if origin.cluster == context.node().cluster().0 {
+    if origin.cluster == standby::pair_id(context, &context.node().state()).uuid() {
         return Err(Error::field("servers", "addresses of another cluster; these are of this one"));
     }
     Ok(origin.cluster)
@@ -423,7 +330,6 @@ fn shown(link: &Link) -> api::Link {
         excluded_topics: link.excluded_topics.clone(),
         paused: link.is_paused,
         rate_bytes: link.rate_bytes,
-        deleted_topics: link.deleted_topics.clone(),
         rename: link.rename.clone(),
     }
 }
@@ -442,16 +348,17 @@ async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
 }
 
 fn shares_topics(state: &State) -> bool {
-    state.links().next().is_some() || state.linked_topics().next().is_some()
+    state.links().next().is_some()
+        || state.pair().is_standby()
+        || state.linked_topics().next().is_some()
 }
 
-/// Adds the background tasks of links to `tasks`.
+/// Adds the background tasks of links and of the standby to `tasks`.
 pub fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
     let runner = context.runner();
-    tasks.spawn(runner.guard("link_partners", follow::follow_clusters(context.clone())));
-    tasks.spawn(runner.run(follow::OwnerCheck::new(context)));
+    tasks.spawn(runner.guard("link_followers", follow::follow_links(context.clone())));
     tasks.spawn(runner.run(copy::CopyTasks::new(context)));
     tasks.spawn(runner.run(reports::Reporters::new(context)));
-    tasks.spawn(runner.run(hand_over::HandOvers::new(context)));
+    standby::start_tasks(context, tasks);
     tasks.spawn(runner.run(roles::Roles::new(context)));
 }

@@ -6,27 +6,24 @@
 use std::collections::VecDeque;
 
 use futures_util::stream::{StreamExt as _, unfold};
-use prost::Message as _;
-use quipu_api::gate::Caller;
 use quipu_api::lifetime::{Lifetime, Messages, StreamContext};
 use quipu_api::page::Page;
+use quipu_api::peer::RequestContext;
+use quipu_api::topic::settings::Settings;
 use quipu_api::{Context, Error, Freshness, Route, peer};
-use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{CommandKind, RemoteCluster, topic_of};
-use quipu_engine::group::{Group, StoredGroup};
+use quipu_engine::cluster::command::{Id, PartitionAddition, Topic, topic_of};
 use quipu_engine::partition::{
     CompactError, CopyStart, Handle, LogEnd, NextPart, OriginPosition, copy_start_at,
     encode_header, has_position, next_part, select_records,
 };
 use quipu_engine::raft::ReplicaStatus;
 use quipu_engine::storage::{self, Access, Entry, LogReader, Tip};
-use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::rules::{addresses, describe_topic, is_own_group, role_of};
+use super::standby::pair_id;
 
 /// Number of topics in a page.
 const PAGE_SIZE: usize = 1_000;
@@ -36,92 +33,42 @@ const ENTRIES_BYTES: usize = 128 << 10;
 /// Size of a piece of a partition's state.
 const STATE_BYTES: usize = 1 << 20;
 
-/// Lists the topics and groups of this cluster.
+/// Lists the topics that a link can copy. Mirror topics are left out, so that links cannot form
+/// endless loops.
 pub async fn describe(
     context: &Context,
     request: api::DescribeOriginRequest,
-    caller: &Caller,
+    _: RequestContext,
 ) -> Result<api::DescribeOriginResponse, Error> {
-    // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link
-    // would take the missing topics for deleted ones.
-    if !caller.view().is_complete() {
-        caller.check(&Need::new(Permission::Group, Object::Name, "link.*")).await?;
+    if request.cluster_id.is_empty() {
+        // The permission for this call is that for the group of the cluster.
+        return Err(Error::field("cluster_id", "the id of the requesting cluster"));
     }
-    if request.with_webhooks && !caller.is_checked() {
-        let expected =
-            "false, because a cluster without TLS gives the secrets of its webhooks to no client";
-        return Err(Error::field("with_webhooks", expected));
-    }
-    let complete = context.state(Freshness::Linearizable).await.is_ok();
     let state = context.state(Freshness::SinceStart).await?;
-    if request.page_token.is_empty()
-        && !request.cluster_id.is_empty()
-        && let Err(error) = note_cluster(context, &state, &request).await
-    {
-        // The next request repeats it. A lasting cause is a metadata without a leader, which
-        // `quipu doctor` reports.
-        tracing::debug!(cluster = request.cluster_id, %error, "cannot remember another cluster");
-    }
-    let cluster_id = context.node().cluster().0.to_string();
-    let mut response = api::DescribeOriginResponse { cluster_id, complete, ..Default::default() };
-    if request.page_token.is_empty() {
-        response.servers = addresses(&state);
-        response.partners = state.clusters().map(show_cluster).collect();
-        response.topology = state.exchanges().topology().encode_to_vec().into();
-    }
-    let mut page = Page::beside(&response);
-    // After the last topic, a token has the name of the next group.
-    let group_name = request.page_token.strip_prefix(':');
-    if group_name.is_none() {
-        let topics = state.topics_from(&request.page_token);
-        let topics = topics.filter(|topic| !topic.config.is_local).map(describe_topic);
-        let (topics, next) = page.take(topics, PAGE_SIZE);
-        response.topics = topics;
-        if let Some(next) = next {
-            response.next_page_token = next.name;
-            return Ok(response);
-        }
-    }
-    let groups = state
-        .groups()
-        .named_from(group_name.unwrap_or_default())
-        .filter(|group| is_own_group(&state, group) && !group.is_local())
-        .map(|group| describe_group(group, request.with_webhooks));
-    let (groups, next) = page.take(groups, usize::MAX);
-    response.groups = groups;
-    response.next_page_token = next.map(|group| format!(":{}", group.name)).unwrap_or_default();
+    let mut response = api::DescribeOriginResponse {
+        cluster_id: pair_id(context, &state).uuid().to_string(),
+        servers: state.nodes().map(|node| node.address.clone()).collect(),
+        ..Default::default()
+    };
+    let topics = state.topics_from(&request.page_token);
+    let topics = topics.filter(|topic| topic.is_shared() && topic.origin().is_none());
+    let (topics, next) = Page::beside(&response).take(topics.map(describe_topic), PAGE_SIZE);
+    response.topics = topics;
+    response.next_page_token = next.map(|topic| topic.name).unwrap_or_default();
     Ok(response)
 }
 
-/// Remembers a cluster that copies topics of this one. When this cluster returns after a failure,
-/// it asks the other one whether it still owns its topics.
-async fn note_cluster(
-    context: &Context,
-    state: &State,
-    request: &api::DescribeOriginRequest,
-) -> Result<(), Error> {
-    let id = Uuid::try_parse(&request.cluster_id)
-        .map_err(|_| Error::field("cluster_id", "a UUID"))?
-        .into();
-    let cluster = RemoteCluster { id, servers: request.addresses.clone() };
-    if cluster.servers.is_empty() || state.cluster(id) == Some(&cluster) {
-        return Ok(());
-    }
-    context.propose(CommandKind::SetCluster(cluster)).await.map(drop)
-}
-
-fn show_cluster(cluster: &RemoteCluster) -> api::RemoteCluster {
-    api::RemoteCluster {
-        cluster_id: cluster.id.uuid().to_string(),
-        addresses: cluster.servers.clone(),
-    }
-}
-
-fn describe_group(group: &Group, with_webhooks: bool) -> api::GroupName {
-    api::GroupName {
-        id: group.id.uuid().to_string(),
-        name: group.name.clone(),
-        definition: StoredGroup::from(group.definition(with_webhooks)).encode_to_vec().into(),
+fn describe_topic(topic: &Topic) -> api::OriginTopic {
+    let text = |id: Id| id.uuid().to_string();
+    let shown = |PartitionAddition { log_ends }| api::PartitionAddition { log_ends };
+    api::OriginTopic {
+        name: topic.name.clone(),
+        id: text(topic.id),
+        partition_count: topic.partitions.len() as u32,
+        config: Settings::of(topic).show(),
+        root_id: text(topic.root),
+        queue_id: topic.owner.map(text).unwrap_or_default(),
+        additions: topic.additions.iter().cloned().map(shown).collect(),
     }
 }
 
@@ -252,7 +199,7 @@ impl PullStream {
         };
         let is_same = match (after, end) {
             (Some(after), _) => stream.has(after).await?,
-            (None, Some(end)) => stream.start_at(end, target.topic_id).await?,
+            (None, Some(end)) => stream.start_at(end, target.topic()).await?,
             (None, None) => true,
         };
         if !is_same {
@@ -337,11 +284,11 @@ impl PullStream {
     }
 
     /// Continues at the end of the receiver's log. Returns false if that log has other records.
-    async fn start_at(&mut self, end: api::LogEnd, topic: Uuid) -> Result<bool, Error> {
+    async fn start_at(&mut self, end: api::LogEnd, topic: Id) -> Result<bool, Error> {
         let state = self.context.node().state();
-        let expected = state.topic(topic.into()).map_or(0, |topic| role_of(topic).version);
+        let open = state.topic(topic).and_then(|topic| topic.role.steps().0);
         let role = self.handle.role().await?.role;
-        if role.version < expected {
+        if open.is_some_and(|open| role.version < open.version) {
             // The partition has not taken over yet.
             return Err(self.context.not_leader(self.handle.log()));
         }
@@ -353,7 +300,8 @@ impl PullStream {
             self.position = OriginPosition::after_records(self.handle.log(), end.offset);
             return Ok(has_continued);
         }
-        let end = LogEnd { offset: end.offset, last_batch: end.last_batch };
+        let end =
+            LogEnd { offset: end.offset, last_batch: end.last_batch, is_settled: end.is_settled };
         let handle = self.handle.clone();
         let last_index = self.status.borrow().committed_index;
         let read =

@@ -64,13 +64,18 @@ pub async fn keep_records(
     let group = Group {
         id: Uuid::new_v4().into(),
         name,
-        kind: GroupKind::Link { excluded_topics },
+        kind: GroupKind::Link { excluded_topics, is_standby: false },
         topics,
         // Until the cluster has reported its progress, it needs all records.
         start: Start { offset: Some(StartOffset::Earliest(true)) },
         ..Group::default()
     };
     let name = group.name.clone();
+    let known = context.local_state()?.groups().named(&name).cloned();
+    if known.is_some_and(|known| known.topics == group.topics && known.kind == group.kind) {
+        // Links repeat their request every few seconds.
+        return Ok(api::KeepRecordsResponse {});
+    }
     context.propose(CommandKind::SetLinkGroup(SetLinkGroup { group: group.into() })).await?;
     let state = context.local_state()?;
     if let Some(group) = state.groups().named(&name) {
@@ -171,8 +176,6 @@ async fn store_needed(
     let mut numbers = Vec::new();
     let mut resets = Vec::new();
     for (NeededOffset { number, log, offset, .. }, stored) in needed.into_iter().zip(stored) {
-        // DURABILITY: the start offset is stored too, because after a move only a stored offset
-        // shows that the other cluster copies the topic.
         if stored.is_ok_and(|stored| stored.is_stored && stored.offset == offset) {
             continue;
         }

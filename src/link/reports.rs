@@ -29,7 +29,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::copy::append_time_at;
-use super::partner::Partner;
+use super::source::{Source, is_primary, is_source_of, sources};
 use super::wait_for_change;
 
 /// Time limit for the answer of the origin.
@@ -46,7 +46,7 @@ const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Reporters {
     context: Context,
     states: watch::Receiver<Arc<State>>,
-    running: HashMap<String, (Partner, AbortHandle)>,
+    running: HashMap<String, (Source, AbortHandle)>,
     tasks: JoinSet<()>,
 }
 
@@ -70,9 +70,11 @@ impl Task for Reporters {
     /// credentials of its link have changed.
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.states.borrow_and_update().clone();
-        self.context.feature::<Copies>().retain_links(|name| state.link(name).is_some());
-        self.running.retain(|name, (partner, task)| {
-            let is_current = state.link(name).is_some_and(|link| Partner::of(link) == *partner);
+        let links = sources(&self.context, &state);
+        let named = |name: &str| links.iter().find(|link| link.name == name);
+        self.context.feature::<Copies>().retain_links(|name| named(name).is_some());
+        self.running.retain(|name, (source, task)| {
+            let is_current = named(name).is_some_and(|link| Source::of(link) == *source);
             if !is_current {
                 task.abort();
             }
@@ -81,12 +83,12 @@ impl Task for Reporters {
         // Remove the aborted tasks from the set.
         while self.tasks.try_join_next().is_some() {}
         let mut failures = Failures::default();
-        for link in state.links() {
+        for link in &links {
             if self.running.contains_key(&link.name) {
                 continue;
             }
-            let partner = Partner::of(link);
-            let config = ClientConfig { timeout: RESPONSE_TIMEOUT, ..partner.client_config() };
+            let source = Source::of(link);
+            let config = ClientConfig { timeout: RESPONSE_TIMEOUT, ..source.client_config() };
             match Client::new(config) {
                 Ok(client) => {
                     let context = self.context.clone();
@@ -95,7 +97,7 @@ impl Task for Reporters {
                         Reporter { context, link: name, client, reported: HashMap::new() };
                     let task =
                         self.tasks.spawn(self.context.runner().guard(Self::NAME, reporter.run()));
-                    self.running.insert(link.name.clone(), (partner, task));
+                    self.running.insert(link.name.clone(), (source, task));
                 }
                 Err(error) => failures.add(format!("link {}", link.name), error),
             }
@@ -122,6 +124,8 @@ struct Copy<'a> {
     topic: &'a Topic,
     partition: u32,
     handle: Handle,
+    /// True if the origin keeps the records until the groups of this cluster have read them.
+    is_kept: bool,
 }
 
 impl Reporter {
@@ -129,7 +133,9 @@ impl Reporter {
         let mut states = self.context.node().watch_state();
         loop {
             let state = states.borrow_and_update().clone();
-            if let Some(link) = state.link(&self.link) {
+            if let Some(link) =
+                sources(&self.context, &state).iter().find(|it| it.name == self.link)
+            {
                 self.report(&state, link).await;
             }
             sleep(PAUSE).await;
@@ -144,9 +150,13 @@ impl Reporter {
         let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
         // Forget the status of partitions that this node no longer leads.
         self.context.feature::<Copies>().set_all(&link.name, link.is_paused, &logs);
+        for copy in copies.iter().filter(|copy| link.excludes(link.original_name(&copy.topic.name)))
+        {
+            self.context.feature::<Copies>().update(copy.handle.log(), |it| it.is_paused = true);
+        }
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
-        let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
+        let is_any_kept = copies.iter().any(|copy| copy.is_kept);
         let mut groups = None;
         if is_any_kept && let Ok(state) = self.context.state(Freshness::Linearizable).await {
             groups = Some(state);
@@ -179,8 +189,9 @@ impl Reporter {
         for handle in self.context.node().registry().select(Handle::is_leader) {
             let Some((topic_id, partition)) = topic_of(handle.log()) else { continue };
             let Some(topic) = state.topic(topic_id) else { continue };
-            if state.link_of(topic) == Some(link) {
-                copies.push(Copy { topic, partition, handle });
+            if is_source_of(link, topic) {
+                let is_kept = topic.config.is_kept_until_consumed && !is_primary(link);
+                copies.push(Copy { topic, partition, handle, is_kept });
             }
         }
         copies
@@ -196,7 +207,7 @@ impl Reporter {
             self.context.feature::<Copies>().note_stored(log, position.tip.end_offset, time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
-        let mut needed = if copy.topic.config.is_kept_until_consumed {
+        let mut needed = if copy.is_kept {
             match groups {
                 Some(state) => needed_offset(state, copy, end_offset).await,
                 // An unknown group may need any record. The origin keeps its stored offset.
@@ -220,7 +231,8 @@ impl Reporter {
             topic_id: copy
                 .topic
                 .origin()
-                .map_or_else(String::new, |origin| origin.remote.topic.uuid().to_string()),
+                .and_then(|origin| origin.topic)
+                .map_or_else(String::new, |id| id.uuid().to_string()),
             partition: copy.partition,
             end_offset,
             needed_offset: needed,

@@ -9,17 +9,16 @@ use quipu_api::tasks::{Failures, Task, join_limited};
 use quipu_api::transaction::coordinator::ask_outcome;
 use quipu_api::{Context, Error};
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{CommandKind, NoteSkips, topic_of};
+use quipu_engine::cluster::command::{CommandKind, NoteSkips, TopicRole, topic_of};
 use quipu_engine::partition::{Command, DueSkips, Handle, Rejection, RequestError, SetRole};
 use quipu_protocol::skips;
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
-use super::rules::role_of;
 use super::wait_for_change;
 
 /// Maximum number of partitions that are changed at the same time.
-const CHANGES_MAX: usize = 64;
+const CHANGES_MAX: usize = 512;
 /// Maximum number of attempts in one step to change the role of a partition. Clients can begin new
 /// transactions between two attempts.
 const TRIES_MAX: usize = 10;
@@ -46,7 +45,7 @@ struct DueChange {
     handle: Handle,
     /// The value for [`Roles::done`].
     key: Key,
-    set: SetRole,
+    role: TopicRole,
 }
 
 impl Roles {
@@ -61,7 +60,8 @@ impl Roles {
 
 impl Task for Roles {
     const NAME: &'static str = "link_roles";
-    const EFFECT: &'static str = "a topic that was moved, recovered or restored accepts no records";
+    const EFFECT: &'static str =
+        "a topic accepts no records after a takeover, a recovery or a restore";
 
     /// Writes the role of each linked topic to its partitions that this node leads. Skips the
     /// partitions that are known to have this version of the role in the current term.
@@ -80,12 +80,12 @@ impl Task for Roles {
                     skipped_end: status.skipped.end,
                 };
                 if handle.is_leader() && self.done.get(&handle.log()) != Some(&key) {
-                    due.push(DueChange { handle, key, set: role_of(topic) });
+                    due.push(DueChange { handle, key, role: topic.role });
                 }
             }
         }
-        let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
-            (handle.log(), key, update(context, &handle, set, key.due).await)
+        let changes = due.into_iter().map(|DueChange { handle, key, role }| async move {
+            (handle.log(), key, update(context, &handle, role, key.due).await)
         });
         let mut failures = Failures::default();
         for (log, key, changed) in join_limited(CHANGES_MAX, changes).await {
@@ -106,11 +106,12 @@ impl Task for Roles {
 async fn update(
     context: &Context,
     handle: &Handle,
-    set: SetRole,
+    role: TopicRole,
     skips: Option<DueSkips>,
 ) -> Result<(), Error> {
-    if set.seal.is_none() {
-        set_role(context, handle, set).await?;
+    let (open, seal) = role.steps();
+    if let Some(open) = open {
+        set_role(context, handle, open).await?;
     }
     if let Some(due) = skips
         && handle.status().skipped.losses < due.losses
@@ -121,7 +122,9 @@ async fn update(
             Err(error) => return Err(error.into()),
         }
     }
-    set_role(context, handle, set).await?;
+    if let Some(seal) = seal {
+        set_role(context, handle, seal).await?;
+    }
     note_skips(context, handle).await
 }
 
@@ -149,6 +152,8 @@ async fn set_role(context: &Context, handle: &Handle, set: SetRole) -> Result<()
     for _ in 0..TRIES_MAX {
         match handle.command(Command::SetRole(set)).await {
             Err(RequestError::Rejected(Rejection::TransactionOpen)) => {}
+            // A partition that is still a mirror accepts no records, so it needs no seal.
+            Err(RequestError::Rejected(Rejection::ReadOnlyMirror)) => return Ok(()),
             done => return Ok(done.map(drop)?),
         }
         let log = handle.log();

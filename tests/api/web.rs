@@ -199,6 +199,8 @@ async fn only_calls_that_change_nothing_accept_get() {
         "DescribeG",
         "DescribeL",
         "DescribeN",
+        "DescribeO",
+        "DescribeS",
         "DescribeT",
         "Fetch",
         "Find",
@@ -206,6 +208,7 @@ async fn only_calls_that_change_nothing_accept_get() {
         "List",
         "Trace",
         "Verify",
+        "Watch",
     ];
     for (method, _) in unary_calls() {
         let response = get(address, &format!("{}{message}", method.path())).await;

@@ -50,7 +50,11 @@ impl Client {
         let stream = tls::open(address).await?;
         let mut client = Self { stream, number: 0, length: None, last_response: Bytes::new() };
         if let Some(token) = tls::required_token() {
-            client.log_in(token).await;
+            // A standby closes the connection.
+            let request = SaslHandshakeRequest { mechanism: "PLAIN".to_owned() };
+            client.call::<SaslHandshakeResponse>(Api::SaslHandshake, 1, &request).await?;
+            let response = client.authenticate(token.user(), token.reveal()).await;
+            assert_eq!(response.error_code, 0, "{response:?}");
         }
         Ok(client)
     }

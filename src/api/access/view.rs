@@ -68,7 +68,8 @@ impl View {
         if user.sees_all() {
             return Self::complete(state);
         }
-        let groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+        let groups =
+            state.defined_groups().iter().filter(|group| user.may(Permission::Group, &group.name));
         let (patterns, topics) =
             groups.flat_map(|group| group.topics.clone()).partition(|entry| is_pattern(entry));
         Self { state, limited: Some(Limited { user, topics, patterns }) }
@@ -89,7 +90,7 @@ impl View {
 
     /// Returns the visible groups by name, beginning at the name `first`.
     pub fn groups_from(&self, first: &str) -> impl Iterator<Item = &Arc<Group>> {
-        self.state.groups().named_from(first).filter(|group| self.has_group(group))
+        self.state.defined_groups().named_from(first).filter(|group| self.has_group(group))
     }
 
     pub fn users(&self) -> impl Iterator<Item = &User> {
@@ -198,7 +199,9 @@ impl View {
         }
         match kind {
             "topic" | "exchange" => self.has_topic(name),
-            "group" => self.state.groups().named(name).is_some_and(|group| self.has_group(group)),
+            "group" => {
+                self.state.defined_groups().named(name).is_some_and(|group| self.has_group(group))
+            }
             "user" | "client" => self.has_user(name),
             // These are the same for all teams.
             "node" | "log" | "cause" | "le" | "limit" | "method" | "name" | "outcome"

@@ -53,6 +53,7 @@ pub async fn describe(
         metadata_leader_id: node.metadata_leader().map_or(0, |leader| leader.0),
         metadata_voter_ids: voters.into_iter().collect(),
         responding_node_id: node.id().0,
+        is_standby: state.pair().is_standby(),
         nodes: nodes(context, &state, &health),
         topic_count: state.topics().len() as u32,
         partition_count: state.partitions() as u32,
@@ -244,16 +245,13 @@ pub async fn topology(
     };
     let topics = topics.map(|topic| api::TopicTopology {
         name: topic.name.clone(),
-        id: topic.id.uuid().to_string(),
-        root_id: topic.root().uuid().to_string(),
+        id: topic.root.uuid().to_string(),
         partitions: topic.logs().enumerate().map(leader).collect(),
     });
     let nodes = nodes(context, &state, &node.health());
-    // The addresses of the other clusters that this cluster knows, one text for each cluster.
-    let partners = state.clusters().map(|other| other.servers.join(",")).collect();
+    let epoch = state.pair().epoch;
     let cluster_id = node.cluster().0.to_string();
-    let mut response =
-        api::GetTopologyResponse { nodes, partners, cluster_id, ..Default::default() };
+    let mut response = api::GetTopologyResponse { nodes, epoch, cluster_id, ..Default::default() };
     // Only the size of the response limits the page, not the number of topics.
     let (topics, next) = Page::beside(&response).take(topics, usize::MAX);
     response.topics = topics;
@@ -304,9 +302,8 @@ pub async fn move_partition(
     }
     // The topic is looked up by its id. A new topic with the same name could have fewer partitions,
     // and the index below would panic.
-    let topic = state
-        .topic(target.topic_id.into())
-        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let topic =
+        state.topic(target.topic()).ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let slots = context.node().all_replica_slots();
     // Fails if a node that needs a new replica is at its limit of replicas.
@@ -332,9 +329,8 @@ pub async fn transfer(
     let state = context.node().state();
     // The topic is looked up by its id. A new topic with the same name could have fewer partitions,
     // and the index below would panic.
-    let topic = state
-        .topic(target.topic_id.into())
-        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let topic =
+        state.topic(target.topic()).ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let mut replicas = partition.replicas.iter().copied().map(ReplicaId);
     let Some(to) = replicas.find(|replica| replica.node().0 == request.target_node_id) else {

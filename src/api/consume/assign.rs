@@ -90,7 +90,7 @@ async fn wait_for_addition(
     let mut states = context.node().watch_state();
     let count = loop {
         let state = states.borrow_and_update().clone();
-        let found = state.topic(last.topic_id.into());
+        let found = state.topic(last.topic());
         let count = found.map_or(0, |topic| topic.partitions.len() as u32);
         if count > first {
             break count;

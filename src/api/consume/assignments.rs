@@ -39,7 +39,7 @@ pub(super) struct AssignmentState {
 
 impl AssignmentState {
     fn partition_id(&self) -> (Id, u32) {
-        (self.target.topic_id.into(), self.target.partition)
+        (self.target.topic(), self.target.partition)
     }
 
     fn released(&self) -> ReleasedPartition {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quipu_engine::group::Group;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::internal::GroupOffset;
-use quipu_protocol::proto::v1::{ErrorReason, ResumePosition};
+use quipu_protocol::proto::v1::ResumePosition;
 use tokio::time::sleep;
 
 use crate::Error;
@@ -81,7 +81,7 @@ async fn fence_partition(
     target: PartitionRef,
     generation: u64,
 ) -> Result<(u64, GroupOffset), Error> {
-    let start = group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0);
+    let start = group.start_offset(target.topic(), target.partition).unwrap_or(0);
     let fence = || {
         let commands = vec![fence(group, target.log, generation)];
         execute_in_generation(context, group.id, commands, call())
@@ -117,8 +117,6 @@ async fn repeat<T, F: Future<Output = Vec<Result<T, Error>>>>(
 ) -> Result<T, Error> {
     loop {
         match request().await.pop().expect("the request has a result") {
-            // Retries until the topic moves back, or the member continues in the other cluster.
-            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {}
             Err(error) if error.effect() != Effect::Final => {}
             done => return done,
         }

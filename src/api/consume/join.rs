@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quipu_engine::cluster::Rejection;
 use quipu_engine::cluster::command::{CommandKind, Id};
-use quipu_engine::group::subscription::topics;
 use quipu_engine::group::{
     Group, JoinGroup, Member, Mode, Session, Sessions, TOPICS_MAX, session_timeout,
 };
@@ -16,12 +15,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
+use crate::Error;
 use crate::context::Context;
-use crate::group::admin::{check_cluster, find};
+use crate::group::admin::find;
 use crate::group::offsets::member_of;
 use crate::group::subscribe::add_topics_of;
 use crate::peer::{Backoff, CallSource, RequestContext};
-use crate::{Error, Freshness};
 
 /// Time limit for joining.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,13 +57,9 @@ pub(super) async fn join(
         let text = format!("group {:?} is a queue: read it with Receive", group.name);
         return Err(Error::WrongGroupMode(text));
     }
-    check_cluster(context, &group)?;
     if group.mode() == Mode::Classic && !group.members.is_empty() {
         // Consumers repeat this call until they can join. The metadata would store each attempt.
         return Err(Rejection::GroupHasKafkaClients(group.name.clone()).into());
-    }
-    if !join.group_id.is_empty() && !has_taken_over(context, &group, &join.group_id).await {
-        return Err(Rejection::UnknownGroup(join.group).into());
     }
     // A returning member must not change a group that was deleted and created again.
     if requested_id.is_none() && join.topics.iter().any(|topic| group.entry_for(topic).is_none()) {
@@ -101,24 +96,6 @@ pub(super) async fn join(
         return Err(Rejection::UnknownGroup(join.group).into());
     };
     Ok(Joined { join, group, member: id, number, session, group_updates })
-}
-
-/// Returns true if this cluster has taken over the group with this id. The origin has said that it
-/// has handed over all topics of the group, so only the hand-overs have to end here.
-async fn has_taken_over(context: &Context, group: &Group, id: &str) -> bool {
-    if group.id.uuid().to_string() != id {
-        return false;
-    }
-    let Ok(state) = context.state(Freshness::Linearizable).await else { return false };
-    let hand_overs = state.links().flat_map(|link| &link.hand_overs);
-    let moving: Vec<_> = hand_overs.flat_map(|hand_over| &hand_over.topics).collect();
-    for topic in topics(&state, group) {
-        if moving.iter().any(|moving| moving.id == topic.id) {
-            // The hand-over of this topic has not ended yet.
-            return false;
-        }
-    }
-    true
 }
 
 /// Validates the fields of a join request that need no metadata.

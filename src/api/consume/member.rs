@@ -29,7 +29,6 @@ use super::records::MESSAGE_RECORDS_MAX;
 use super::unsent::end_of_records;
 use crate::context::Context;
 use crate::error::Error;
-use crate::group::admin::check_cluster;
 use crate::group::lag;
 use crate::group::offsets::{Commit, check_metadata, commit};
 use crate::limits::NAMED_PARTITIONS_MAX;
@@ -356,7 +355,6 @@ impl Member {
         let Some(group) = group else {
             return Err(Rejection::UnknownGroup(self.group.name.clone()).into());
         };
-        check_cluster(&self.context, &group)?;
         match group.member(self.id) {
             Some(member) if member.session == self.number => {}
             Some(_) => {

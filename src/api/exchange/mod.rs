@@ -141,7 +141,7 @@ pub async fn list(
     let state = context.local_state()?;
     // The token of a page is the name of its first exchange.
     let from = request.page_token.as_str().max(request.prefix.as_str());
-    let later = state.exchanges().named_from(from);
+    let later = state.defined_exchanges().named_from(from);
     let found = later.take_while(|exchange| exchange.name.starts_with(&request.prefix));
     let visible = found.filter(|exchange| view.has_topic(&exchange.name)).map(shown);
     let mut response = api::ListExchangesResponse::default();
@@ -164,7 +164,7 @@ pub async fn list_bindings(
     let token = BASE64_URL_SAFE_NO_PAD.decode(&request.page_token).map_err(|_| invalid())?;
     let from = Binding::decode(&token[..]).map_err(|_| invalid())?;
     let is_wanted = |name: &String, wanted: &String| wanted.is_empty() || name == wanted;
-    let found = state.exchanges().bindings_from(from).filter(|binding| {
+    let found = state.defined_exchanges().bindings_from(from).filter(|binding| {
         is_wanted(&binding.source, &request.source)
             && is_wanted(&binding.destination, &request.destination)
             && (view.has_topic(&binding.source) || view.has_topic(&binding.destination))

@@ -82,31 +82,6 @@ pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<
     routed
 }
 
-/// Returns the copy of a queue's topic if an address leads to that queue in the origin of a link,
-/// and `routed` contains no durable queue of this cluster.
-pub(crate) fn copied_destination<'a>(
-    state: &'a State,
-    address: &Address<'_>,
-    header: &HeaderLookup<'_>,
-    routed: &Routed<'_>,
-) -> Option<&'a Topic> {
-    if routed.queues.iter().any(|queue| !queue.is_local()) {
-        return None;
-    }
-    let copy_of = |queue: &str| state.topic_named(queue).filter(|topic| topic.origin().is_some());
-    if address.exchange.is_empty() {
-        return address
-            .keys
-            .iter()
-            .find_map(|key| copy_of(&stored_name(address.virtual_host, key)));
-    }
-    let exchange = stored_name(address.virtual_host, address.exchange);
-    let topologies = state.links().filter_map(|link| link.topology.as_ref());
-    topologies
-        .flat_map(|topology| topology.route(&exchange, address.keys, header).queues)
-        .find_map(copy_of)
-}
-
 /// Fails if an unroutable address names a queue of its virtual host by its name in the cluster.
 ///
 /// DURABILITY: `x-death` shows that name for a queue that was not declared with AMQP, so a replayed
@@ -228,10 +203,8 @@ fn copies_of(
     };
     let address = Address { virtual_host: "", exchange, keys: &[key] };
     let routed = route(state, &address, &header);
-    if let Some(copy) = copied_destination(state, &address, &header, &routed) {
-        // DURABILITY: on a standby, the record would miss the queue for which it is meant.
-        return Err(context.read_only_error(&copy.name));
-    }
+    // DURABILITY: a standby routes nothing, and an unroutable record is no error.
+    context.check_primary(state)?;
     if routed.is_delayed
         && let Some(delay) = header(DELAY)
     {

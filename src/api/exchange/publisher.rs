@@ -323,7 +323,7 @@ impl Lane {
         let _permit = in_flight.acquire_many(bytes.min(IN_FLIGHT_BYTES_MAX) as u32).await;
         let request = api::ProduceRequest {
             topic: topic.name.clone(),
-            topic_id: topic.id.uuid().to_string(),
+            topic_id: topic.root.uuid().to_string(),
             partition: Some(self.target.partition),
             batch: encode(batch.iter().map(|copy| &*copy.record), bytes),
             producer: Some(producer),

@@ -71,7 +71,7 @@ impl Caller {
 
     /// Returns the name to authorize for a request that identifies a topic by its id.
     pub fn topic_name(&self, id: Uuid) -> Option<String> {
-        Some(self.context().node().state().topic(id.into())?.name.clone())
+        Some(self.context().node().state().topic_with_root(id.into())?.name.clone())
     }
 
     /// Returns the name to authorize for a request that identifies a group by its id.

@@ -51,11 +51,6 @@ impl<A: OnGroup> Authorized<A> {
         admin::find(self.context(), self.name()).await
     }
 
-    /// Fails if the group continues in another cluster.
-    pub fn check_cluster(&self, group: &Group) -> Result<(), Error> {
-        admin::check_cluster(self.context(), group)
-    }
-
     /// Returns the offsets of the group in logs, each of which comes with the group's start offset.
     pub async fn offsets(
         &self,

@@ -89,6 +89,7 @@ use crate::limits::Limits;
 use crate::limits::calls::{CallPermit, Holder};
 use crate::limits::compute::Computation;
 use crate::limits::read_buffer::ReadBuffer;
+use crate::primary::Availability;
 use crate::{Context, Error, Freshness};
 
 /// The part of a node that a protocol may use without a permission. A cheap clone.
@@ -170,6 +171,17 @@ impl Gate {
 
     pub fn is_draining(&self) -> bool {
         self.context().is_draining()
+    }
+
+    /// Waits until the connection of an application must end, because this cluster is not the
+    /// primary any more. Returns at once if it is not the primary now.
+    pub fn until_not_primary(&self) -> impl Future<Output = Error> + Send + use<> {
+        self.context().until_unavailable(Availability::OnlyPrimary)
+    }
+
+    /// Returns true if this node serves applications.
+    pub fn is_primary(&self) -> bool {
+        self.context().check_available(Availability::OnlyPrimary).is_ok()
     }
 
     /// Waits until the node begins to drain.

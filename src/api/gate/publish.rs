@@ -79,11 +79,8 @@ impl Entrance<'_> {
         let Self { caller, address, state, checked } = self;
         let header = |name: &str| message.header(name).map(comparable);
         let routed = publish::route(&state, address, &header);
-        if let Some(copy) = publish::copied_destination(&state, address, &header, &routed) {
-            // DURABILITY: an unroutable message is confirmed. A client that reaches a standby
-            // too early would lose everything that it publishes, even if a temporary queue listens.
-            return Err(caller.context().read_only_error(&copy.name));
-        }
+        // DURABILITY: a standby routes nothing, and an unroutable message is confirmed.
+        caller.context().check_primary(&state)?;
         if routed.queues.is_empty() {
             publish::check_unprefixed(&state, address)?;
             add(&caller.context().counters().unroutable, 1);
@@ -215,7 +212,7 @@ impl Outbox {
                 }
                 request.records.push(ProduceRequest {
                     topic: topic.name.clone(),
-                    topic_id: topic.id.uuid().to_string(),
+                    topic_id: topic.root.uuid().to_string(),
                     partition: Some(partition),
                     batch: encode(batch.into_iter(), bytes),
                     ..ProduceRequest::default()

@@ -153,7 +153,6 @@ impl Authorized<to::UseGroup> {
     pub async fn authorize_work(&self, queue: &Group) -> Result<Authorized<to::Work>, Error> {
         let worker = Authorized::<to::Work>::new(&self.caller, &queue.name);
         self.caller.check(&worker).await?;
-        self.check_cluster(queue)?;
         declared::renew(self.context(), queue).await?;
         Ok(worker)
     }

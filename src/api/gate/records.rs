@@ -226,7 +226,7 @@ impl PartitionReader {
 
     /// Counts a response in the metrics of the topic.
     pub fn count_read(&self, batches: u64, bytes: u64, records: u64) {
-        fetch::count_read(&self.context, self.target.topic_id, batches, bytes, records);
+        fetch::count_read(&self.context, self.target.topic().uuid(), batches, bytes, records);
     }
 }
 

@@ -100,6 +100,13 @@ impl<'a> Topology<'a> {
         topic::replicas_of(requested, &self.0.node().state())
     }
 
+    /// Returns the number that Kafka's leader epochs add to the terms of partitions. Clients ignore
+    /// metadata whose epochs fall, so the number rises whenever a standby takes over.
+    pub fn first_leader_epoch(self) -> u64 {
+        const TERMS_PER_TAKEOVER: u64 = 100_000;
+        self.0.node().state().pair().takeovers * TERMS_PER_TAKEOVER
+    }
+
     /// Returns the data directory of this node, and its free space in bytes unless the disk fails.
     pub fn data_dir(self) -> (&'a Path, Option<u64>) {
         let dir = self.0.node().dir();

@@ -72,14 +72,6 @@ pub async fn create(
         if state.groups().named(&group.name).is_some() {
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
-        if group.mode().is_queue()
-            && let Some(link) = state.topic_named(&group.name).and_then(|it| state.link_of(it))
-            && link.groups.iter().any(|copied| copied.name == group.name)
-        {
-            // DURABILITY: applications declare their queues whenever they start. On a standby, the
-            // new queue would displace the origin's queue in a move, and skip its backlog.
-            return Err(context.read_only_error(&group.name));
-        }
         if request.own_topic.is_none() {
             check_topics(&state, &group)?;
         }
@@ -125,7 +117,7 @@ pub async fn hold_records(
     let state = context.node().state();
     let mut commands = Vec::new();
     for found in partitions::all(&state, group) {
-        let PartitionRef { topic_id, partition, log, config, accepts_records, .. } = found.target;
+        let PartitionRef { partition, log, config, accepts_records, .. } = found.target;
         if !config.is_kept_until_consumed {
             // The retention of this topic does not depend on groups.
             continue;
@@ -137,7 +129,7 @@ pub async fn hold_records(
         if !topics(&found.topic) {
             continue;
         }
-        let start = group.start_offset(topic_id.into(), partition).unwrap_or(NO_START);
+        let start = group.start_offset(found.target.topic(), partition).unwrap_or(NO_START);
         let fence = FenceGeneration { group: group.id, generation: 0, is_new: true, start };
         commands.push((log, Command::FenceGeneration(fence)));
     }
@@ -282,22 +274,6 @@ pub fn dead_end_of(state: &State, route: &DeadLetterRoute) -> Option<String> {
     None
 }
 
-/// Returns true if a route for dead letters leads nowhere in this cluster, but to a queue that has
-/// yet to move here from the origin of a link.
-pub fn ends_in_origin(state: &State, route: &DeadLetterRoute) -> bool {
-    if dead_end_of(state, route).is_none() {
-        return false;
-    }
-    let api::DeadLetterRoute { exchange, routing_key } = shown_route(route);
-    state.links().any(|link| {
-        if exchange.is_empty() {
-            return link.groups.iter().any(|queue| Some(&queue.name) == routing_key.as_ref());
-        }
-        let Some(topology) = &link.topology else { return false };
-        topology.exchanges.iter().any(|known| known.name == exchange)
-    })
-}
-
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
     let limit = if mode.is_queue() { ATTEMPTS_MAX } else { 0 };
     if failures_max > limit {
@@ -339,25 +315,11 @@ pub async fn find(
             return Ok((state, group));
         }
         convert::check_group_name(name)?;
+        // The groups of a standby do not run, but they exist.
+        context.check_primary(&state)?;
         Err(Rejection::UnknownGroup(name.to_owned()).into())
     };
     context.find_newest(find).await
-}
-
-/// Checks that no other cluster has taken over the group.
-///
-/// # Errors
-/// [`Error::TopicMoved`] with the addresses of that cluster.
-pub fn check_cluster(context: &Context, group: &Group) -> Result<(), Error> {
-    let state = context.node().state();
-    let Some(topic) = subscription::moved_topic(&state, group) else { return Ok(()) };
-    Err(match context.read_only_error(&topic.name) {
-        Error::TopicMoved { topic, cluster_id, addresses, .. } => {
-            let group_id = Some(group.id.uuid().to_string());
-            Error::TopicMoved { topic, cluster_id, addresses, group_id }
-        }
-        error => error,
-    })
 }
 
 /// Checks that clients other than the AMQP connection that declared a queue may use it.
@@ -381,6 +343,14 @@ pub async fn describe(
     request: api::DescribeGroupRequest,
     call: RequestContext,
 ) -> Result<api::DescribeGroupResponse, Error> {
+    let state = context.local_state()?;
+    if state.pair().is_standby() {
+        // The group does not run here, so it has neither members nor progress.
+        let group = state.defined_groups().named(&request.group);
+        let group = group.ok_or_else(|| Rejection::UnknownGroup(request.group.clone()))?;
+        let (group, next_page_token) = shown(&state, group, &request.page_token)?;
+        return Ok(api::DescribeGroupResponse { group: Some(group), next_page_token });
+    }
     let (state, group) = find(context, &request.group).await?;
     let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
     // The consumers of a queue have no partitions, and so no lag of their own.
@@ -438,7 +408,7 @@ pub async fn list(
     let size = page_size(request.page_size);
     // The token of a page is the name of its first group. It is empty for the first page.
     let from = request.page_token.as_str().max(request.prefix.as_str());
-    let groups = state.groups().named_from(from);
+    let groups = state.defined_groups().named_from(from);
     let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
     let summaries = found.filter(|group| view.has_group(group)).map(|group| api::GroupSummary {
         name: group.name.clone(),
@@ -591,7 +561,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
     let partitions = partitions
         .skip_while(|partition| (partition.topic.as_str(), partition.target.partition) < start);
     let partitions = partitions.map(|partition| {
-        let topic = partition.target.topic_id.into();
+        let topic = partition.target.topic();
         let number = partition.target.partition;
         shown_partition(partition.topic, number, group.assignment(topic, number))
     });

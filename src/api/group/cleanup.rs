@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quipu_engine::cluster::Rejection;
-use quipu_engine::cluster::command::{CommandKind, topic_of};
+use quipu_engine::cluster::command::{CommandKind, PairRole, topic_of};
 use quipu_engine::group::{Group, LeavePartitions, TopicPartitions};
 use quipu_engine::partition::{Command, GroupId, Handle};
 use quipu_protocol::proto::v1::ErrorReason;
@@ -49,8 +49,12 @@ pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Failures> 
                 // A restore creates the groups of its topics last, so the group may still appear.
                 continue;
             }
-            if !topic.accepts_records() && topic.origin().is_none() {
-                // The topic has moved to another cluster, and accepts no commands.
+            if topic.is_shared() && state.pair().role() != PairRole::Primary {
+                // DURABILITY: the groups of a standby are hidden, and run again after a takeover.
+                continue;
+            }
+            if topic.set_aside.is_some() {
+                // The offsets show which of the topic's records were processed.
                 continue;
             }
         }

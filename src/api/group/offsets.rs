@@ -16,7 +16,7 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
-use super::admin::{check_cluster, find};
+use super::admin::find;
 use super::partitions::{self, GroupPartition};
 use super::{lag, run_valid};
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
@@ -134,7 +134,6 @@ pub(crate) async fn check_commits(
         return Err(Error::field("offsets", expected));
     }
     let (state, group) = known_or_new(context, request).await?;
-    check_cluster(context, &group)?;
     if group.mode().is_queue() {
         let text = format!("group {:?} is a queue: acknowledge its records with Ack", group.name);
         return Err(Error::WrongGroupMode(text));
@@ -198,7 +197,7 @@ fn checked(
 ) -> Result<Commit, Error> {
     check_metadata(&offset.metadata)?;
     let target = target_of(state, group, offset)?;
-    let assigned = group.assignment(target.topic_id.into(), target.partition);
+    let assigned = group.assignment(target.topic(), target.partition);
     let generation = match (member, offset.generation) {
         // A commit without a generation counts for the current assignment, which must be the
         // member's own.
@@ -246,7 +245,7 @@ fn target_of(
     };
     partitions::check_reads(group, topic)?;
     let requested = crate::convert::topic_id(&offset.topic_id)?;
-    if requested.is_some_and(|requested| requested != topic.id.uuid()) {
+    if requested.is_some_and(|requested| requested != topic.root.uuid()) {
         return Err(Error::UnknownTopicId(offset.topic_id.clone()));
     }
     let partitions = topic.partitions.len();
@@ -357,7 +356,7 @@ fn shown(
     now_ms: i64,
 ) -> api::GroupOffset {
     let GroupPartition { topic, target } = partition;
-    let assigned = group.assignment(target.topic_id.into(), target.partition);
+    let assigned = group.assignment(target.topic(), target.partition);
     let shown = api::GroupOffset {
         topic,
         partition: target.partition,
@@ -371,7 +370,7 @@ fn shown(
         }
     };
     if !progress.is_stored
-        && !group.lags_without_offset((target.topic_id.into(), &shown.topic), target.partition)
+        && !group.lags_without_offset((target.topic(), &shown.topic), target.partition)
     {
         let GroupOffset { offset, generation, log_start_offset, high_watermark, .. } = progress;
         return api::GroupOffset {
@@ -436,7 +435,6 @@ pub async fn reset(
         return Err(Error::field("keep_leased", "false, unless `keep_dead_letters` is true"));
     }
     let (state, group) = find(context, &request.group).await?;
-    check_cluster(context, &group)?;
     let partitions = partitions::named(&state, &group, &request.topics)?;
     let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
     let starts = partitions::starts(&group, &partitions);
@@ -561,7 +559,7 @@ async fn move_positions(
     };
     let done: Vec<Result<_, Error>> = run_valid(resets, reset).await;
     let raised = done.iter().flatten().map(|(target, _, log_generation)| RaisedGeneration {
-        topic: target.topic_id.into(),
+        topic: target.topic(),
         partition: target.partition,
         log_generation: *log_generation,
     });

@@ -41,7 +41,7 @@ fn partition_of(topic: &Topic, partition: u32) -> GroupPartition {
 }
 
 pub fn target(topic: &Topic, partition: u32) -> PartitionRef {
-    let topic_id = topic.id.uuid();
+    let topic_id = topic.root.uuid();
     let log = topic.log_id(partition);
     let config = topic.config;
     let accepts_records = topic.accepts_records();
@@ -207,8 +207,8 @@ async fn positions(
 pub fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId, u64)> {
     let mut starts = Vec::with_capacity(partitions.len());
     for found in partitions {
-        let PartitionRef { topic_id, partition, log, .. } = found.target;
-        starts.push((log, group.start_offset(topic_id.into(), partition).unwrap_or(0)));
+        let PartitionRef { partition, log, .. } = found.target;
+        starts.push((log, group.start_offset(found.target.topic(), partition).unwrap_or(0)));
     }
     starts
 }
@@ -223,7 +223,7 @@ pub(super) async fn start_offsets(
     let offsets = offsets(context, start, partitions, call).await?;
     let mut starts: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
     for (partition, offset) in partitions.iter().zip(offsets) {
-        starts.entry(partition.target.topic_id.into()).or_default().push(offset?);
+        starts.entry(partition.target.topic()).or_default().push(offset?);
     }
     Ok(starts.into_iter().map(|(topic, offsets)| TopicStartOffsets { topic, offsets }).collect())
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
-use quipu_engine::group::subscription::{may_need, moved_topic, reads};
-use quipu_engine::group::{Group, link_group_name};
+use quipu_engine::group::Group;
+use quipu_engine::group::subscription::reads;
 use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
 use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
@@ -155,25 +155,9 @@ pub async fn group_offsets<'a>(
     Some(offsets_at(state, topic, partition, &positions))
 }
 
-/// Returns the groups that read a topic in this cluster, or that may need its records.
+/// Returns the groups that read a topic, including those that stand for other clusters.
 fn readers<'a>(state: &'a State, topic: &Topic) -> impl Iterator<Item = &'a Arc<Group>> {
-    let groups = state.groups().iter();
-    let origin = topic.origin().map(|origin| link_group_name(origin.remote.cluster.uuid(), false));
-    let link = state.link_of(topic);
-    groups.filter(move |group| {
-        if reads(group, topic) {
-            // The members of the origin's groups, and of groups whose topics have moved away, read
-            // the topic in the other cluster.
-            let is_of_origin =
-                link.is_some_and(|link| link.groups.iter().any(|other| other.id == group.id));
-            !is_of_origin && moved_topic(state, group).is_none()
-        } else {
-            // A group can stand for a cluster that copies the topic. The origin needs no records
-            // from the copy of its own topic.
-            let is_origin = origin.as_ref().is_some_and(|origin| group.name.starts_with(origin));
-            may_need(group, topic) && !is_origin
-        }
-    })
+    state.groups().iter().filter(move |group| reads(group, topic))
 }
 
 /// Returns the offsets of all groups that read a partition. `positions` are those in its log.

@@ -9,7 +9,7 @@
 
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription::{is_elsewhere, is_pattern};
+use quipu_engine::group::subscription::is_pattern;
 use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
 use quipu_engine::partition::{Command, ResetOffsets};
 use quipu_protocol::proto::access::{Need, Object, Permission};
@@ -18,7 +18,7 @@ use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::admin::{check_cluster, check_not_exclusive, check_topics, find, settings_of};
+use super::admin::{check_not_exclusive, check_topics, find, settings_of};
 use super::lag;
 use super::partitions::{self, GroupPartition};
 use crate::commands::execute;
@@ -72,7 +72,7 @@ async fn try_subscribe(
 ) -> Result<(), Error> {
     let topic = &request.topic;
     let (state, group) = find(context, &request.group).await?;
-    let known = subscription_to_change(context, &group, topic)?;
+    let known = subscription_to_change(&group, topic)?;
     let is_new = known.is_none();
     // `is_added` marks a topic that the queue was created without. It affects only the priority.
     let mut subscription =
@@ -157,7 +157,7 @@ async fn try_add_topic(
     if group.entry_for(topic).is_some() {
         return Ok(());
     }
-    subscription_to_change(context, &group, topic)?;
+    subscription_to_change(&group, topic)?;
     if group.has_filter() {
         // The member would expect the filter to apply to the new topic, too.
         return Err(Error::Precondition(format!(
@@ -232,7 +232,7 @@ async fn try_unsubscribe(
     call: RequestContext,
 ) -> Result<(), Error> {
     let (state, group) = find(context, &request.group).await?;
-    let Some(subscription) = subscription_to_change(context, &group, &request.topic)? else {
+    let Some(subscription) = subscription_to_change(&group, &request.topic)? else {
         return Ok(());
     };
     if !group.mode().is_queue() {
@@ -317,22 +317,10 @@ pub(crate) async fn remove_if_finished(
 /// stores none. Returns `None` if the group does not read the topic.
 ///
 /// # Errors
-/// The subscription cannot be changed here: the group has moved to another cluster, reads the topic
-/// in another cluster, belongs to a link, is an exclusive queue, or reads the topic only through a
-/// pattern.
-fn subscription_to_change(
-    context: &Context,
-    group: &Group,
-    topic: &str,
-) -> Result<Option<Subscription>, Error> {
-    check_cluster(context, group)?;
+/// The subscription cannot be changed here: the group belongs to a link, is an exclusive queue, or
+/// reads the topic only through a pattern.
+fn subscription_to_change(group: &Group, topic: &str) -> Result<Option<Subscription>, Error> {
     check_not_exclusive(group)?;
-    // If only some topics have moved, both clusters have the group. A change counts only in the
-    // cluster of its topic.
-    let state = context.node().state();
-    if state.topic_named(topic).is_some_and(|topic| is_elsewhere(&state, group, topic)) {
-        return Err(context.read_only_error(topic));
-    }
     if group.mode() == Mode::Link {
         return Err(Error::WrongGroupMode(format!(
             "group {:?} belongs to a link, which copies all records",

@@ -67,7 +67,7 @@ async fn place(context: &Context, request: &mut ProduceRequest) -> Result<u32, E
     if position.includes_lost_records {
         // Not a failed condition, because catching up and retrying cannot repair the state.
         return Err(Error::Precondition(
-            "the reader has seen records that were lost in a recovery, a forced move or a restore: \
+            "the reader has seen records that were lost in a recovery, a failover or a restore: \
              discard the state that you built from them, and replay the topic from its start"
                 .into(),
         ));

@@ -386,7 +386,7 @@ fn respond(
     let (batches, next_offset) = take_up_to(fetched, RESPONSE_BYTES_MAX);
     let bytes = batches.iter().map(|batch| batch.payload().len() as u64).sum();
     let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
-    count_read(context, params.target.topic_id, batches.len() as u64, bytes, records);
+    count_read(context, params.target.topic().uuid(), batches.len() as u64, bytes, records);
     FetchResponse {
         topic_id: params.target.topic_id.to_string(),
         records: Vec::new(),

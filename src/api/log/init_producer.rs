@@ -90,7 +90,8 @@ async fn init_local(
         }
     };
     let new = register(context, handle, target, 0).await?;
-    Ok(InitProducerResponse { fenced_end_sequence: fenced.fenced_end_sequence, ..new })
+    let InitProducerResponse { fenced_end_sequence, fenced_epoch, .. } = fenced;
+    Ok(InitProducerResponse { fenced_end_sequence, fenced_epoch, ..new })
 }
 
 /// Gives the producer `known` its next epoch in a partition. If `known` is 0, registers a new id.
@@ -114,6 +115,7 @@ async fn register(
                     producer_epoch: producer_epoch.into(),
                     next_sequence: 0,
                     fenced_end_sequence: ended_sequence,
+                    fenced_epoch: producer_epoch.saturating_sub(1).into(),
                 });
             }
             Ok(_) => {

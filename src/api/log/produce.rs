@@ -231,7 +231,7 @@ fn admit(
         let refuse = async move { Err(context.confirmed_read_only_error(&topic).await) };
         return Either::Right(Box::pin(refuse));
     }
-    if let Err(full) = check_space(context, target.topic_id.into()) {
+    if let Err(full) = check_space(context, target.topic()) {
         return Either::Left(ready(Err(full)));
     }
     context.compute(decompressed_bytes(&request.batch).unwrap_or(0), validation(request, target))
@@ -510,7 +510,7 @@ impl ValidatedRequest {
         add(&counters.duplicates, is_duplicate.into());
         add(&counters.bytes_in, bytes);
         add(&counters.records_in, records);
-        let topic = counters.topic(self.target.topic_id);
+        let topic = counters.topic(self.target.topic().uuid());
         add(&topic.bytes_in, bytes);
         add(&topic.records_in, records);
     }

@@ -51,7 +51,7 @@ pub async fn convert(
     if !target.accepts_records {
         return Err(context.confirmed_read_only_error(topic).await);
     }
-    check_space(context, target.topic_id.into())?;
+    check_space(context, target.topic())?;
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {
         limits = converted_limits(&target.config, kafka::is_compressed(&records));

@@ -42,6 +42,15 @@ pub struct AllowList {
     networks: Vec<IpNet>,
 }
 
+impl std::fmt::Display for AllowList {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut entries: Vec<_> = self.networks.iter().map(IpNet::to_string).collect();
+        entries.extend(self.has_public.then(|| "public".to_owned()));
+        entries.sort();
+        f.write_str(&entries.join(","))
+    }
+}
+
 impl AllowList {
     /// Parses a list like `public,10.1.0.0/16,192.168.0.7`. Returns `None` if an entry is invalid.
     pub fn parse(text: &str) -> Option<Self> {

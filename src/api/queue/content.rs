@@ -61,14 +61,15 @@ pub(super) async fn fetch_from(
 
 /// The records that one read has found.
 #[derive(Debug, Default)]
-pub(super) struct Read {
+pub struct Read {
     /// The records by offset. The other offsets before `end` have no record.
-    pub(super) contents: BTreeMap<u64, Content>,
-    pub(super) end: u64,
+    pub contents: BTreeMap<u64, Content>,
+    /// The offset at which the next read begins.
+    pub end: u64,
 }
 
 /// Reads the first records among some offsets from the log.
-pub(super) async fn read_from(
+pub async fn read_from(
     context: &Context,
     GroupPartition { topic, target }: &GroupPartition,
     offsets: Range<u64>,

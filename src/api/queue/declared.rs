@@ -148,8 +148,7 @@ pub async fn delete(
     let state = context.local_state()?;
     check_redriven_letters(context, &state, queue, call).await?;
     let mut with_topics = false;
-    // The topics of a queue that has moved are copies, which belong to their link.
-    for topic in state.own_topics(queue).filter(|topic| topic.remote_owner().is_none()) {
+    for topic in state.own_topics(queue) {
         with_topics = true;
         let readers = state.other_readers(queue, &topic.name);
         if !readers.is_empty() && !with_shared_topics {

@@ -175,8 +175,8 @@ pub(crate) async fn drop_oldest(
     if dropped.has_changed || queue.is_selective(&partition.topic) {
         return Ok(dropped);
     }
-    let PartitionRef { topic_id, partition: number, log, .. } = partition.target;
-    let start = queue.start_offset(topic_id.into(), number).unwrap_or(0);
+    let PartitionRef { partition: number, log, .. } = partition.target;
+    let start = queue.start_offset(partition.target.topic(), number).unwrap_or(0);
     let ScanStart { cursor, reset_id, .. } =
         handle.scan_start(QueueRef { group: queue.id, start }).await?;
     let unread = cursor..handle.status().high_watermark;

@@ -169,7 +169,7 @@ pub(crate) async fn of_topics(
         return found;
     }
     let topics = subscription::topics(state, queue);
-    let has_order = |topic: &&Topic| !topic.additions.is_empty() && topic.successor().is_none();
+    let has_order = |topic: &&Topic| !topic.additions.is_empty();
     let topics: Vec<&Topic> = topics.filter(has_order).collect();
     for topic in topics {
         let order = of_topic(context, &context.feature(), queue, topic, call).await;

@@ -181,7 +181,7 @@ impl Lease {
         let target = partition.target;
         let lease = LeaseRecords {
             group: group.id,
-            start: group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
+            start: group.start_offset(target.topic(), target.partition).unwrap_or(0),
             count_max,
             lease_ms,
             upcoming,

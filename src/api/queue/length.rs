@@ -93,7 +93,7 @@ pub async fn trim(
     };
     let trim = TrimQueue {
         group: queue.id,
-        start: queue.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
+        start: queue.start_offset(target.topic(), target.partition).unwrap_or(0),
         generation: queue.first_generation(),
         length_max: records,
         cursor: new.start,
@@ -121,7 +121,7 @@ pub(super) async fn check_redrive(
         return Ok(());
     };
     let partition = target.partition;
-    let start = queue.start_offset(target.topic_id.into(), partition).unwrap_or(0);
+    let start = queue.start_offset(target.topic(), partition).unwrap_or(0);
     let found = lag::inspect(context, queue.id, vec![(target.log, start)], call).await.pop();
     let mut found = found.expect("the partition has a result")?;
     // The records in and behind an open transaction take their room as soon as it commits.
@@ -162,7 +162,7 @@ pub(crate) async fn room(
 /// Returns true if this node must call [`check_room`] before it appends a batch to a partition.
 pub(crate) fn is_limited_here(context: &Context, target: &PartitionRef) -> bool {
     let node = context.node();
-    rejecting(&node.state(), target.topic_id.into()).is_some()
+    rejecting(&node.state(), target.topic()).is_some()
         && node.replica(target.log).is_some_and(|handle| handle.is_leader())
 }
 
@@ -173,7 +173,7 @@ pub async fn check_room(
     batch: &Entry,
 ) -> Result<(), Error> {
     let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-    if room(context, target.topic_id.into(), target.partition, call).await? > 0 {
+    if room(context, target.topic(), target.partition, call).await? > 0 {
         return Ok(());
     }
     // A producer that has lost the response must not be told that its batch was refused.

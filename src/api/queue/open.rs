@@ -46,7 +46,7 @@ pub(super) async fn ask(
     let attempt = |hint| {
         let request = request.clone();
         async move {
-            match context.route(log, hint) {
+            match context.route_for_groups(log, hint) {
                 Route::Local(handle) => list_here(&handle, queue, request).await,
                 Route::Remote(node) if call.may_forward => {
                     Ok(forward(context.channel(node)?, request, call).await?)
@@ -149,7 +149,7 @@ pub async fn serve(
     _: RequestContext,
 ) -> Result<ListOpenResponse, Error> {
     let log = LogId::of(request.log_id);
-    let Route::Local(handle) = context.route(log, None) else {
+    let Route::Local(handle) = context.route_for_groups(log, None) else {
         return Err(context.not_leader(log));
     };
     list_here(&handle, request.group_id.unwrap_or_default(), request).await

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription::is_elsewhere;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::wait;
 use quipu_protocol::proto::error::Effect;
-use quipu_protocol::proto::v1::{self as api, ErrorReason};
+use quipu_protocol::proto::v1::{self as api};
 use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -26,7 +25,7 @@ use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
 use super::{declared, failed, full};
 use crate::counters::add;
-use crate::group::admin::{check_cluster, check_not_exclusive, find};
+use crate::group::admin::{check_not_exclusive, find};
 use crate::group::partitions::{self, GroupPartition};
 use crate::peer::{Backoff, CallSource, RequestContext};
 use crate::{Context, Error};
@@ -55,6 +54,17 @@ pub async fn receive(
     request: &api::ReceiveRequest,
     call: RequestContext,
 ) -> Result<api::ReceiveResponse, Error> {
+    receive_from(context, session, request, None, call).await
+}
+
+/// Serves a Receive call. With `queue`, it refuses a later queue of the same name.
+pub(super) async fn receive_from(
+    context: &Context,
+    session: &Session,
+    request: &api::ReceiveRequest,
+    queue: Option<Id>,
+    call: RequestContext,
+) -> Result<api::ReceiveResponse, Error> {
     let mut demand = demand(request)?;
     let wait_ms = request.wait_ms.unwrap_or(WAIT_MS);
     let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
@@ -63,14 +73,12 @@ pub async fn receive(
     let mut attempts = 0;
     loop {
         let group = queue_named(context, &request.group).await?;
-        let group_id = group.id.uuid().to_string();
-        if !request.group_id.is_empty() && request.group_id != group_id {
+        if queue.is_some_and(|id| id != group.id) {
             return Err(Rejection::UnknownGroup(request.group.clone()).into());
         }
-        check_cluster(context, &group)?;
         check_not_exclusive(&group)?;
         let group = declared::renew_for_worker(context, group).await?;
-        let mut response = api::ReceiveResponse { group_id, ..Default::default() };
+        let mut response = api::ReceiveResponse::default();
         if group.settings().is_paused {
             let next = until.min(Instant::now() + PAUSED_POLL);
             wait::until(next, context.draining()).await;
@@ -132,7 +140,6 @@ impl Found {
         queue: &Arc<Group>,
         wait: Duration,
     ) -> Result<Option<Self>, Error> {
-        check_cluster(context, queue)?;
         let until = Instant::now() + wait;
         if queue.settings().is_paused {
             sleep(wait.min(PAUSED_POLL)).await;
@@ -145,7 +152,7 @@ impl Found {
         let (partitions, orders) = attempt.partitions().await?;
         let Some(n) = attempt.find_record(&partitions, &orders).await else { return Ok(None) };
         let partition = partitions[n].clone();
-        let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
+        let order = orders.get(&partition.target.topic()).cloned();
         let is_only_partition = partitions.len() == 1 && order.is_none();
         Ok(Some(Self { queue: queue.clone(), partition, order, is_only_partition }))
     }
@@ -287,23 +294,12 @@ impl Attempt<'_> {
         orders: &KeyOrdersByTopic,
     ) -> Result<Vec<api::Delivery>, Error> {
         let Self { context, session, group, demand, call, .. } = *self;
-        let partition @ GroupPartition { topic, target } = &partitions[n];
-        let order = orders.get(&Id::from(target.topic_id)).cloned();
+        let partition @ GroupPartition { target, .. } = &partitions[n];
+        let order = orders.get(&target.topic()).cloned();
         let leased = deliver(context, group.clone(), partition.clone(), order, demand, call).await;
         let last = leased.as_ref().ok().and_then(|all| all.last()).map(|last| last.offset);
         session.on_lease(target.log, last);
-        match leased {
-            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
-                // The worker follows the topic only if no other topic of the queue stays here.
-                if partitions.iter().all(|other| other.topic == *topic) {
-                    return Err(context.read_only_error(topic));
-                }
-                context.try_catch_up().await;
-                sleep(PAUSE).await;
-                Ok(Vec::new())
-            }
-            leased => leased,
-        }
+        leased
     }
 
     /// Waits until a partition has a record to deliver, and returns its index. A repeated call
@@ -317,7 +313,7 @@ impl Attempt<'_> {
         let Demand { call_id, is_repeated, .. } = demand;
         let starts = partitions::starts(group, partitions).into_iter().zip(partitions);
         let searched = starts.map(|((log, start), partition)| {
-            let order = orders.get(&Id::from(partition.target.topic_id));
+            let order = orders.get(&partition.target.topic());
             Searched { log, start, end: end_of_new(group, partition, order.map(AsRef::as_ref)) }
         });
         let searched: Vec<_> = searched.collect();
@@ -357,44 +353,20 @@ fn last_start_of_lease(call: RequestContext) -> Instant {
 }
 
 /// Returns the partitions for which this cluster filters or pushes the records of a queue, in their
-/// order. There are none if the queue is in another cluster.
+/// order.
 pub(crate) fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
-    let mut partitions = own_partitions(state, group);
-    partitions.retain(|partition| {
-        state.topic_named(&partition.topic).is_some_and(|topic| !is_elsewhere(state, group, topic))
-    });
+    let mut partitions = partitions::all(state, group);
     partitions.sort_by_key(|partition| partition.target.log);
     partitions
 }
 
-/// Returns the partitions whose records workers of this cluster process. Each call begins with
+/// Returns the partitions of a queue. Each call begins with
 /// another partition, so that all of them progress.
 fn own_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
     let mut partitions = partitions::all(state, group);
-    // Some of the topics may have moved to another cluster.
-    partitions.retain(|partition| {
-        let topic = state.topic_named(&partition.topic);
-        !topic.is_some_and(|topic| group.has_moved_topics && topic.successor().is_some())
-    });
-    // Workers of the other cluster process the topics that this one only copies.
-    if !partitions.iter().all(|partition| is_processed_in_origin(state, group, partition)) {
-        partitions.retain(|partition| !is_processed_in_origin(state, group, partition));
-    }
     let first = Uuid::new_v4().as_u128() % (partitions.len().max(1) as u128);
     partitions.rotate_left(first as usize);
     partitions
-}
-
-/// Returns true if a partition is a copy, and the workers of its origin cluster process the queue.
-fn is_processed_in_origin(state: &State, group: &Group, partition: &GroupPartition) -> bool {
-    let Some(topic) = state.topic_named(&partition.topic) else { return false };
-    if topic.origin().is_none() {
-        return false;
-    }
-    match state.link_of(topic) {
-        Some(link) => link.groups.iter().any(|other| other.id == group.id),
-        None => true,
-    }
 }
 
 /// Validates a request, and fills in its defaults.

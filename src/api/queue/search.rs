@@ -124,7 +124,7 @@ impl Search<'_> {
     fn leaders(&self) -> Leaders {
         let mut leaders = Leaders { here: Vec::new(), there: BTreeMap::new(), is_complete: true };
         for (n, searched) in self.partitions.iter().enumerate() {
-            match self.context.route(searched.log, None) {
+            match self.context.route_for_groups(searched.log, None) {
                 Route::Local(handle) => leaders.here.push((n, handle)),
                 Route::Remote(node) if self.call.may_forward => {
                     leaders.there.entry(node).or_default().push(n);

@@ -23,7 +23,6 @@ use crate::commands::execute;
 use crate::context::Context;
 use crate::counters::add;
 use crate::error::Error;
-use crate::group::admin::check_cluster;
 use crate::peer::RequestContext;
 use crate::receipt::Receipt;
 
@@ -161,10 +160,6 @@ async fn settle(
             Err(error) if error.reason() == Some(ErrorReason::PartitionNotAssigned) => {
                 Settled { lost: u64::MAX, ..Settled::default() }
             }
-            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
-                let moved = chunk.first().and_then(|(text, _)| Receipt::parse(text));
-                return Err(moved.map_or(error, |moved| context.read_only_error(&moved.topic)));
-            }
             Err(error) => return Err(error),
         };
         // Bit `n` of `lost` and of `leased` belongs to delivery `n` of the command.
@@ -209,9 +204,6 @@ async fn locate(
             None => lost.push(text),
         }
     }
-    for (queue, _) in by_log.values() {
-        check_cluster(context, queue)?;
-    }
     Ok((by_log, lost))
 }
 
@@ -240,7 +232,7 @@ pub async fn finishing(
 /// Returns true if this cluster has a topic but does not accept its records.
 fn is_copied(context: &Context, topic: &str) -> bool {
     let state = context.node().state();
-    state.topic_named(topic).is_some_and(|topic| !context.accepts_records(&state, topic))
+    state.topic_named(topic).is_some_and(|topic| !topic.accepts_records())
 }
 
 /// Returns the queue and the log of a delivered record. Returns `None` if one of them was deleted,

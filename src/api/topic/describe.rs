@@ -14,7 +14,6 @@ use super::BEFORE_OFFSET;
 use crate::context::{Context, Route};
 use crate::error::Error;
 use crate::log::offsets::wait_for_transactions;
-use crate::lookup::owner_of;
 use crate::peer::{self, ReplicaStatus, RequestContext};
 use crate::queue::open::discard_kept;
 use crate::tasks::join_limited;
@@ -47,9 +46,9 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
     }
     Ok(api::Topic {
         name: topic.name.clone(),
-        id: topic.id.uuid().to_string(),
+        id: topic.root.uuid().to_string(),
         config: Settings::of(topic).show(),
-        owner: owner_of(&state, topic),
+        link: state.link_of(topic).map(|link| link.name.clone()).unwrap_or_default(),
         partitions,
     })
 }

@@ -31,7 +31,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::freshness::METADATA_LEASE;
 use crate::log::offsets::look_up;
-use crate::lookup::owner_of;
 use crate::measurements::{self, Size};
 use crate::page::page_size;
 use crate::peer::RequestContext;
@@ -274,10 +273,10 @@ pub async fn list(
             size_bytes: stored.as_ref().map(|size| size.one_replica),
             all_replicas_bytes: stored.as_ref().map(|size| size.all_replicas),
             name: topic.name.clone(),
-            id: topic.id.uuid().to_string(),
+            id: topic.root.uuid().to_string(),
             partition_count: topic.partitions.len() as u32,
             replication_factor: replicas.max().unwrap_or(0),
-            owner: owner_of(&state, topic),
+            link: state.link_of(topic).map(|link| link.name.clone()).unwrap_or_default(),
         });
     }
     Ok(api::ListTopicsResponse { topics, next_page_token })
@@ -459,7 +458,7 @@ pub async fn delete(
     flush_all(context, call).await;
     context.propose_until(call.deadline, delete, |state| state.is_deleted(id)).await?;
     flush_all(context, call).await;
-    Ok(api::DeleteTopicResponse { id: id.uuid().to_string() })
+    Ok(api::DeleteTopicResponse { id: found.id().to_string() })
 }
 
 /// Serves a DescribeTopic request: returns a topic with the last measured sizes of its partitions.
@@ -475,7 +474,7 @@ pub async fn describe(
         let id = Id::from(requested);
         let find = || {
             let state = context.node().state();
-            let found = state.topic(id).map(|topic| topic.id);
+            let found = state.topic_with_root(id).map(|topic| topic.id);
             found.ok_or_else(|| Error::UnknownTopicId(request.id.clone()))
         };
         context.find_newest(find).await?

@@ -112,7 +112,7 @@ pub async fn recover(
         return Err(Error::UnknownNode(request.node));
     }
     let partition = state
-        .topic(target.topic_id.into())
+        .topic(target.topic())
         .and_then(|topic| topic.partitions.get(target.partition as usize))
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let (copies, silent_nodes) = copies(context, &request, call).await?;
@@ -145,7 +145,7 @@ pub async fn recover(
     let leader_epoch = epochs.chain([current, former]).max().unwrap_or(0) + LEADER_EPOCHS_SKIPPED;
     let longest = response.copies.iter().map(|copy| copy.log_end_offset).max().unwrap_or(0);
     let recover = RecoverPartition {
-        id: target.topic_id.into(),
+        id: target.topic(),
         partition: target.partition,
         partition_epoch: partition.epoch,
         nodes: response.replicas.clone(),

@@ -39,6 +39,12 @@ pub async fn start(
     call: RequestContext,
 ) -> Result<api::RestoreResponse, Error> {
     let state = context.state(Freshness::Linearizable).await?;
+    if state.pair().is_standby() {
+        let text = "this cluster is a standby; restore in its primary, or in a new cluster that \
+                    receives the setting standby.peer only after the restore";
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    context.check_primary(&state)?;
     let url = url_of(&state, &request.url)?;
     let unusable = |error| unusable(context, &url, &error);
     let history = History::list(open(context, &url)?).await.map_err(unusable)?;
@@ -262,8 +268,15 @@ fn select(request: &api::RestoreRequest, moment: &Moment) -> Result<Vec<Restored
             )));
         }
     }
-    let topics: Vec<_> =
-        moment.topics.iter().filter(|topic| is_named(request, &topic.name)).collect();
+    // A queue stores each priority in a topic, which the application and its operator may not know.
+    let named = moment.topics.iter().filter(|topic| is_named(request, &topic.name));
+    let queues: Vec<_> = named.filter_map(|topic| topic.owner).collect();
+    let is_of_queue = |topic: &Topic| {
+        topic.owner.is_some_and(|queue| queues.contains(&queue))
+            && !is_linked(&request.excluded_topics, &[], &topic.name)
+    };
+    let is_selected = |topic: &&Topic| is_named(request, &topic.name) || is_of_queue(topic);
+    let topics: Vec<_> = moment.topics.iter().filter(is_selected).collect();
     if topics.len() > 1 && !request.rename.is_empty() && !is_pattern(&request.rename) {
         let expected =
             "a name with *, which stands for the old name, because there are several topics";

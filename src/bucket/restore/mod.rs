@@ -385,10 +385,13 @@ impl Job {
         };
         let outcome = self.outcome(&state);
         let mut users = Vec::new();
+        let mut pair = None;
         if is_whole
             && !outcome.is_own_backup()
             && let Some(newest) = self.history.before(i64::MAX).await?
         {
+            pair = Some(newest.metadata.state.pair().clone())
+                .filter(|it| takes_over && it.peer.is_some());
             // DURABILITY: the users are the newest ones, because a token that was revoked since the
             // time must not work again. The owner of the bucket has newer users than its backup.
             for user in newest.metadata.state.users() {
@@ -422,7 +425,8 @@ impl Job {
         let groups = outcome.final_groups();
         let topology = outcome.topology().unless_empty();
         let outcome = RestoreOutcome { groups, generation, report, topology };
-        let finish = FinishRestore { restore_id: id, users, oldest_ms: owner.oldest_ms, outcome };
+        let finish =
+            FinishRestore { restore_id: id, users, oldest_ms: owner.oldest_ms, outcome, pair };
         tracing::info!(
             topics = self.restore.topics.len(),
             time = time(time_ms),

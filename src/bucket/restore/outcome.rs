@@ -96,7 +96,7 @@ impl Outcome<'_> {
     /// Returns the groups of the moment that come back.
     fn groups(&self) -> impl Iterator<Item = &Group> {
         let is_renamed = self.is_renamed();
-        self.moment.metadata.groups().iter().map(|group| &**group).filter(move |group| {
+        self.moment.metadata.defined_groups().iter().map(|group| &**group).filter(move |group| {
             if group.mode() == Mode::Link || is_renamed {
                 // Another cluster creates the group of its link again. A renamed topic has other
                 // readers.
@@ -126,7 +126,10 @@ impl Outcome<'_> {
         }
         let mut groups = Vec::new();
         for former in self.groups() {
-            let mut group = former.definition(!self.is_drill());
+            let mut group = former.definition(Some);
+            if self.is_drill() {
+                group.forget_webhook_secrets();
+            }
             // A deleted group keeps its start in the topics that still exist. Without that start,
             // it would get the records from before its subscription.
             let is_deleted = self.state.groups().get(former.id).is_none();
@@ -187,7 +190,7 @@ impl Outcome<'_> {
         // One bound queue without its topic would make an exchange refuse the records of all.
         let usable = self.groups().filter(|group| !self.lacks_inbox(group));
         let queues: BTreeSet<_> = usable.map(|group| &*group.name).collect();
-        let mut all = self.moment.metadata.exchanges().topology();
+        let mut all = self.moment.metadata.defined_exchanges().topology();
         if self.restore.is_whole {
             all.bindings
                 .retain(|binding| binding.is_to_exchange || queues.contains(&*binding.destination));
@@ -224,23 +227,7 @@ impl Outcome<'_> {
                 ));
             }
         }
-        for link in moment.metadata.links() {
-            for group in link.groups.iter().map(StoredGroup::to_group) {
-                if moment.metadata.groups().get(group.id).is_none()
-                    && self.topics().any(|(topic, name)| {
-                        topic.name == name && topic.origin().is_some() && reads(&group, topic)
-                    })
-                {
-                    losses.push(format!(
-                        "group {}: it belongs to the origin of the link {}, and is not restored \
-                         with the copied topics; use that cluster's backup, or recreate the group \
-                         with --from earliest before you start its clients",
-                        group.name, link.name
-                    ));
-                }
-            }
-        }
-        for queue in moment.metadata.groups().iter() {
+        for queue in moment.metadata.defined_groups().iter() {
             if self.lacks_priorities(queue) {
                 let name = &queue.name;
                 losses.push(format!(
@@ -269,6 +256,11 @@ impl Outcome<'_> {
                 notes.add("users that were deleted after that time stay deleted", &user.name);
             }
             for user in newest.users() {
+                if then.user(&user.name).is_none() {
+                    let text = "these users were created after that time, and keep their access; \
+                                after a break-in, check them with `quipu user list`";
+                    notes.add(text, &user.name);
+                }
                 for entry in &user.identities {
                     let owner = self.state.owner_of_identity(entry);
                     if owner.is_some_and(|owner| owner.name != user.name) {

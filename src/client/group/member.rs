@@ -57,8 +57,6 @@ pub(super) struct Member {
     /// The time limit for a commit with its retries.
     timeout: Duration,
     pub(super) id: String,
-    /// The id of the group that the member follows to another cluster. Empty in the first cluster.
-    pub(super) group_id: String,
     /// The id of the group that the member has joined last.
     pub(super) joined_group_id: String,
     pub(super) partitions: Partitions,
@@ -86,7 +84,6 @@ impl Member {
             config,
             timeout,
             id: String::new(),
-            group_id: String::new(),
             joined_group_id: String::new(),
             partitions: Partitions::default(),
             buffer: Buffer::default(),
@@ -123,7 +120,6 @@ impl Member {
             decompress: false,
             topics: self.config.topics.clone(),
             start: None,
-            group_id: self.group_id.clone(),
         }
     }
 
@@ -425,10 +421,8 @@ impl Member {
         for (key, error) in failures {
             // The application gets a lost event for partitions that moved to other members, or with
             // their topic to another cluster.
-            let has_moved = matches!(
-                error.reason(),
-                R::IllegalGeneration | R::PartitionNotAssigned | R::TopicMoved
-            );
+            let has_moved =
+                matches!(error.reason(), R::IllegalGeneration | R::PartitionNotAssigned);
             if self.partitions.get(key).is_some() && !has_moved {
                 self.fail(error);
             }

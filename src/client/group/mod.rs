@@ -58,8 +58,6 @@ type Callback = Box<dyn FnMut(Rebalance<'_>) + Send>;
 /// The state that the consumer shares with its task.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    /// The client of the cluster that has the group.
-    client: Mutex<Client>,
     member: Mutex<Member>,
     is_running: Mutex<bool>,
     /// Wakes the task, because it may have to send a request.
@@ -115,7 +113,6 @@ impl Client {
     pub fn group_consumer(&self, config: GroupConsumerConfig) -> GroupConsumer {
         let member = Member::new(config.bounded(), self.config().timeout, Instant::now());
         let shared = Shared {
-            client: Mutex::new(self.clone()),
             member: Mutex::new(member),
             is_running: Mutex::new(false),
             to_driver: Notify::new(),

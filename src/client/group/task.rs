@@ -21,7 +21,6 @@ use super::member::Intent;
 use super::session::Session;
 use crate::call::Target;
 use crate::connection::Route;
-use crate::current_cluster::{Choice, CurrentCluster};
 use crate::decode::Decoder;
 use crate::retry::Failures;
 use crate::{Client, Error, ErrorDetail, ErrorReason, Event};
@@ -61,7 +60,7 @@ struct Stream {
 /// The task of a group member.
 #[derive(Debug)]
 pub(super) struct Driver {
-    cluster: CurrentCluster,
+    client: Client,
     shared: Arc<Shared>,
     decoder: Decoder,
     failures: Failures,
@@ -85,10 +84,9 @@ impl Drop for Running {
 }
 
 impl Driver {
-    pub(super) fn new(first_client: Client, shared: Arc<Shared>) -> Self {
-        let client = shared.client.lock().expect("no thread panics with the lock").clone();
+    pub(super) fn new(client: Client, shared: Arc<Shared>) -> Self {
         Self {
-            cluster: CurrentCluster::at(first_client, client),
+            client,
             shared,
             decoder: Decoder::default(),
             failures: Failures::default(),
@@ -120,7 +118,7 @@ impl Driver {
 
     /// Runs the member on one stream until the stream ends. Returns `Ok` if the member has left.
     async fn serve(&mut self) -> Result<(), StreamEnd> {
-        let client = self.cluster.client().clone();
+        let client = self.client.clone();
         let nodes = client.nodes();
         let route = nodes.reachable(nodes.any_but(&self.last_node)).await;
         self.last_node = route.address.clone();
@@ -233,10 +231,9 @@ impl Driver {
             ServerMessage::Data(data) => self.on_data(now, data)?,
             message => self.shared.member().on_response(now, message)?,
         }
-        self.cluster.on_success();
-        self.cluster.client().refresh();
+        self.client.refresh();
         if self.failures.clear() {
-            self.cluster.client().note_recovery();
+            self.client.note_recovery();
         }
         self.shared.to_application.notify_one();
         Ok(())
@@ -277,25 +274,18 @@ impl Driver {
             }
             StreamEnd::GoAway(failure) | StreamEnd::Failed(failure) => failure,
         };
-        match self.cluster.after(&failure, Instant::now()) {
-            Choice::Change(next) => self.change_cluster(next, &failure),
-            Choice::Stay if !self.may_continue(&failure) => {
-                self.return_to_first_cluster();
-                return false;
-            }
-            Choice::Stay | Choice::Wait => {}
+        if !self.may_continue(&failure) {
+            return false;
         }
         let failing_for = self.failures.add(Instant::now());
-        if failing_for >= self.cluster.client().config().timeout {
+        if failing_for >= self.client.config().timeout {
             self.failures.clear();
             self.shared.member().fail(Error::of_read(failure.clone()));
             self.shared.to_application.notify_one();
-            self.return_to_first_cluster();
         }
         let pause = self.failures.next_pause(&failure, false);
         // The pause ends at once if the member leaves.
-        let _ =
-            self.wait_and_run_timers(self.cluster.client().wait_to_retry(&failure, pause)).await;
+        let _ = self.wait_and_run_timers(self.client.wait_to_retry(&failure, pause)).await;
         !self.is_idle()
     }
 
@@ -310,36 +300,6 @@ impl Driver {
             return true;
         }
         member.intent != Intent::Stay && (member.commits.is_empty() || member.intent == Intent::Out)
-    }
-
-    /// Continues in a cluster that has taken over the topics of the group, or may have done so.
-    fn change_cluster(&mut self, next: CurrentCluster, failure: &ErrorDetail) {
-        let group_id = if next.is_guess() {
-            // That cluster can have another group with the same name.
-            self.shared.member().joined_group_id.clone()
-        } else {
-            failure.metadata.get("group_id").cloned().unwrap_or_default()
-        };
-        if !next.is_guess() || !group_id.is_empty() {
-            self.continue_in(next, group_id);
-        }
-    }
-
-    /// Continues in the first cluster, which may have the group again.
-    fn return_to_first_cluster(&mut self) {
-        if let Some(first) = self.cluster.back() {
-            self.continue_in(first, String::new());
-        }
-    }
-
-    fn continue_in(&mut self, cluster: CurrentCluster, group_id: String) {
-        let client = cluster.client().clone();
-        *self.shared.client.lock().expect("no thread panics with the lock") = client;
-        self.cluster = cluster;
-        let mut member = self.shared.member();
-        // The member has no assignment in the other cluster.
-        member.on_removed();
-        member.group_id = group_id;
     }
 
     /// Handles failures that another node would return too. Returns false if the failure is

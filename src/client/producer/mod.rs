@@ -28,10 +28,9 @@ use quipu_protocol::types::TRACEPARENT;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 
-use self::partitions::{Destination, Partition, Partitions};
+use self::partitions::{Partition, Partitions};
 use self::sender::PartitionSender;
 use self::stream::NodeStreams;
-use super::current_cluster::CurrentCluster;
 use super::{Acks, Client, Error, ErrorDetail};
 
 /// The maximum number of in-flight batches per partition. A server remembers this many batches of a
@@ -175,11 +174,10 @@ impl Client {
     pub async fn producer(&self, config: ProducerConfig) -> Result<Producer, Error> {
         let config = Arc::new(config.bounded());
         let topology = self.fetch_topology(&config.topic, None).await?;
-        let destination = Destination { cluster: CurrentCluster::new(self.clone()), topology };
         Ok(Producer {
             inner: Arc::new(Inner {
                 client: self.clone(),
-                partitions: Partitions::start(config.clone(), &destination),
+                partitions: Partitions::start(self.clone(), config.clone(), topology),
                 streams: Arc::default(),
                 buffer: Arc::new(Semaphore::new(config.buffer_bytes)),
                 producer_id: Arc::default(),

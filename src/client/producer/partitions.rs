@@ -9,26 +9,17 @@ use std::time::Duration;
 use super::ProducerConfig;
 use super::accumulator::Accumulator;
 use super::partitioner::Partitioner;
+use crate::Client;
 use crate::connection::Topology;
-use crate::current_cluster::CurrentCluster;
 use crate::retry::random_fraction;
 
 /// The pause between two requests for the number of partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A cluster, and the producer's topic in that cluster.
-#[derive(Debug, Clone)]
-pub(super) struct Destination {
-    pub(super) cluster: CurrentCluster,
-    pub(super) topology: Arc<Topology>,
-}
-
 /// A partition of the producer's topic.
 #[derive(Debug)]
 pub(super) struct Partition {
     pub(super) accumulator: Arc<Accumulator>,
-    /// The sender task begins here. A former owner of the topic can lack the partition.
-    pub(super) found_in: Destination,
 }
 
 /// The partitions that a producer knows.
@@ -37,6 +28,9 @@ pub(super) struct Partition {
 /// * `partitioner` returns only partitions that `state` has.
 #[derive(Debug)]
 pub(super) struct Partitions {
+    client: Client,
+    /// The topology at the start of the producer, which never writes to a new topic of that name.
+    pub(super) topology: Arc<Topology>,
     config: Arc<ProducerConfig>,
     pub(super) partitioner: Arc<Partitioner>,
     state: RwLock<State>,
@@ -45,20 +39,23 @@ pub(super) struct Partitions {
 #[derive(Debug)]
 struct State {
     by_index: Vec<Arc<Partition>>,
-    /// The cluster to which a sender task has changed last, or else the configured cluster.
-    latest: Destination,
     has_ended: bool,
 }
 
 impl Partitions {
     /// Begins with the present partitions, and starts a task that adds later ones.
-    pub(super) fn start(config: Arc<ProducerConfig>, destination: &Destination) -> Arc<Self> {
-        let count = destination.topology.partitions();
+    pub(super) fn start(
+        client: Client,
+        config: Arc<ProducerConfig>,
+        topology: Arc<Topology>,
+    ) -> Arc<Self> {
+        let count = topology.partitions();
         let first = (random_fraction() * f64::from(count)) as u32;
         let partitioner = Arc::new(Partitioner::new(count, first));
-        let state = State { by_index: Vec::new(), latest: destination.clone(), has_ended: false };
-        let partitions = Arc::new(Self { config, partitioner, state: RwLock::new(state) });
-        partitions.add_missing(destination);
+        let state = State { by_index: Vec::new(), has_ended: false };
+        let partitions =
+            Arc::new(Self { client, topology, config, partitioner, state: RwLock::new(state) });
+        partitions.add_missing(count);
         tokio::spawn(run_refreshes(Arc::downgrade(&partitions)));
         partitions
     }
@@ -71,11 +68,6 @@ impl Partitions {
         self.read().by_index.iter().map(|partition| partition.accumulator.clone()).collect()
     }
 
-    /// Notes that a sender task has followed the topic to another cluster.
-    pub(super) fn on_moved(&self, destination: Destination) {
-        self.write().latest = destination;
-    }
-
     /// Rejects further records for all partitions.
     pub(super) fn end(&self) {
         let mut state = self.write();
@@ -86,28 +78,25 @@ impl Partitions {
     }
 
     async fn refresh(&self) {
-        let Destination { cluster, topology: known } = self.read().latest.clone();
-        let Ok(topology) = cluster.client().request_topology(&self.config.topic).await else {
+        let Ok(topology) = self.client.request_topology(&self.config.topic).await else {
             // If the cause lasts, the batches fail, too, and report it.
             return;
         };
-        // The producer does not write to a new topic of the same name.
-        if topology.topic_id == known.topic_id {
-            self.add_missing(&Destination { cluster, topology });
+        if topology.topic_id == self.topology.topic_id {
+            self.add_missing(topology.partitions());
         }
     }
 
-    fn add_missing(&self, destination: &Destination) {
+    fn add_missing(&self, count: u32) {
         let mut state = self.write();
         if state.has_ended {
             return;
         }
-        let count = destination.topology.partitions();
         let known = state.by_index.len() as u32;
         for index in known..count {
             let accumulator =
                 Arc::new(Accumulator::new(index, &self.config, self.partitioner.clone()));
-            state.by_index.push(Arc::new(Partition { accumulator, found_in: destination.clone() }));
+            state.by_index.push(Arc::new(Partition { accumulator }));
         }
         self.partitioner.grow_to(count);
     }

@@ -25,12 +25,11 @@ use tokio::time::{sleep_until, timeout, timeout_at};
 
 use super::accumulator::{Accumulator, Next, PendingBatch};
 use super::in_flight::{AckAction, Batch, BatchFailure, BatchRequest, Done, InFlightBatches};
-use super::partitions::{Destination, Partition, Partitions};
+use super::partitions::Partition;
 use super::stream::{self, BatchResponse, NodeStreams, StreamHandle};
 use super::{Inner, ProducerConfig, RecordMetadata};
 use crate::call::Target;
 use crate::connection::Topology;
-use crate::current_cluster::{Choice, CurrentCluster};
 use crate::retry::Failures;
 use crate::{Client, Error, ErrorDetail, ErrorReason};
 
@@ -45,11 +44,10 @@ const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The sender task of one partition.
 #[derive(Debug)]
 pub(super) struct PartitionSender {
-    cluster: CurrentCluster,
+    client: Client,
     config: Arc<ProducerConfig>,
-    /// The topic in the cluster that accepts the records.
+    /// The topic, as it was when the producer started.
     topology: Arc<Topology>,
-    partitions: Arc<Partitions>,
     accumulator: Arc<Accumulator>,
     streams: Arc<NodeStreams>,
     in_flight: InFlightBatches,
@@ -74,10 +72,9 @@ impl PartitionSender {
         let config = producer.config.clone();
         let in_flight = InFlightBatches::new(config.batches_in_flight, config.is_idempotent);
         Self {
-            cluster: partition.found_in.cluster.clone(),
+            client: producer.client.clone(),
             config,
-            topology: partition.found_in.topology.clone(),
-            partitions: producer.partitions.clone(),
+            topology: producer.partitions.topology.clone(),
             accumulator: partition.accumulator.clone(),
             streams: producer.streams.clone(),
             in_flight,
@@ -103,7 +100,7 @@ impl PartitionSender {
 
     /// Returns the client of the cluster that accepts the records.
     fn client(&self) -> &Client {
-        self.cluster.client()
+        &self.client
     }
 
     fn partition(&self) -> u32 {
@@ -192,7 +189,7 @@ impl PartitionSender {
             producer_epoch: response.producer_epoch,
             base_sequence: response.next_sequence,
         };
-        if current.producer_epoch + 1 != identity.producer_epoch {
+        if response.fenced_epoch != current.producer_epoch {
             // An earlier attempt, whose response was lost, may have begun another epoch in between.
             // Then the end sequence in the response is not that of the current epoch.
             return Ok((identity, None));
@@ -343,9 +340,9 @@ impl PartitionSender {
             None => return Err(ErrorDetail::cut("the server sent a response without an outcome")),
         };
         if let Err(refusal) = &outcome
-            && self.cluster.is_refusal(refusal)
+            && refusal.reason == ErrorReason::NotPrimary
         {
-            // The batch stays in flight, because another cluster may accept it.
+            // The batch stays in flight, and the next stream goes to the primary.
             return Err(refusal.clone());
         }
         match self.in_flight.on_response(response.request_id, outcome) {
@@ -356,36 +353,14 @@ impl PartitionSender {
         Ok(())
     }
 
-    /// Continues in another cluster if it has the topic. The producer keeps its id and its sequence
-    /// numbers, so that no record is stored twice.
-    async fn change_cluster(&mut self, next: CurrentCluster) {
-        let fetched = next.client().fetch_topology(&self.config.topic, None);
-        let Ok(Ok(topology)) = timeout(TOPOLOGY_TIMEOUT, fetched).await else {
-            return;
-        };
-        // The other cluster can have another topic with the same name.
-        if topology.root_id == self.topology.root_id {
-            let destination = Destination { cluster: next.clone(), topology: topology.clone() };
-            self.partitions.on_moved(destination);
-            self.topology = topology;
-            self.cluster = next;
-        }
-    }
-
     /// Fails the batches that cannot be sent again, and waits before the retry of the others.
     async fn recover(&mut self, failure: ErrorDetail) {
         let done = self.in_flight.on_disconnect(&failure);
         self.finish_all(done);
         // A server may close an idle stream. That is not a failure.
-        if !self.in_flight.is_empty() {
-            match self.cluster.after(&failure, Instant::now()) {
-                Choice::Change(next) => self.change_cluster(next).await,
-                Choice::Stay if failure.effect() == Effect::Final => {
-                    let done = self.in_flight.fail_all(&failure);
-                    self.finish_all(done);
-                }
-                Choice::Stay | Choice::Wait => {}
-            }
+        if !self.in_flight.is_empty() && failure.effect() == Effect::Final {
+            let done = self.in_flight.fail_all(&failure);
+            self.finish_all(done);
         }
         self.last_failure = Some(failure.clone());
         if self.in_flight.is_empty() {
@@ -462,7 +437,6 @@ impl PartitionSender {
 
     fn on_success(&mut self) {
         self.client().refresh();
-        self.cluster.on_success();
         self.client().note_success();
         self.last_failure = None;
         self.failing_since = None;

@@ -99,8 +99,6 @@ pub struct Job {
     /// The delivery attempt, starting at 1.
     pub attempt: u32,
     receipt: String,
-    /// The client of the cluster that has the topic.
-    client: Client,
     /// The work must end before this time, unless the lease is extended.
     end: Instant,
     /// The time when the application got the record.
@@ -229,7 +227,7 @@ impl Worker {
             let lease_ms = calls.config.lease.as_millis() as u64;
             let extend = api::ExtendRequest { receipts, lease_ms, may_shorten: false };
             // The call is large and rare. In a box, it is not copied for each job.
-            match before(end, Box::pin(calls.unary(&job.client, extend))).await {
+            match before(end, Box::pin(calls.client.call(extend))).await {
                 Some(Ok(response)) if response.lost.is_empty() => {
                     end = sent + calls.config.usable_lease();
                     pause = calls.config.lease / 3;
@@ -257,7 +255,7 @@ async fn before<T>(end: Instant, future: impl Future<Output = T>) -> Option<T> {
 }
 
 impl Job {
-    fn new(delivery: api::Delivery, client: &Client, end: Instant) -> Self {
+    fn new(delivery: api::Delivery, end: Instant) -> Self {
         let api::Delivery {
             receipt,
             record,
@@ -284,7 +282,7 @@ impl Job {
             event_time_ms: record.event_time_ms,
             ..Record::default()
         };
-        Self { record, attempt, receipt, client: client.clone(), end, started: Instant::now() }
+        Self { record, attempt, receipt, end, started: Instant::now() }
     }
 }
 
@@ -300,7 +298,7 @@ mod tests {
         let client = Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap();
         let lease = Duration::from_millis(200);
         let worker = client.worker(WorkerConfig { lease, ..WorkerConfig::new("jobs") });
-        let job = Job::new(api::Delivery::default(), &client, Instant::now() + lease);
+        let job = Job::new(api::Delivery::default(), Instant::now() + lease);
         let mut polls = 0;
         let work = poll_fn(|_| {
             polls += 1;

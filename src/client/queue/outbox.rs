@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::calls::Calls;
 use super::prefetch::RECORDS_MAX;
 use super::{Failure, Job, JobOutcome};
-use crate::{Client, Error};
+use crate::Error;
 
 /// Maximum number of calls at a time.
 const CALLS_MAX: usize = 48;
@@ -27,7 +27,6 @@ pub(super) type Settlement = Result<(), Failure>;
 pub(super) struct Kind {
     partition: u32,
     topic: Arc<str>,
-    client_id: usize,
     settlement: Settlement,
 }
 
@@ -35,7 +34,6 @@ pub(super) struct Kind {
 #[derive(Debug)]
 pub(super) struct Batch {
     kind: Kind,
-    client: Client,
     /// Each receipt, with the channel for its result.
     jobs: Vec<(String, oneshot::Sender<Result<JobOutcome, Error>>)>,
 }
@@ -70,14 +68,14 @@ impl Outbox {
         settlement: Settlement,
     ) -> oneshot::Receiver<Result<JobOutcome, Error>> {
         let (sender, result) = oneshot::channel();
-        let Job { record, client, receipt, .. } = job;
+        let Job { record, receipt, .. } = job;
         let topic = record.topic.clone();
-        let kind = Kind { partition: record.partition, topic, client_id: client.id(), settlement };
+        let kind = Kind { partition: record.partition, topic, settlement };
         let job = (receipt.clone(), sender);
         let fits = |batch: &&mut Batch| batch.kind == kind && batch.jobs.len() < RECORDS_MAX;
         match self.unsent.iter_mut().find(fits) {
             Some(batch) => batch.jobs.push(job),
-            None => self.unsent.push(Batch { kind, client: client.clone(), jobs: vec![job] }),
+            None => self.unsent.push(Batch { kind, jobs: vec![job] }),
         }
         self.len += 1;
         result
@@ -123,7 +121,7 @@ impl Batch {
     pub(super) async fn send(&self, calls: &Calls) -> Result<Vec<String>, Error> {
         let receipts = self.jobs.iter().map(|(receipt, _)| receipt.clone()).collect();
         let Err(failure) = self.kind.settlement.clone() else {
-            return calls.ack(&self.client, AckRequest { receipts }).await;
+            return calls.ack(AckRequest { receipts }).await;
         };
         let nack = NackRequest { receipts, ..NackRequest::default() };
         let nack = match failure {
@@ -131,6 +129,6 @@ impl Batch {
             Failure::DeadLetter(error) => NackRequest { error, dead_letter: true, ..nack },
             Failure::Postpone => NackRequest { postpone: true, retry_after_ms: Some(0), ..nack },
         };
-        Ok(calls.unary(&self.client, nack).await?.lost)
+        Ok(calls.client.call(nack).await?.lost)
     }
 }

@@ -57,10 +57,10 @@ impl WorkStream {
     }
 
     /// Returns true if the next call to the cluster of `client` should use this stream.
-    pub(super) fn serves(&self, client: &Client) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         let state = lock(&self.state);
         let is_open = !state.is_closed && state.requests.is_some();
-        is_open && self.client.id() == client.id() && self.opened.elapsed() < AGE_MAX
+        is_open && self.opened.elapsed() < AGE_MAX
     }
 
     /// Closes this side. The node stops waiting for records, and answers all calls.

@@ -254,13 +254,11 @@ mod tests {
     use quipu_protocol::proto::v1::Delivery;
 
     use super::*;
-    use crate::{Client, ClientConfig};
 
     #[tokio::test]
     async fn failures_with_different_texts_do_not_pile_up_or_delay_an_acknowledgement() {
-        let client = Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap();
         let now = Instant::now();
-        let job = Job::new(Delivery::default(), &client, now + HOLD_MAX);
+        let job = Job::new(Delivery::default(), now + HOLD_MAX);
         let mut state = State::default();
         state.held.extend(vec![(now + HOLD_MAX, job.clone()); RECORDS_MAX]);
         let mut begun = 0;

@@ -1,10 +1,11 @@
-//! Rules about the links to other clusters, and about the clusters that copy topics of this one.
+//! Rules about the standby, about links, and about the clusters that copy topics of this one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quipu_protocol::proto::v1::{
-    DescribeLinkResponse, Finding, GroupOffset, Link, MirrorState, MirroredPartition, TopicOwner,
+    ClusterStatus, DescribeLinkResponse, DescribeStandbyResponse, Finding, GroupOffset, Link,
+    MirrorState, MirroredPartition,
 };
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::{count, duration};
@@ -21,29 +22,19 @@ pub(super) fn check(links: &[DescribeLinkResponse]) -> Vec<Finding> {
     links.iter().flat_map(of_link).collect()
 }
 
-/// Returns a finding if another cluster owns a topic that no link copies.
-pub(super) fn of_topic_elsewhere(
-    topic: &str,
-    owner: &TopicOwner,
-    links: &[DescribeLinkResponse],
-) -> Option<Finding> {
-    let mut origins = links.iter().filter_map(|status| status.link.as_ref());
-    if origins.any(|link| link.origin_cluster_id == owner.cluster_id) {
-        return None;
+/// Returns what keeps a standby from taking over, and the records that a failover has left behind.
+pub(super) fn of_pair(pair: DescribeStandbyResponse) -> Vec<Finding> {
+    let mut findings = pair.obstacles;
+    let clusters = pair.cluster.into_iter().chain(pair.peer);
+    for ClusterStatus { name, diverged_topics, .. } in clusters.filter(|it| it.diverged_topics > 0)
+    {
+        let topics = count(diverged_topics.into(), "topic");
+        let what = format!("{name} has set aside records of {topics} that the primary lacks");
+        let remedy =
+            format!("in {name}, see `quipu standby diverged list`; then resend or discard them");
+        findings.push(Finding::problem("standby", what, remedy));
     }
-    let about = format!("topic {topic}");
-    let reopen = "if that cluster is lost, run `quipu recover TOPIC --reopen`";
-    Some(match &owner.addresses[..] {
-        [] => Finding::problem(&about, "belongs to a lost cluster: it accepts no records", reopen),
-        addresses => {
-            let addresses = addresses.join(",");
-            let what =
-                format!("the cluster at {addresses} accepts its records, and this one has no copy");
-            let copy =
-                format!("`quipu link create NAME --from {addresses} --topics TOPIC` copies it");
-            Finding::note(&about, what, format!("{copy}; {reopen}"))
-        }
-    })
+    findings
 }
 
 /// Returns the findings of one link: an origin that does not answer, a pause or a long lag, and
@@ -55,8 +46,10 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(error) = &status.origin_error {
         let what = format!("{}; {}", error.message, missing(status));
-        let remedy = "copying continues when the other cluster answers; to work without it, see \
-                      `quipu link promote --help`";
+        let remedy = format!(
+            "copying continues when the other cluster answers; if it is gone for good, `quipu link \
+             delete {name} --detach` makes the mirror topics writable"
+        );
         findings.push(Finding::problem(&about, what, remedy));
     } else if link.paused {
         let what = format!("paused; {}", missing(status));
@@ -72,14 +65,9 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     findings.extend(missed(&about, status));
     findings.extend(not_copied(link, &about, status));
     for partition in &status.partitions {
-        use MirrorState::{
-            Damaged, Diverged, Incompatible, OriginDeleted, OriginMoved, TargetFull,
-        };
+        use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
         let state = partition.state();
-        if !matches!(
-            state,
-            Damaged | Diverged | Incompatible | OriginDeleted | OriginMoved | TargetFull
-        ) {
+        if !matches!(state, Damaged | Diverged | Incompatible | OriginDeleted | TargetFull) {
             continue;
         }
         if status.existing_topics.contains(&partition.topic) {
@@ -90,8 +78,8 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         let what = format!("{} is not copied: {}", partition.topic, message.unwrap_or("unknown"));
         let remedy = match state {
             MirrorState::OriginDeleted => format!(
-                "its records are only here: keep it with `quipu link promote {name} --topics \
-                 {topic}`, or, if nobody needs them, run `quipu topic delete {topic}`",
+                "its records are only here: if you need them, save them with `quipu topic export \
+                 {topic} FILE`; then run `quipu topic delete {topic}`",
                 topic = partition.topic
             ),
             _ => format!("see `quipu link status {name} --partitions`"),
@@ -151,7 +139,7 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
                 ),
                 format!(
                     "if nobody needs the old records, copy the new topic with `quipu topic delete \
-                     {topic}` and `quipu link alter {name} --copy-again {topic}`"
+                     {topic}`"
                 ),
             )
         } else {
@@ -165,11 +153,6 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
                 ),
             )
         });
-    }
-    if let Some(error) = &status.selection_error {
-        let what = format!("a forced move would lose messages: {}", error.message);
-        let remedy = "copy the missing topics, or exclude the queue: see `quipu link alter --help`";
-        findings.push(Finding::problem(about, what, remedy));
     }
     if !status.other_topics.is_empty() {
         let what = format!("does not copy these topics: {}", status.other_topics.join(", "));
@@ -204,10 +187,9 @@ pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<F
         topics.join(", "),
         duration(lag_ms)
     );
-    let cluster = group.trim_start_matches("link.").trim_end_matches(".renamed");
     let remedy = format!(
-        "see `quipu link status` there; if its link was deleted, run `quipu group delete \
-         {group}`; if that cluster is gone for good, run `quipu link delete {cluster} --forget`"
+        "see `quipu link status` there; if its link was deleted, or that cluster is gone for good, \
+         run `quipu group delete {group}`"
     );
     Some(Finding::problem(&format!("group {group}"), what, remedy))
 }
@@ -255,7 +237,7 @@ mod tests {
         let findings = of_link(&status);
         let has = |remedy: &str| findings.iter().any(|finding| finding.remedy.contains(remedy));
         assert_eq!(findings.len(), 3, "{findings:?}");
-        assert!(has("--copy-again orders`"), "{findings:?}");
+        assert!(has("quipu topic delete orders`"), "{findings:?}");
         assert!(has("--except '*.tmp,orders-2'"), "{findings:?}");
         assert!(has("--topics 'orders*,payments'"), "{findings:?}");
         status = DescribeLinkResponse::default();

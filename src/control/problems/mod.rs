@@ -22,7 +22,6 @@ use futures_util::future::join_all;
 use quipu_api::access::View;
 use quipu_api::cluster::{describe, is_alive, node, rebalance};
 use quipu_api::group::offsets;
-use quipu_api::lookup::owner_of;
 use quipu_api::peer::RequestContext;
 use quipu_api::shared::Shared;
 use quipu_api::topic::describe::describe_partition;
@@ -30,6 +29,7 @@ use quipu_api::{Context, Error, measurements, transaction};
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_link::describe::describe_links;
+use quipu_link::standby;
 use quipu_protocol::proto::v1::{
     self as api, DescribeClusterResponse, DescribeNodeResponse, Finding,
 };
@@ -128,8 +128,9 @@ pub async fn find(
 /// The result covers the whole cluster, because all callers share it. `find` limits the result to
 /// the view of each caller.
 async fn search(context: &Context, call: RequestContext) -> Result<Found, Error> {
-    let (described, links) =
-        tokio::join!(describe_all(context, call), describe_links(context, call));
+    let pair = standby::status::describe(context, api::DescribeStandbyRequest::default(), call);
+    let (described, links, pair) =
+        tokio::join!(describe_all(context, call), describe_links(context, call), pair);
     let (cluster, reports) = described?;
     let state = context.local_state()?;
     let silences = silences(&cluster, &reports).await;
@@ -139,9 +140,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     findings.extend(of_partitions(context, &state, &cluster, &silences));
     findings.extend(partitions::of_few_replicas(&state));
     findings.extend(links::check(&links));
-    findings.extend(state.topics().filter_map(|topic| {
-        links::of_topic_elsewhere(&topic.name, &owner_of(&state, topic)?, &links)
-    }));
+    findings.extend(links::of_pair(pair?));
     findings.extend(groups::check(state.groups()));
     findings.extend(of_offsets(context, &state, call).await?);
     let all = View::complete(state.clone());
@@ -315,7 +314,10 @@ async fn of_offsets(
     let lag = |group: &Arc<Group>| measured.lag(group.id).copied().unwrap_or_default();
     let (links, others): (Vec<_>, Vec<_>) =
         state.groups().iter().partition(|group| group.mode() == Mode::Link);
-    let links = links.into_iter().filter(|group| lag(group).seconds >= links::NEEDED_SECONDS_MAX);
+
+    let links = links
+        .into_iter()
+        .filter(|group| !group.is_of_standby() && lag(group).seconds >= links::NEEDED_SECONDS_MAX);
     for (name, offsets) in join_all(links.map(offsets)).await {
         findings.extend(links::of_other_cluster(&name, &offsets));
     }

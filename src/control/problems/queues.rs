@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quipu_api::exchange::publish::inbox_of;
-use quipu_api::group::admin::{dead_end_of, ends_in_origin};
+use quipu_api::group::admin::dead_end_of;
 use quipu_engine::cluster::State;
 use quipu_engine::group::Group;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
@@ -63,11 +63,6 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
 pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Finding> {
     let route = queue.settings().dead_letter_route.as_ref()?;
     let reason = dead_end_of(state, route)?;
-    if ends_in_origin(state, route) {
-        let what = format!("keeps its dead letters, because {reason} in this cluster");
-        let remedy = "move the queue for them here: see `quipu link promote --help`";
-        return Some(Finding::note(&format!("group {}", queue.name), what, remedy));
-    }
     let remedy = "bind a queue for them: see `quipu exchange --help`";
     let what = format!("drops its dead letters, because {reason}");
     Some(Finding::note(&format!("group {}", queue.name), what, remedy))

@@ -21,13 +21,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         );
         findings.push(Finding::problem(&about, what, remedy));
     }
-    // A queue whose topics have moved to another cluster needs no URL here.
-    if queue.lacks_webhook_url() && !queue.has_moved_topics {
-        let what =
-            format!("queue {name} has come from another cluster without the URL of its webhook");
-        let remedy = format!("run `quipu queue alter {name} --webhook URL --secret FILE`");
-        findings.push(Finding::problem(&about, what, remedy));
-    } else if queue.settings().webhook.is_some() && queue.settings().is_paused {
+    if queue.settings().webhook.is_some() && queue.settings().is_paused {
         let what = format!(
             "the webhook of queue {name} is paused, by an operator or by the answer 410 Gone"
         );

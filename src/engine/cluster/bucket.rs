@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::{Enumeration, Message};
 use quipu_protocol::types::Id;
 
-use super::command::{CreateTopic, PartitionAddition, Topology, User};
+use super::command::{CreateTopic, Pair, PartitionAddition, Topology, User};
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
@@ -225,6 +225,9 @@ pub struct FinishRestore {
     pub oldest_ms: i64,
     #[prost(message, required, tag = "5")]
     pub outcome: RestoreOutcome,
+    /// The pair to which the bucket's former cluster belonged, if this cluster continues that one.
+    #[prost(message, optional, tag = "6")]
+    pub pair: Option<Pair>,
 }
 
 /// The decisions of the node that ends a restore.
@@ -314,6 +317,13 @@ impl State {
         Ok(0)
     }
 
+    /// Ends the restore in progress, if there is one, and deletes its hidden topics.
+    pub(super) fn cancel_restore(&mut self) {
+        let before = self.bucket().cloned();
+        let after = before.clone().map(|bucket| Bucket { restore: None, ..bucket });
+        self.set_bucket(&SetBucket { before, after }).expect("the bucket is the current one");
+    }
+
     pub(super) fn restore_topic(
         &mut self,
         restore: &RestoreTopic,
@@ -392,6 +402,14 @@ impl State {
             self.adopt_topology(topology, &queues);
         }
         self.add_missing_users(&finish.users);
+        if let Some(Pair { id, takeovers, peer, .. }) = finish.pair.clone()
+            && self.pair.peer.is_none()
+        {
+            // DURABILITY: the peer may be the primary by now. So this cluster waits for its answer,
+            // and yields to any epoch.
+            let version = self.pair.version + 1;
+            self.pair = Pair { id, version, takeovers, peer, is_restored: true, ..Pair::default() };
+        }
         if restore.is_whole {
             // DURABILITY: the cluster did not run between the restored time and now. Record that
             // period as a clock jump, so that it counts neither for queues nor for the history of

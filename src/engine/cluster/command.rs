@@ -16,17 +16,20 @@ pub use super::bucket::{Bucket, FinishPartitions, FinishRestore, RestoreTopic, S
 pub use super::exchanges::{
     Binding, DeleteExchange, Exchange, ExchangeKind, Routes, SetBinding, Topology,
 };
-pub use super::links::{Gap, Link, LinkAccess, SetOriginGroups};
+pub use super::links::{Gap, Link, LinkAccess};
+pub use super::pair::{ChangePair, Meeting, Pair, PairEvent, PairRole, Peer, Switchover, TakeOver};
 pub use super::queues::CreateQueue;
-pub use super::role::{
-    Follow, HandOverTo, OriginTopic, RemoteTopic, RoleEvent, RoleState, Seal, SealAt, TopicRole,
-    YieldTo,
+pub use super::role::{OriginTopic, RoleState, Stage, TopicRole};
+pub use super::sync::{
+    Change, ChangeKind, Definitions, NoteResent, Place, SET_ASIDE_PREFIX, SetAside, SetTopicAside,
+    SharedTopic, SyncError, SyncTarget, Synchronize, Unsent,
 };
 pub use super::timeline::RecordTime;
 use super::timeline::Timeline;
 pub use super::topic::{
-    ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, RETIRED, Recovery, Retention,
-    Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
+    ADDITIONS_MAX, CLEANUP_POLICY, INTERNAL_PREFIX, Partition, PartitionAddition, RETIRED,
+    Recovery, Retention, Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id,
+    topic_number, topic_of,
 };
 pub use super::users::{Grant, KafkaAcl, Quota, SetUser, User, UserToken};
 use crate::group::{
@@ -81,6 +84,15 @@ pub struct Node {
     /// See [`Self::supported_level`].
     #[prost(uint32, tag = "11")]
     pub level: u32,
+    /// The setting `standby.peer`.
+    #[prost(string, repeated, tag = "12")]
+    pub standby_peer: Vec<String>,
+    /// The setting `cluster_name`, or empty.
+    #[prost(string, tag = "13")]
+    pub cluster_name: String,
+    /// The settings that must be equal in a primary and its standby, as texts.
+    #[prost(btree_map = "string, string", tag = "14")]
+    pub shared_settings: BTreeMap<String, String>,
 }
 
 impl Node {
@@ -98,58 +110,6 @@ impl Node {
     pub fn supported_level(&self) -> Level {
         Level(self.level).max(Level::FIRST)
     }
-}
-
-/// Another cluster.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct RemoteCluster {
-    #[prost(message, required, tag = "1")]
-    pub id: Id,
-    /// Addresses for clients.
-    #[prost(string, repeated, tag = "2")]
-    pub servers: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
-#[repr(i32)]
-pub enum HandOverPhase {
-    /// The origin seals the topics, and the copies wait for the seals. The hand-over can be
-    /// aborted.
-    Sealing = 0,
-    /// This cluster has all records, and the origin has to confirm the new owner. Only its answer
-    /// ends the hand-over.
-    Confirming = 1,
-}
-
-/// A hand-over of topics from the origin to this cluster.
-#[derive(Clone, PartialEq, Eq, Hash, Message)]
-pub struct HandOver {
-    /// Random id, part of the seals.
-    #[prost(message, required, tag = "1")]
-    pub token: Id,
-    #[prost(message, repeated, tag = "2")]
-    pub topics: Vec<MovingTopic>,
-    #[prost(enumeration = "HandOverPhase", tag = "3")]
-    pub phase: i32,
-    /// True if groups may skip records that the origin has and this cluster has deleted.
-    #[prost(bool, tag = "4")]
-    pub may_skip_records: bool,
-}
-
-/// A topic that moves to this cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
-pub struct MovingTopic {
-    /// Id in this cluster.
-    #[prost(message, required, tag = "1")]
-    pub id: Id,
-    #[prost(message, required, tag = "2")]
-    pub origin: Id,
-    /// Version of its role in the origin, before the hand-over.
-    #[prost(uint64, tag = "3")]
-    pub origin_version: u64,
-    /// Owner epoch of this cluster after the hand-over.
-    #[prost(uint64, tag = "4")]
-    pub owner_epoch: u64,
 }
 
 /// Registers a node, or updates its properties.
@@ -369,7 +329,7 @@ pub struct AllocateProducerIds {
     #[prost(uint64, tag = "1")]
     pub count: u64,
     /// Lowest possible id. Each cluster has its own range, because producers continue in
-    /// another cluster after a hand-over.
+    /// the standby after a takeover.
     #[prost(uint64, tag = "2")]
     pub first: u64,
 }
@@ -377,26 +337,22 @@ pub struct AllocateProducerIds {
 /// Creates or changes a link.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetLink {
-    /// The new settings: see [`Link::settings`].
+    /// The new settings.
     #[prost(message, required, tag = "1")]
     pub link: Link,
     /// The current settings, as known by the caller. Missing to create the link.
     #[prost(message, optional, tag = "2")]
     pub previous: Option<Link>,
-    /// Addresses of the origin's nodes.
-    #[prost(string, repeated, tag = "3")]
-    pub nodes: Vec<String>,
 }
 
-/// Deletes a link. Its topics are kept.
+/// Deletes a link, and turns its mirror topics into ordinary topics.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RemoveLink {
-    /// Empty to forget a cluster without a link.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// A cluster that is gone for good. This one forgets it, with the records that it keeps for it.
-    #[prost(message, optional, tag = "2")]
-    pub lost_cluster: Option<Id>,
+    /// The number of skips that become due in each partition. With 0, the link must have no mirror.
+    #[prost(uint64, tag = "2")]
+    pub skips: u64,
 }
 
 /// Creates a topic that copies one of another cluster.
@@ -406,12 +362,6 @@ pub struct CreateMirror {
     pub topic: CreateTopic,
     #[prost(message, required, tag = "2")]
     pub origin: OriginTopic,
-    /// Owner epoch of the copied topic.
-    #[prost(uint64, tag = "3")]
-    pub owner_epoch: u64,
-    /// See [`Topic::root`].
-    #[prost(message, required, tag = "4")]
-    pub root: Id,
     /// See [`Topic::additions`].
     #[prost(message, repeated, tag = "5")]
     pub additions: Vec<PartitionAddition>,
@@ -428,56 +378,9 @@ pub struct AlterMirror {
     /// See [`Topic::settings`].
     #[prost(btree_map = "string, string", tag = "3")]
     pub settings: BTreeMap<String, String>,
-}
-
-/// Replaces the hand-over of a link, if it is still in the expected phase.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct SetHandOver {
-    #[prost(string, tag = "1")]
-    pub link: String,
-    #[prost(message, optional, tag = "2")]
-    pub before: Option<HandOver>,
-    #[prost(message, optional, tag = "3")]
-    pub after: Option<HandOver>,
-}
-
-/// Makes copied topics accept records, and creates the groups of the origin that read them.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct OpenMirrors {
-    #[prost(string, tag = "1")]
-    pub link: String,
-    /// The hand-over, which must be the current one unless `is_forced`.
-    #[prost(message, required, tag = "2")]
-    pub hand_over: HandOver,
-    /// True to continue without the origin.
-    #[prost(bool, tag = "3")]
-    pub is_forced: bool,
-    /// In a forced move, the number of skips that become due in each partition.
-    #[prost(uint64, tag = "6")]
-    pub skips: u64,
-}
-
-/// Changes the roles of topics: either all, or none if one of the events is late.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct ChangeRoles {
-    #[prost(message, repeated, tag = "1")]
-    pub changes: Vec<RoleChange>,
-    /// The other cluster, with its current addresses.
-    #[prost(message, optional, tag = "2")]
-    pub cluster: Option<RemoteCluster>,
-    /// If an operator reopens the topics, the number of skips that become due in each partition.
-    #[prost(uint64, tag = "4")]
-    pub skips: u64,
-}
-
-/// An event for the role of a topic.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct RoleChange {
-    #[prost(message, required, tag = "1")]
-    pub topic: Id,
-    /// The event. Missing if a newer version wrote it.
-    #[prost(oneof = "RoleEvent", tags = "2, 3, 4, 5, 6, 7")]
-    pub event: Option<RoleEvent>,
+    /// See [`OriginTopic::topic`]. It changes when the origin's standby takes over.
+    #[prost(message, required, tag = "4")]
+    pub origin_id: Id,
 }
 
 /// The settings of a rebalance, during which replicas move until all nodes have about the same
@@ -544,9 +447,6 @@ macro_rules! commands {
         }
     };
 }
-
-/// Its addresses are stored, because this cluster shares topics with it.
-type SetCluster = RemoteCluster;
 type NoteGap = Gap;
 type CreateExchange = Exchange;
 /// Deletes a [retired](Topic::is_retired) topic, unless it was taken back or has a group.
@@ -578,14 +478,9 @@ commands! {
         21 RemoveLink,
         22 CreateMirror,
         23 AlterMirror,
-        24 SetOriginGroups,
-        25 SetHandOver,
-        26 OpenMirrors,
         29 RecoverMetadata,
         32 RecordTime,
         33 SetRebalance,
-        34 ChangeRoles,
-        35 SetCluster,
         38 SetLinkGroup,
         40 NoteGap,
         41 SetUser,
@@ -604,7 +499,7 @@ commands! {
         54 DeleteExchange,
         55 SetBinding,
         56 CreateQueue,
-        57 NoteSkips,
+        57 NoteSkips, 58 ChangePair, 59 Synchronize, 60 NoteResent,
     }
 }
 
@@ -667,9 +562,6 @@ pub struct Checkpoint {
     /// The gaps of copied partitions.
     #[prost(message, repeated, tag = "11")]
     pub gaps: Vec<Gap>,
-    /// Other clusters that share topics with this one, by id.
-    #[prost(message, repeated, tag = "14")]
-    pub clusters: Vec<RemoteCluster>,
     /// The users, by name.
     #[prost(message, repeated, tag = "15")]
     pub users: Vec<User>,
@@ -690,6 +582,8 @@ pub struct Checkpoint {
     /// See [`State::skips_max`](super::State::skips_max).
     #[prost(uint64, tag = "21")]
     pub skips_max: u64,
+    #[prost(message, required, tag = "22")]
+    pub pair: Pair,
 }
 
 /// Incarnations of nodes and replicas.

@@ -24,6 +24,9 @@ pub struct CopyStatus {
     has_task: bool,
     /// True while the stream of the copy is open.
     pub is_open: bool,
+    /// The version of the topic's role in which the origin has confirmed that its log continues
+    /// this one, or has refused to. 0 until then.
+    pub confirmed_version: u64,
     /// The first offset that is not copied yet.
     pub end_offset: u64,
     /// Append time of the last copied entry.
@@ -53,6 +56,7 @@ impl CopyStatus {
             is_paused: false,
             has_task: false,
             is_open: false,
+            confirmed_version: 0,
             end_offset: 0,
             append_time_ms: 0,
             high_watermark: 0,
@@ -78,7 +82,7 @@ impl CopyStatus {
     }
 
     /// Notes why the copy was interrupted. An outage of the origin does not hide that it has
-    /// deleted the topic, because the operator who then forces a move needs to know.
+    /// deleted the topic.
     pub fn note_failure(&mut self, state: MirrorState, error: ErrorDetail) {
         self.is_open = false;
         let is_deleted = matches!(self.failure, Some((MirrorState::OriginDeleted, _)));

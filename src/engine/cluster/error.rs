@@ -43,6 +43,9 @@ pub enum Rejection {
     /// The command is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// The state of the cluster does not allow the command.
+    #[error("{0}")]
+    Precondition(String),
     /// An earlier version does not know the command, and nodes can still return to it.
     #[error(
         "this needs the new version, and the upgrade is not finalized; when all nodes have the \
@@ -83,6 +86,9 @@ pub enum Rejection {
     /// The exchange does not exist.
     #[error("exchange {0:?} does not exist")]
     UnknownExchange(String),
+    /// The cluster is a standby, or is handing over to its standby.
+    #[error("this cluster is not the primary; connect to the primary, or try again")]
+    NotPrimary,
 }
 
 /// An encoded rejection.
@@ -120,6 +126,8 @@ impl Rejection {
             Self::GroupHasKafkaClients(name) => (18, name.clone(), 0),
             Self::AboveQuota { text, max } => (19, text.clone(), *max),
             Self::UnknownExchange(name) => (20, name.clone(), 0),
+            Self::NotPrimary => (21, String::new(), 0),
+            Self::Precondition(text) => (22, text.clone(), 0),
         };
         Encoded { kind, text, number }.encode_to_vec()
     }
@@ -148,6 +156,8 @@ impl Rejection {
             18 => Self::GroupHasKafkaClients(text),
             19 => Self::AboveQuota { text, max: number },
             20 => Self::UnknownExchange(text),
+            21 => Self::NotPrimary,
+            22 => Self::Precondition(text),
             _ => return None,
         })
     }
@@ -169,6 +179,7 @@ mod tests {
             Rejection::Stale,
             Rejection::LimitReached(9),
             Rejection::Invalid("c".into()),
+            Rejection::Precondition("c".into()),
             Rejection::GroupExists("d".into()),
             Rejection::UnknownGroup("e".into()),
             Rejection::GroupNotEmpty { group: "f".into(), members: 13 },
@@ -177,6 +188,7 @@ mod tests {
             Rejection::LinkExists("i".into()),
             Rejection::UnknownLink("j".into()),
             Rejection::NotFinalized,
+            Rejection::NotPrimary,
             Rejection::GroupHasKafkaClients("k".into()),
         ];
         for rejection in all {

@@ -17,6 +17,8 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use std::sync::LazyLock;
+
 use prost::{Enumeration, Message};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
@@ -26,7 +28,7 @@ use crate::cluster::command::Id;
 use crate::group::{Group, GroupKind};
 
 /// Maximum size of all exchanges and bindings, in bytes. That is about 30,000 bindings. They must
-/// fit into one command, because a restore and a link bring them back together with their queues.
+/// fit into one command, because a restore brings them back together with their queues.
 pub const TOPOLOGY_BYTES_MAX: usize = 2 << 20;
 /// The size that an exchange or a binding has in a list, in addition to its fields.
 const ELEMENT_BYTES: usize = 4;
@@ -218,16 +220,6 @@ impl Binding {
         Self { source: source.to_owned(), key: key.to_owned(), ..Self::default() }
     }
 
-    /// Returns true if the binding passes a record on from an exchange of this kind.
-    fn matches(&self, kind: ExchangeKind, keys: &[&str], header: &HeaderLookup<'_>) -> bool {
-        match kind {
-            ExchangeKind::Direct => keys.contains(&&*self.key),
-            ExchangeKind::Fanout => true,
-            ExchangeKind::Topic => keys.iter().any(|key| matches_words(&self.key, key)),
-            ExchangeKind::Headers => self.matches_headers(header),
-        }
-    }
-
     /// Returns true if the headers of a record match the arguments.
     fn matches_headers(&self, header: &HeaderLookup<'_>) -> bool {
         let rule = self.arguments.get(MATCH_ARGUMENT).map_or("all", String::as_str);
@@ -282,15 +274,6 @@ impl<'a> Route<'a> {
 }
 
 impl Topology {
-    /// Like [`Exchanges::route`], but scans the lists.
-    pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
-        Route::walk(exchange, |name| {
-            let exchange = self.exchanges.iter().find(|exchange| exchange.name == name)?;
-            let own = self.bindings.iter().filter(|binding| binding.source == name);
-            Some((exchange, own.filter(|it| it.matches(exchange.kind(), keys, header)).collect()))
-        })
-    }
-
     /// Returns `None` for an empty topology, which commands and checkpoints leave out.
     pub fn unless_empty(self) -> Option<Self> {
         if self.exchanges.is_empty() { None } else { Some(self) }
@@ -497,7 +480,7 @@ impl Exchanges {
     }
 
     /// Adds an exchange, unless an exchange has its name.
-    fn insert(&mut self, exchange: Exchange) {
+    pub(super) fn insert(&mut self, exchange: Exchange) {
         if !self.by_name.contains_key(&exchange.name) {
             self.bytes += size_of(&exchange);
             self.by_name.insert_mut(exchange.name.clone(), exchange);
@@ -505,7 +488,7 @@ impl Exchanges {
     }
 
     /// Removes an exchange. Returns the bindings from and to it, which the caller must remove.
-    fn remove(&mut self, name: &str) -> Vec<Binding> {
+    pub(super) fn remove(&mut self, name: &str) -> Vec<Binding> {
         self.bytes -= self.by_name.get(name).map_or(0, size_of);
         self.by_name.remove_mut(name);
         let mut bindings = self.bindings_to(name, true);
@@ -513,7 +496,7 @@ impl Exchanges {
         bindings
     }
 
-    fn insert_binding(&mut self, binding: Binding) {
+    pub(super) fn insert_binding(&mut self, binding: Binding) {
         if self.has_binding(&binding) {
             return;
         }
@@ -526,7 +509,7 @@ impl Exchanges {
     }
 
     /// Returns false if there is no such binding.
-    fn remove_binding(&mut self, binding: &Binding) -> bool {
+    pub(super) fn remove_binding(&mut self, binding: &Binding) -> bool {
         if !self.by_source.remove_mut(binding) {
             return false;
         }
@@ -538,7 +521,14 @@ impl Exchanges {
 }
 
 impl State {
+    /// Returns the exchanges that route records in this cluster. A standby has none.
     pub fn exchanges(&self) -> &Exchanges {
+        static NONE: LazyLock<Exchanges> = LazyLock::new(Exchanges::default);
+        if self.pair.is_standby() { &NONE } else { &self.exchanges }
+    }
+
+    /// Like [`Self::exchanges`], but includes the exchanges that a standby uses after a takeover.
+    pub fn defined_exchanges(&self) -> &Exchanges {
         &self.exchanges
     }
 
@@ -586,12 +576,8 @@ impl State {
         }
     }
 
-    /// Adds the exchanges and bindings that arrive with `queues`, from another cluster or from the
-    /// bucket. They replace the bindings that these queues had here. An exchange that this cluster
-    /// has already keeps its settings.
-    ///
-    /// The size has no limit here, because a hand-over must not fail after the other cluster has
-    /// given up the topics.
+    /// Adds the exchanges and bindings that a restore brings back with `queues`. They replace the
+    /// bindings that these queues had. An exchange that the cluster has already keeps its settings.
     pub(super) fn adopt_topology(&mut self, arriving: &Topology, queues: &BTreeSet<&str>) {
         for queue in queues {
             for binding in self.exchanges.bindings_to(queue, false) {

@@ -22,6 +22,7 @@
 //! | registry | `registry` | replicas that run on this node |
 //! | copies | `copies` | the state of the copies of other clusters' topics that this node runs |
 //! | links | `links` | the effect of commands for links to other clusters |
+//! | standby | `pair`, `sync` | the roles of a pair, and what its clusters share; no I/O |
 //! | roles | `role` | which cluster accepts the records of a topic; no I/O |
 //! | rounds | `rounds` | the times of periodic work |
 //! | node | `node` | the interface for the server |
@@ -43,6 +44,7 @@ mod links;
 mod liveness;
 mod metadata;
 mod node;
+mod pair;
 pub mod placement;
 mod queues;
 mod registry;
@@ -50,6 +52,7 @@ mod reports;
 mod role;
 mod rounds;
 mod state;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod timeline;

@@ -101,14 +101,13 @@ impl State {
         Ok(result)
     }
 
-    /// Like [`Self::change_group`], for the owner of a topic. A copy follows its origin unchecked.
+    /// Like [`Self::change_group`], for the owner of a topic.
     pub(super) fn change_topic(
         &mut self,
         id: Id,
         change: impl FnOnce(&mut Self) -> Result<CommandResult, Rejection>,
     ) -> Result<CommandResult, Rejection> {
-        let topic = self.topic(id).filter(|topic| topic.origin().is_none());
-        match topic.and_then(|topic| self.owner_of(topic)) {
+        match self.topic(id).and_then(|topic| self.owner_of(topic)) {
             Some(queue) => self.change_group(queue.id, change),
             None => change(self),
         }
@@ -133,10 +132,6 @@ impl State {
 
     /// Deletes a group, and the bindings that lead to it.
     pub(super) fn delete_group(&mut self, delete: DeleteGroup) -> Result<CommandResult, Rejection> {
-        if delete.with_topics && self.groups.get(delete.id).is_some_and(|it| !self.hosts(it)) {
-            let text = "the queue is moving to another cluster, or has moved; delete it there";
-            return Err(Rejection::Invalid(text.to_owned()));
-        }
         let own = self.groups.get(delete.id).into_iter().flat_map(|group| self.own_topics(group));
         let own: Vec<_> = own.map(|topic| (topic.id, topic.name.clone())).collect();
         let group = self.groups.delete(delete)?;
@@ -148,7 +143,7 @@ impl State {
             if delete.with_topics && !is_needed {
                 self.delete_topic(id)?;
             } else {
-                // A topic that outlives its queue is an ordinary topic, which links must copy.
+                // A topic that outlives its queue is an ordinary topic, which a standby must copy.
                 self.topics.get_mut(&id).expect("the topic was just found").config.is_local = false;
             }
         }
@@ -163,7 +158,7 @@ impl State {
     ) -> Result<CommandResult, Rejection> {
         for id in self.groups.leave(leave, time_ms) {
             let Some(queue) = self.groups.get(id) else { continue };
-            if queue.has_ended() && self.hosts(queue) {
+            if queue.has_ended() {
                 self.delete_group(DeleteGroup::forced(id, true))?;
             }
         }
@@ -207,13 +202,5 @@ impl State {
     pub(super) fn queue_ending_with(&self, topic: Id) -> Option<Id> {
         let queue = self.owner_of(self.topic(topic)?)?;
         (queue.topics == [&*queue.name]).then_some(queue.id)
-    }
-
-    /// Returns true if this cluster accepts the records of all topics that a queue owns.
-    ///
-    /// DURABILITY: consumers leave a queue when it moves to another cluster. That must not delete
-    /// records which the other cluster has yet to copy.
-    pub fn hosts(&self, queue: &Group) -> bool {
-        self.own_topics(queue).all(Topic::accepts_records)
     }
 }

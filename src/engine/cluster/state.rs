@@ -14,11 +14,9 @@
 //!   because they may already be voters and hold the last copy.
 //! * An upgrade is finalized only when all nodes run the new version. Until then, any node can be
 //!   rolled back if that version turns out to be faulty.
-//! * Partitions cannot be added to a sealed topic, because the other cluster would never receive
-//!   their records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -28,14 +26,14 @@ use uuid::Uuid;
 
 use super::command::{
     AddPartitions, AlterTopic, Bucket, Checkpoint, Command, CommandKind, CompleteReassignment,
-    CreateTopic, Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, NoteSkips,
+    CreateTopic, Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, NoteSkips, Pair,
     Partition, Placement, Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery,
-    RegisterNode, RemoteCluster, ReplaceMetadata, ReplaceReplica, RoleState, SetLevel,
-    SetNodeState, SetRebalance, Topic,
+    RegisterNode, ReplaceMetadata, ReplaceReplica, SetLevel, SetNodeState, SetRebalance, Topic,
 };
 use super::error::Rejection;
 use super::exchanges::Exchanges;
 use super::timeline::Timeline;
+use super::topic::root_of;
 use super::topics::Topics;
 use super::users::Users;
 use crate::cluster::command::topic_of;
@@ -77,8 +75,6 @@ pub struct State {
     pub(super) links: BTreeMap<String, Link>,
     /// The gaps of copied partitions, merged for each partition.
     pub(super) gaps: BTreeMap<(Id, u32), Gap>,
-    /// Other clusters that share topics with this one.
-    pub(super) clusters: BTreeMap<Id, RemoteCluster>,
     next_incarnation: u64,
     /// See [`Checkpoint::lost_incarnations`].
     lost_incarnations: Vec<IncarnationRange>,
@@ -90,6 +86,7 @@ pub struct State {
     pub(super) users: Users,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) skips_max: u64,
+    pub(super) pair: Pair,
 }
 
 /// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
@@ -107,7 +104,6 @@ impl State {
             exchanges: Exchanges::default(),
             links: BTreeMap::new(),
             gaps: BTreeMap::new(),
-            clusters: BTreeMap::new(),
             next_incarnation: INITIAL_INCARNATION + 1,
             lost_incarnations: Vec::new(),
             next_producer_id: 1,
@@ -118,6 +114,7 @@ impl State {
             users: Users::default(),
             bucket: None,
             skips_max: 0,
+            pair: Pair::default(),
         }
     }
 
@@ -184,6 +181,10 @@ impl State {
         self.topics.named(name)
     }
 
+    pub fn topic_with_root(&self, root: Id) -> Option<&Topic> {
+        self.topics.with_root(&root)
+    }
+
     /// Returns the topics by name, starting at `from`.
     pub fn topics_from(&self, from: &str) -> impl Iterator<Item = &Topic> {
         self.topics.named_from(from)
@@ -199,8 +200,14 @@ impl State {
         self.topics.next_id(random)
     }
 
-    /// Returns the consumer groups.
+    /// Returns the consumer groups that run in this cluster. A standby runs none.
     pub fn groups(&self) -> &Groups {
+        static NONE: LazyLock<Groups> = LazyLock::new(Groups::default);
+        if self.pair.is_standby() { &NONE } else { &self.groups }
+    }
+
+    /// Like [`Self::groups`], but includes the groups that a standby runs after a takeover.
+    pub fn defined_groups(&self) -> &Groups {
         &self.groups
     }
 
@@ -214,9 +221,20 @@ impl State {
         self.level
     }
 
-    /// Returns the highest level that all nodes support.
-    pub fn supported_level(&self) -> Level {
+    /// Returns the highest level that all nodes of this cluster support.
+    pub fn level_of_nodes(&self) -> Level {
         self.nodes.values().map(Node::supported_level).min().unwrap_or(self.level)
+    }
+
+    /// Returns the highest level that the cluster may use. A standby finalizes before its primary,
+    /// so that it can always store what the primary sends.
+    pub fn supported_level(&self) -> Level {
+        let own = self.level_of_nodes();
+        match &self.pair.peer {
+            Some(peer) if self.pair.is_standby() => own.min(Level(peer.supported_level)),
+            Some(peer) => own.min(Level(peer.level)),
+            None => own,
+        }
     }
 
     /// Returns the upgrade that will be finalized.
@@ -282,6 +300,9 @@ impl State {
             return None;
         }
         self.skip(index);
+        if let Err(rejection) = self.check_fence(kind) {
+            return Some(Err(rejection));
+        }
         let earlier = self.topics.clone();
         let result = match kind {
             CommandKind::SetLevel(set) => self.set_level(*set),
@@ -303,16 +324,14 @@ impl State {
             CommandKind::CompleteReassignment(finish) => self.finish_move(finish),
             CommandKind::RecoverPartition(recover) => self.recover_partition(recover),
             CommandKind::SetLink(set) => self.set_link(set),
-            CommandKind::RemoveLink(remove) => self.remove_link(remove, time_ms),
+            CommandKind::RemoveLink(remove) => self.remove_link(remove),
             CommandKind::CreateMirror(create) => self.create_mirror(create),
             CommandKind::AlterMirror(alter) => self.alter_mirror(alter),
-            CommandKind::SetOriginGroups(set) => self.set_origin_groups(set),
-            CommandKind::SetHandOver(set) => self.set_hand_over(set),
-            CommandKind::OpenMirrors(open) => self.open_mirrors(open, time_ms),
             CommandKind::RecordTime(record) => self.record_time(*record),
             CommandKind::SetRebalance(set) => self.set_rebalance(*set),
-            CommandKind::ChangeRoles(change) => self.change_roles(change, time_ms),
-            CommandKind::SetCluster(cluster) => self.set_cluster(cluster),
+            CommandKind::ChangePair(change) => self.change_pair(change, time_ms),
+            CommandKind::Synchronize(sync) => self.synchronize(sync),
+            CommandKind::NoteResent(note) => self.note_resent(*note),
             CommandKind::AllocateProducerIds(allocate) => {
                 let first = self.next_producer_id.max(allocate.first);
                 self.next_producer_id = first.saturating_add(allocate.count);
@@ -448,6 +467,9 @@ impl State {
             None if *is_initial => (INITIAL_INCARNATION, NodeState::Active as i32),
             None => (self.take_incarnation(), NodeState::Active as i32),
         };
+        if self.nodes.is_empty() {
+            self.on_first_node(new);
+        }
         self.nodes.insert(new.id, Node { incarnation, state, ..new.clone() });
         // A node that has returned to an earlier version cancels the planned upgrade.
         let supported = self.supported_level();
@@ -511,7 +533,7 @@ impl State {
         }
         self.next_producer_id += PRODUCER_IDS_SKIPPED;
         self.topics.change_partitions(|partition| partition.epoch += PARTITION_EPOCHS_SKIPPED);
-        self.groups.recover();
+        self.groups.take_over(1);
         Ok(0)
     }
 
@@ -554,7 +576,10 @@ impl State {
     }
 
     /// Creates partitions with new replicas.
-    fn new_partitions(&mut self, placements: &[Placement]) -> Result<Vec<Partition>, Rejection> {
+    pub(super) fn new_partitions(
+        &mut self,
+        placements: &[Placement],
+    ) -> Result<Vec<Partition>, Rejection> {
         let count = self.partitions();
         if count + placements.len() > PARTITIONS_MAX {
             return Err(Rejection::LimitReached(PARTITIONS_MAX as u64));
@@ -594,6 +619,16 @@ impl State {
         &mut self,
         create: &CreateTopic,
     ) -> Result<CommandResult, Rejection> {
+        if self.topics.named(&create.name).is_none() {
+            self.check_partition_quotas(&create.name, create.partitions.len())?;
+        }
+        let topic = self.new_topic(create)?;
+        self.topics.insert(topic);
+        Ok(0)
+    }
+
+    /// Returns a topic with new replicas, which the caller must insert.
+    pub(super) fn new_topic(&mut self, create: &CreateTopic) -> Result<Topic, Rejection> {
         if self.topics.named(&create.name).is_some() || self.topics.contains(&create.id) {
             return Err(Rejection::TopicExists(create.name.clone()));
         }
@@ -606,12 +641,10 @@ impl State {
             let text = format!("a topic must have 1 to {TOPIC_PARTITIONS_MAX} partitions");
             return Err(Rejection::Invalid(text));
         }
-        self.check_partition_quotas(&create.name, count)?;
         let partitions = self.new_partitions(&create.partitions)?;
         let CreateTopic { id, name, config, settings, owner, .. } = create.clone();
-        let topic = Topic { id, name, config, partitions, settings, owner, ..Topic::default() };
-        self.topics.insert(topic);
-        Ok(0)
+        let root = root_of(id);
+        Ok(Topic { id, root, name, config, partitions, settings, owner, ..Topic::default() })
     }
 
     fn alter_topic(&mut self, alter: &AlterTopic) -> Result<CommandResult, Rejection> {
@@ -635,11 +668,6 @@ impl State {
             // The number of partitions has changed since the caller has read it.
             return Err(Rejection::Stale);
         }
-        if matches!(topic.role.state, Some(RoleState::Sealed(_) | RoleState::Moved(_))) {
-            // DURABILITY: the other cluster would not have the records of a partition that is added
-            // after the seal.
-            return Err(Rejection::Stale);
-        }
         if count + add.partitions.len() > TOPIC_PARTITIONS_MAX {
             return Err(Rejection::LimitReached(TOPIC_PARTITIONS_MAX as u64));
         }
@@ -655,7 +683,6 @@ impl State {
     pub(super) fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         let ending_queue = self.queue_ending_with(id);
         let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
-        self.note_deleted_copy(&topic);
         if let Some(queue) = ending_queue {
             self.delete_group(DeleteGroup::forced(queue, false))?;
         }
@@ -780,6 +807,17 @@ impl State {
         }
     }
 
+    /// Makes a further skip due in each partition of a topic, which then has `total` of them.
+    pub(super) fn skip_to(&mut self, topic: Id, total: u64) {
+        let Some(topic) = self.topics.get_mut(&topic) else { return };
+        for partition in &mut topic.partitions {
+            let due = partition.skips.get_or_insert_default();
+            due.losses += 1;
+            due.total = total;
+        }
+        self.skips_max = self.skips_max.max(total);
+    }
+
     fn note_skips(&mut self, note: NoteSkips) -> Result<CommandResult, Rejection> {
         let due = self.partition_mut(note.topic, note.partition)?.skips.get_or_insert_default();
         due.total = due.total.max(note.total);
@@ -797,7 +835,7 @@ impl State {
         let (topic, partition) = topic_of(log)?;
         let topic = self
             .topic(topic)
-            .filter(|topic| topic.remote_owner().is_none() && topic.restore.is_none())?;
+            .filter(|topic| topic.origin().is_none() && topic.restore.is_none())?;
         topic.partitions.get(partition as usize)?.skips
     }
 
@@ -818,11 +856,11 @@ impl State {
             timeline: self.timeline.clone(),
             rebalance: self.rebalance,
             gaps: self.gaps.values().copied().collect(),
-            clusters: self.clusters.values().cloned().collect(),
             users: self.users.values().cloned().collect(),
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
             skips_max: self.skips_max,
+            pair: self.pair.clone(),
             topology: self.exchanges.topology().unless_empty(),
         };
         checkpoint.encode_to_vec().into()
@@ -855,7 +893,6 @@ impl State {
                 .into_iter()
                 .map(|gap| ((gap.topic, gap.partition), gap))
                 .collect(),
-            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect(),
             next_incarnation: checkpoint.next_incarnation,
             next_producer_id: checkpoint.next_producer_id,
             level: Level(checkpoint.level),
@@ -866,6 +903,7 @@ impl State {
             lost_incarnations: checkpoint.lost_incarnations,
             bucket: checkpoint.bucket.map(Arc::new),
             skips_max: checkpoint.skips_max,
+            pair: checkpoint.pair,
         })
     }
 }

@@ -11,18 +11,15 @@ use uuid::Uuid;
 
 use super::command;
 use super::command::{
-    AddPartitions, AllocateProducerIds, AlterMirror, AlterTopic, CLEANUP_POLICY, ChangeRoles,
-    CommandKind, CompleteReassignment, CreateMirror, CreateTopic, DeleteTopic, Gap, HandOver,
-    HandOverTo, Id, Link, MovePartition, MovingTopic, Node, NodeState, OpenMirrors, OriginTopic,
-    PartitionAddition, Placement, RecoverMetadata, RecoverPartition, Recovery, RegisterNode,
-    RemoteCluster, RemoteTopic, RemoveLink, RemoveNode, ReplaceMetadata, ReplaceReplica, Retention,
-    RoleChange, RoleEvent, Seal, SealAt, SetHandOver, SetLevel, SetLink, SetNodeState,
-    SetOriginGroups, Topic, TopicConfig, log_of, topic_of,
+    AddPartitions, AllocateProducerIds, AlterMirror, AlterTopic, CLEANUP_POLICY, CommandKind,
+    CompleteReassignment, CreateMirror, CreateTopic, DeleteTopic, Gap, Id, Link, MovePartition,
+    Node, NodeState, OriginTopic, PartitionAddition, Placement, RecoverMetadata, RecoverPartition,
+    Recovery, RegisterNode, RemoveLink, RemoveNode, ReplaceMetadata, ReplaceReplica, Retention,
+    SetLevel, SetLink, SetNodeState, Topic, TopicConfig, log_of, topic_of,
 };
 use super::error::Rejection;
 use super::placement::{self, Counts, Departure, PlacementError, ReplicaSlots, Slots};
 use super::state::{CommandResult, INITIAL_INCARNATION, State};
-use crate::group::{Group, SetLinkGroup};
 
 /// A state to which commands are applied in order.
 struct Log(State);

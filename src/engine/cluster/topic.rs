@@ -7,7 +7,8 @@ use quipu_protocol::types::{Id, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
 use super::bucket::TopicRestore;
-use super::role::{OriginTopic, RemoteTopic, RoleState, TopicRole};
+use super::role::{OriginTopic, RoleState, TopicRole};
+use super::sync::SetAside;
 use super::timeline::{ClockJump, Timeline};
 use crate::partition::DueSkips;
 
@@ -128,6 +129,8 @@ impl Partition {
     }
 }
 
+/// The beginning of the names of the cluster's own topics.
+pub const INTERNAL_PREFIX: &str = "__quipu";
 /// The configuration key that lets a topic keep only the latest record of each key.
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 /// The configuration key of a topic that an SNS client has deleted: see [`Topic::is_retired`].
@@ -169,9 +172,10 @@ pub struct Topic {
     /// Role of the topic in this cluster.
     #[prost(message, required, tag = "5")]
     pub role: TopicRole,
-    /// Id of the topic from which this one and all copies descend. Missing if it is this one.
-    #[prost(message, optional, tag = "6")]
-    pub root: Option<Id>,
+    /// The id by which clients know the topic. Unlike [`Self::id`], it is the same in a primary and
+    /// its standby.
+    #[prost(message, required, tag = "6")]
+    pub root: Id,
     /// The settings that are stored as text: those of compaction, the attributes of SQS queues, and
     /// those that only Kafka's tools read. [`Self::config`] has the others.
     #[prost(btree_map = "string, string", tag = "7")]
@@ -189,11 +193,13 @@ pub struct Topic {
     /// the topic was gone.
     #[prost(message, optional, tag = "11")]
     pub downtime: Option<ClockJump>,
-    /// The queue with which the topic was created, and is deleted. Copies and restored topics keep
-    /// it, because a queue has the same id everywhere. Read it with
+    /// The queue with which the topic was created, and is deleted. Read it with
     /// [`State::owner_of`](super::State::owner_of).
     #[prost(message, optional, tag = "12")]
     pub owner: Option<Id>,
+    /// Present if the topic only keeps records that never reached the primary.
+    #[prost(message, optional, tag = "13")]
+    pub set_aside: Option<SetAside>,
 }
 
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.
@@ -241,7 +247,12 @@ impl Topic {
 
     /// Returns true if this cluster accepts the records of the topic.
     pub fn accepts_records(&self) -> bool {
-        self.role.state.is_none()
+        self.role.state.is_none() && self.set_aside.is_none()
+    }
+
+    /// Returns true if a standby or a link may copy the topic.
+    pub fn is_shared(&self) -> bool {
+        !self.name.starts_with(INTERNAL_PREFIX) && !self.config.is_local && self.set_aside.is_none()
     }
 
     /// Returns true if a partition of the topic has had to skip offsets.
@@ -257,7 +268,7 @@ impl Topic {
     /// Returns the copied topic, if this one is a copy.
     pub fn origin(&self) -> Option<OriginTopic> {
         match self.role.state {
-            Some(RoleState::Copy(origin)) => Some(origin),
+            Some(RoleState::Mirror(origin)) => Some(origin),
             _ => None,
         }
     }
@@ -273,26 +284,6 @@ impl Topic {
         (leader_epoch <= recovery.leader_epoch).then_some(recovery.log_end_offset)
     }
 
-    /// Returns the owner of the topic if it is another cluster.
-    pub fn remote_owner(&self) -> Option<RemoteTopic> {
-        match self.role.state {
-            Some(RoleState::Moved(owner)) => Some(owner),
-            Some(RoleState::Copy(origin)) => Some(origin.remote),
-            None | Some(RoleState::Sealed(_)) => None,
-        }
-    }
-
-    /// Returns the cluster in which the clients of this topic continue, if it was here before.
-    pub fn successor(&self) -> Option<Id> {
-        match self.role.state {
-            Some(RoleState::Moved(owner)) => Some(owner.cluster),
-            Some(RoleState::Copy(OriginTopic { remote, was_owned: true, .. })) => {
-                Some(remote.cluster)
-            }
-            _ => None,
-        }
-    }
-
     /// Returns true if the topic keeps only the latest record of each key.
     pub fn is_compacted(&self) -> bool {
         is_compacted(self.settings.get(CLEANUP_POLICY))
@@ -300,7 +291,10 @@ impl Topic {
 
     /// Returns the rules of retention. Like in Kafka, a topic with compaction alone has none.
     pub fn retention(&self) -> Retention {
-        if keeps_all(self.settings.get(CLEANUP_POLICY)) {
+        // DURABILITY: a standby deletes only what its primary has deleted.
+        let is_of_standby = self.origin().is_some_and(|origin| origin.link.is_none());
+        if is_of_standby || self.set_aside.is_some() || keeps_all(self.settings.get(CLEANUP_POLICY))
+        {
             Retention::default()
         } else {
             Retention {
@@ -309,11 +303,6 @@ impl Topic {
                 is_until_consumed: self.config.is_kept_until_consumed,
             }
         }
-    }
-
-    /// Returns the id that the topic has in common with its copies in other clusters.
-    pub fn root(&self) -> Id {
-        self.root.unwrap_or(self.id)
     }
 }
 
@@ -326,6 +315,12 @@ pub fn topic_id(number: u64, random: Uuid) -> Id {
     let Id { high, low } = random.into();
     let high = number << TOPIC_RANDOM_BITS | high >> (u64::BITS - TOPIC_RANDOM_BITS);
     Id { high, low: low >> 32 << 32 }
+}
+
+/// Returns the [root](Topic::root) of a new topic. It differs from the id even in this cluster, so
+/// that code which confuses the two fails without a standby, too.
+pub(super) fn root_of(topic: Id) -> Id {
+    Id { low: topic.low | u64::from(u32::MAX), ..topic }
 }
 
 /// Returns the number of a topic. A cluster numbers its topics in the order of their creation.

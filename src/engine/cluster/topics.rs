@@ -22,12 +22,13 @@ const HISTORY_MAX: usize = 256;
 
 /// All topics. Clones share the topics that have not changed.
 ///
-/// * Names and ids are unique.
+/// * Names, ids and roots are unique.
 /// * The numbers in the ids only increase, so no id is used twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Topics {
     by_id: RedBlackTreeMapSync<Id, Topic>,
     by_name: RedBlackTreeMapSync<String, Id>,
+    by_root: RedBlackTreeMapSync<Id, Id>,
     /// See [`Checkpoint::deleted_below`](super::command::Checkpoint::deleted_below).
     deleted_below: u64,
     /// As of the last call of [`Self::update_totals`].
@@ -151,7 +152,7 @@ impl Topics {
         self.totals.linked.iter().filter_map(|id| self.get(id))
     }
 
-    /// Returns a topic for changes that keep its name.
+    /// Returns a topic for changes that keep its name and its root.
     pub(super) fn get_mut(&mut self, id: &Id) -> Option<&mut Topic> {
         self.history.note(*id);
         self.by_id.get_mut(id)
@@ -170,6 +171,10 @@ impl Topics {
 
     pub(super) fn named(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).map(|id| &self.by_id[id])
+    }
+
+    pub(super) fn with_root(&self, root: &Id) -> Option<&Topic> {
+        self.by_root.get(root).map(|id| &self.by_id[id])
     }
 
     /// Returns the number of partitions of all topics.
@@ -201,6 +206,7 @@ impl Topics {
     pub(super) fn insert(&mut self, topic: Topic) {
         self.history.note(topic.id);
         self.by_name.insert_mut(topic.name.clone(), topic.id);
+        self.by_root.insert_mut(topic.root, topic.id);
         self.by_id.insert_mut(topic.id, topic);
     }
 
@@ -210,6 +216,7 @@ impl Topics {
         self.history.note(*id);
         self.by_id.remove_mut(id);
         self.by_name.remove_mut(&topic.name);
+        self.by_root.remove_mut(&topic.root);
         self.deleted_below = self.deleted_below.max(topic_number(*id) + 1);
         Some(topic)
     }

@@ -17,6 +17,7 @@ use quipu_protocol::types::NAME_BYTES_MAX;
 use super::error::Rejection;
 use super::exchanges::Routes;
 use super::state::{CommandResult, State};
+use super::topic::INTERNAL_PREFIX;
 use crate::group::subscription::{is_pattern, matches};
 use crate::group::{CreateGroup, user_of_generated};
 
@@ -155,9 +156,6 @@ pub(super) type Users = Arc<BTreeMap<String, User>>;
 
 /// Beginning of the names of groups that stand for other clusters.
 const LINK_PREFIX: &str = "link.";
-/// Beginning of the names of the cluster's own topics.
-const INTERNAL_PREFIX: &str = "__quipu";
-
 impl User {
     /// Returns true if the user has a permission for the topics or groups with a name, or for all
     /// that match a pattern. An empty name stands for any topic or group.
@@ -264,6 +262,10 @@ impl State {
 
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
+    }
+
+    pub(super) fn users_mut(&mut self) -> &mut BTreeMap<String, User> {
+        Arc::make_mut(&mut self.users)
     }
 
     /// Returns the user that has exactly this name or pattern among its identities.
@@ -384,7 +386,7 @@ impl State {
         if before.is_none() && self.users.len() >= USERS_MAX {
             return Err(Rejection::LimitReached(USERS_MAX as u64));
         }
-        let users = Arc::make_mut(&mut self.users);
+        let users = self.users_mut();
         match after {
             Some(user) => users.insert(name.clone(), user.clone()),
             None => users.remove(name),

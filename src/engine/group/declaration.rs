@@ -110,8 +110,8 @@ impl Group {
         self.settings().declaration.as_ref().is_some_and(|declaration| declaration.is_exclusive)
     }
 
-    /// Returns true for an exclusive or auto-delete queue. Links leave such a queue out, because it
-    /// ends with its clients. A copy would stay, and keep clients from using the name again.
+    /// Returns true for an exclusive or auto-delete queue. No other cluster copies such a queue,
+    /// because it ends with its clients.
     pub fn is_local(&self) -> bool {
         self.settings().declaration.as_ref().is_some_and(|it| it.is_exclusive || it.is_auto_deleted)
     }

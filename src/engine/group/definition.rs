@@ -1,7 +1,7 @@
 //! A group in the state of the cluster: the fields that all groups have, and those of each kind.
 //!
 //! # Invariants
-//! * Generations only increase, even when a group moves between clusters, so that old commits never
+//! * Generations only increase, even when a standby takes over, so that old commits never
 //!   override new ones.
 //! * A group without an offset needs all records, so that a new group misses none. If its offset
 //!   was deleted, it needs none, because it would otherwise block retention forever.
@@ -40,12 +40,6 @@ pub struct Group {
     pub assignments: Vec<Assignment>,
     /// Time since which the group has no members, in milliseconds since 1970.
     pub idle_since_ms: i64,
-    /// True if another cluster has taken over one of its topics since it was created. When it has
-    /// taken over all of them, the members continue there.
-    pub has_moved_topics: bool,
-    /// True if the cluster that has taken over its topics has the group too. If it is missing there
-    /// later, it was deleted.
-    pub has_moved: bool,
     /// Partitions whose offsets were deleted while no member read them. The group needs none of
     /// their records until a member reads the topic again.
     pub left: Vec<TopicPartitions>,
@@ -65,6 +59,8 @@ pub enum GroupKind {
     Link {
         /// Names and patterns of topics that the other cluster does not copy.
         excluded_topics: Vec<String>,
+        /// True if the other cluster is the standby, for which only tombstones are kept.
+        is_standby: bool,
     },
 }
 
@@ -133,47 +129,47 @@ impl Group {
         }
     }
 
-    /// Returns the definition of the group, without its members, for other clusters. The URL and
-    /// the secrets of a webhook are only included `with_webhooks`.
-    pub fn definition(&self, with_webhooks: bool) -> Self {
-        let mut kind = self.kind.clone();
-        match &mut kind {
-            GroupKind::Classic(protocol) => *protocol = None,
-            GroupKind::Queue(settings) => {
-                settings.webhook_resume_ms = 0;
-                if !with_webhooks && let Some(webhook) = &mut settings.webhook {
-                    webhook.url.clear();
-                    webhook.secrets.clear();
-                }
-            }
-            GroupKind::Ordered | GroupKind::Link { .. } => {}
-        }
-        Self {
-            kind,
-            members: Vec::new(),
-            assignments: Vec::new(),
-            generation: self.first_generation(),
-            has_moved_topics: false,
-            has_moved: false,
+    /// Returns true for the group that represents the standby in its primary.
+    pub fn is_of_standby(&self) -> bool {
+        matches!(self.kind, GroupKind::Link { is_standby: true, .. })
+    }
 
-            ..self.clone()
+    /// Removes the URL and the secrets of the group's webhook, so that it sends nothing.
+    pub fn forget_webhook_secrets(&mut self) {
+        if let GroupKind::Queue(settings) = &mut self.kind
+            && let Some(webhook) = &mut settings.webhook
+        {
+            webhook.url.clear();
+            webhook.secrets.clear();
         }
     }
 
-    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not
-    /// know.
-    pub fn lacks_webhook_url(&self) -> bool {
-        self.settings().webhook.as_ref().is_some_and(|webhook| webhook.url.is_empty())
+    /// Returns the group without everything that its members change. `topic_id` translates the ids
+    /// in its start offsets, or drops them.
+    pub fn definition(&self, topic_id: impl Fn(Id) -> Option<Id>) -> Self {
+        let mut kind = self.kind.clone();
+        match &mut kind {
+            GroupKind::Classic(protocol) => *protocol = None,
+            GroupKind::Queue(settings) => settings.webhook_resume_ms = 0,
+            GroupKind::Ordered | GroupKind::Link { .. } => {}
+        }
+        let translate = |start: &TopicStartOffsets| {
+            Some(TopicStartOffsets { topic: topic_id(start.topic)?, ..start.clone() })
+        };
+        Self {
+            kind,
+            starts: self.starts.iter().filter_map(translate).collect(),
+            members: Vec::new(),
+            assignments: Vec::new(),
+            generation: self.first_generation(),
+            idle_since_ms: 0,
+            ..self.clone()
+        }
     }
 
     /// Returns the first generation of the group in this cluster.
     pub fn first_generation(&self) -> u64 {
         self.generation / GENERATIONS_MAX * GENERATIONS_MAX
-    }
-
-    /// Continues after another cluster had taken over the topics of the group, and was lost.
-    pub(super) fn return_home(&mut self) {
-        self.take_over(self.generation.saturating_add(GENERATIONS_MAX));
     }
 
     /// Moves the group to this cluster. Its generations continue after all those in `origin`.

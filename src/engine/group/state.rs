@@ -3,12 +3,6 @@
 //! # Invariants
 //! * A partition moves to another member only after its owner has released it or expired, so it
 //!   never has two owners.
-//! * A group that returns from another cluster adopts the filters that it used there, and the
-//!   topics that Kafka clients added. Otherwise, unread records would be skipped or deleted.
-//! * The idle time of a returning group starts over, so that a queue with `x-expires` is not
-//!   deleted with its records.
-//! * A queue that is in use keeps its settings when another of its topics arrives, except that the
-//!   longer time to live wins. It therefore drops no record that either cluster wants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -24,11 +18,11 @@ use super::command::{
     TargetAssignment, TopicPartitions,
 };
 use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
-use super::subscription::{Subscription, is_pattern, matches, reads};
+use super::subscription::{is_pattern, matches};
 use crate::cluster::Rejection;
 use crate::cluster::bucket::GroupPlace;
-use crate::cluster::command::{Id, Topic};
-use crate::group::{GroupKind, StoredGroup};
+use crate::cluster::command::Id;
+use crate::group::GroupKind;
 
 /// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
 pub const GROUPS_MAX: usize = crate::partition::GROUPS_MAX;
@@ -86,14 +80,8 @@ impl Groups {
         if needs_topics && !(1..=TOPICS_MAX).contains(&group.topics.len()) {
             return Err(Rejection::Invalid(format!("a group must have 1 to {TOPICS_MAX} topics")));
         }
-        let group = Group {
-            members: Vec::new(),
-            assignments: Vec::new(),
-            idle_since_ms: time_ms,
-            has_moved_topics: false,
-            has_moved: false,
-            ..group
-        };
+        let group =
+            Group { members: Vec::new(), assignments: Vec::new(), idle_since_ms: time_ms, ..group };
         self.by_name.insert(group.name.clone(), group.id);
         self.by_id.insert(group.id, Arc::new(group));
         Ok(0)
@@ -105,7 +93,7 @@ impl Groups {
         let known = self.by_name.get(&new.name).and_then(|id| self.by_id.get_mut(id));
         match known.map(Arc::make_mut) {
             None => self.create(new, time_ms),
-            Some(known) if known.mode() == Mode::Link => {
+            Some(known) if known.mode() == Mode::Link && !known.is_of_standby() => {
                 known.topics = new.topics;
                 known.kind = new.kind;
                 Ok(0)
@@ -183,142 +171,29 @@ impl Groups {
         Ok(group)
     }
 
-    /// Updates the groups that read one of the `changed` topics after these have moved to another
-    /// cluster, or back. The second field of a topic is true if this cluster was its owner.
-    pub(crate) fn follow_topics(&mut self, changed: &[(&Topic, bool)], topics: &[&Topic]) {
+    /// Adds a group, or replaces the one with its id or its name.
+    pub(crate) fn put(&mut self, group: Group) {
+        if let Some(former) = self.by_name.insert(group.name.clone(), group.id) {
+            self.by_id.remove(&former);
+        }
+        self.by_id.insert(group.id, Arc::new(group));
+    }
+
+    /// Removes the members of all groups, and restarts their idle time.
+    pub(crate) fn remove_members(&mut self, time_ms: i64) {
         for group in self.by_id.values_mut() {
-            if group.mode() == Mode::Link {
-                // The group belongs to another cluster, and does not move with its topics.
-                continue;
-            }
-            if !changed.iter().any(|(topic, _)| reads(group, topic)) {
-                continue;
-            }
-            let mut read = topics.iter().filter(|topic| reads(group, topic));
-            let is_moved = read.any(|topic| topic.successor().is_some());
-            // Groups that were created after the first move read the copies of this cluster.
-            let was_own = changed.iter().any(|(topic, was_own)| *was_own && reads(group, topic));
-            let group = Arc::make_mut(group);
-            group.has_moved_topics = is_moved && (group.has_moved_topics || was_own);
-            // Another cluster may have the topics now.
-            group.has_moved = false;
-            // The members notice the new generation.
-            group.generation += 1;
+            let generation = group.generation + 1;
+            *group =
+                Arc::new(Group { generation, idle_since_ms: time_ms, ..group.definition(Some) });
         }
     }
 
-    /// Returns the local groups that have moved to another cluster with their topics, and are not
-    /// marked as moved yet. `groups` are the groups of that cluster.
-    pub fn newly_moved(&self, groups: &[StoredGroup]) -> impl Iterator<Item = Id> {
-        let known = groups.iter().filter_map(|group| self.by_id.get(&group.id));
-        known.filter(|known| known.has_moved_topics && !known.has_moved).map(|known| known.id)
-    }
-
-    /// Marks the groups that [`Self::newly_moved`] returns.
-    pub(crate) fn mark_moved(&mut self, groups: &[StoredGroup]) {
-        for id in self.newly_moved(groups).collect::<Vec<_>>() {
-            self.by_id.get_mut(&id).map(Arc::make_mut).expect("it was just found").has_moved = true;
-        }
-    }
-
-    /// Lets the generations of groups that read `topics` continue above those of the cluster that
-    /// had taken over, and was lost.
-    pub(crate) fn reopen(&mut self, topics: &[&Topic]) {
-        for group in self.by_id.values_mut() {
-            if group.mode() != Mode::Link && topics.iter().any(|topic| reads(group, topic)) {
-                Arc::make_mut(group).return_home();
-            }
-        }
-    }
-
-    /// Lets the idle time of the groups of a reopened topic begin again, because their clients were
-    /// in another cluster.
-    pub(crate) fn restart_idle_time(&mut self, topic: &Topic, time_ms: i64) {
-        for group in self.by_id.values_mut() {
-            if reads(group, topic) && group.idle_since_ms < time_ms {
-                Arc::make_mut(group).idle_since_ms = time_ms;
-            }
-        }
-    }
-
-    /// Creates a group of another cluster whose topics are taken over. If it exists since an
-    /// earlier hand-over, adds its start offsets for further topics. A local group with its name is
-    /// kept.
-    ///
-    /// `is_in_use` is true if the group reads other topics in this cluster already.
-    pub(crate) fn take_over(
-        &mut self,
-        mut group: Group,
-        topics: &[&str],
-        is_in_use: bool,
-        time_ms: i64,
-    ) {
-        let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
-            group.take_over(0);
-            // A hand-over must not fail here, because the other cluster has given up the topics
-            // already.
-            let name = group.name.clone();
-            if let Err(error) = self.create(group, time_ms) {
-                tracing::warn!(
-                    group = name,
-                    %error,
-                    "a group of another cluster is not taken over"
-                );
-            }
-            return;
-        };
-        known.take_over(group.generation);
-        adopt_settings(known, &group, topics, is_in_use);
-        for start in group.starts {
-            if !known.starts.iter().any(|other| other.topic == start.topic) {
-                known.starts.push(start);
-            }
-        }
-    }
-
-    /// Lets groups that come back read the arriving `topics` that Kafka clients have added in the
-    /// other cluster. `groups` are the groups of that cluster.
-    pub(crate) fn adopt_added_topics(&mut self, groups: &[Group], topics: &[&Topic]) {
-        for arriving in groups {
-            let Some(known) = self.by_id.get_mut(&arriving.id) else { continue };
-            let entries = topics.iter().filter_map(|topic| arriving.entry_for(&topic.name));
-            add_topics(Arc::make_mut(known), entries);
-        }
-    }
-
-    /// Completes [`Self::take_over`] for a group that this cluster has had before. Without
-    /// `unsubscribes_groups`, only a queue loses the topics that it has left meanwhile.
-    pub(crate) fn update_returned(
-        &mut self,
-        arriving: &Group,
-        topics: &[&str],
-        is_in_use: bool,
-        unsubscribes_groups: bool,
-        time_ms: i64,
-    ) {
-        let Some(known) = self.by_id.get_mut(&arriving.id) else { return };
-        if topics.iter().all(|topic| known.entry_for(topic).is_none()) {
-            return;
-        }
-        let known = Arc::make_mut(known);
-        // DURABILITY: the clients were in the other cluster. If that time counted as idle, the
-        // group would expire at once, and a declared queue would take its records with it.
-        known.idle_since_ms = known.idle_since_ms.max(time_ms);
-        if is_in_use {
-            // The rest applies to groups that only the other cluster was serving.
-            return;
-        }
-        if let GroupKind::Queue(settings) = &mut known.kind {
-            settings.failures_max = arriving.settings().failures_max;
-            settings.is_paused = arriving.settings().is_paused;
-        } else if !unsubscribes_groups || !known.members.is_empty() {
-            return;
-        }
-        for topic in topics {
-            let has_unsubscribed = arriving.entry_for(topic).is_none();
-            // A group must keep at least one topic.
-            if has_unsubscribed && known.topics.len() > 1 {
-                known.remove_topic(topic);
+    /// Lets the generations of all groups continue above those of `count` earlier primaries, or
+    /// above those that lost entries may have used.
+    pub(crate) fn take_over(&mut self, count: u64) {
+        for group in self.by_id.values_mut().map(Arc::make_mut) {
+            for _ in 0..count {
+                group.take_over(group.generation);
             }
         }
     }
@@ -368,13 +243,6 @@ impl Groups {
             let group = Arc::make_mut(group);
             group.generation += 1;
             group.assignments[at].generation = group.generation;
-        }
-    }
-
-    /// Lets the generations of all groups continue above those that lost entries may have used.
-    pub(crate) fn recover(&mut self) {
-        for group in self.by_id.values_mut().map(Arc::make_mut) {
-            group.take_over(group.generation);
         }
     }
 
@@ -537,38 +405,6 @@ impl Groups {
             }
         }
     }
-}
-
-/// Gives a group the settings that it had in the cluster from which `topics` arrive.
-///
-/// DURABILITY: a filter or a time to live from before the first move would drop records that the
-/// group wants now.
-fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_use: bool) {
-    for entry in topics.iter().filter_map(|topic| arriving.entry_for(topic)) {
-        match arriving.subscription(entry) {
-            Some(subscription) => known.put_subscription(subscription.clone()),
-            None if known.topics.contains(entry) => known.put_subscription(Subscription::to(entry)),
-            None => {}
-        }
-    }
-    let GroupKind::Queue(known) = &mut known.kind else { return };
-    let arriving = arriving.settings();
-    if is_in_use {
-        // Both clusters were serving the queue. The settings here stay, and the longer time to live
-        // drops no record that either cluster wants.
-        let is_limited = known.ttl_ms > 0 && arriving.ttl_ms > 0;
-        known.ttl_ms = if is_limited { known.ttl_ms.max(arriving.ttl_ms) } else { 0 };
-        return;
-    }
-    known.ttl_ms = arriving.ttl_ms;
-    known.returns_first = arriving.returns_first;
-    known.max_length = arriving.max_length;
-    known.dead_letter_route.clone_from(&arriving.dead_letter_route);
-    known.breaker_failures = arriving.breaker_failures;
-    known.kafka_settings.clone_from(&arriving.kafka_settings);
-    // Also if the URL is missing: the records wait, instead of going to a URL that may have been
-    // replaced.
-    known.webhook.clone_from(&arriving.webhook);
 }
 
 /// Returns the names of the topics that a Kafka client reads.

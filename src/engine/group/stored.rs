@@ -37,8 +37,6 @@ pub struct StoredGroup {
     assignments: Vec<Assignment>,
     #[prost(int64, tag = "12")]
     idle_since_ms: i64,
-    #[prost(bool, tag = "13")]
-    has_moved_topics: bool,
     #[prost(message, optional, tag = "14")]
     classic: Option<ClassicProtocol>,
     #[prost(string, repeated, tag = "16")]
@@ -47,8 +45,6 @@ pub struct StoredGroup {
     failures_max: u32,
     #[prost(bool, tag = "18")]
     is_paused: bool,
-    #[prost(bool, tag = "20")]
-    has_moved: bool,
     #[prost(message, repeated, tag = "23")]
     left: Vec<TopicPartitions>,
     #[prost(message, repeated, tag = "24")]
@@ -73,6 +69,8 @@ pub struct StoredGroup {
     dead_letter_route: Option<DeadLetterRoute>,
     #[prost(message, optional, tag = "34")]
     declaration: Option<Declaration>,
+    #[prost(bool, tag = "35")]
+    is_standby: bool,
 }
 
 impl StoredGroup {
@@ -81,7 +79,10 @@ impl StoredGroup {
         let kind = match stored.mode() {
             Mode::Ordered => GroupKind::Ordered,
             Mode::Classic => GroupKind::Classic(stored.classic),
-            Mode::Link => GroupKind::Link { excluded_topics: stored.excluded_topics },
+            Mode::Link => GroupKind::Link {
+                excluded_topics: stored.excluded_topics,
+                is_standby: stored.is_standby,
+            },
             mode @ (Mode::Queue | Mode::KeyedQueue) => GroupKind::from(QueueSettings {
                 is_keyed: mode == Mode::KeyedQueue,
                 failures_max: stored.failures_max,
@@ -110,8 +111,6 @@ impl StoredGroup {
             members: stored.members,
             assignments: stored.assignments,
             idle_since_ms: stored.idle_since_ms,
-            has_moved_topics: stored.has_moved_topics,
-            has_moved: stored.has_moved,
             left: stored.left,
             subscriptions: stored.subscriptions,
             kind,
@@ -134,8 +133,6 @@ impl From<Group> for StoredGroup {
             members: group.members,
             assignments: group.assignments,
             idle_since_ms: group.idle_since_ms,
-            has_moved_topics: group.has_moved_topics,
-            has_moved: group.has_moved,
             left: group.left,
             subscriptions: group.subscriptions,
             ..Self::default()
@@ -143,7 +140,9 @@ impl From<Group> for StoredGroup {
         match group.kind {
             GroupKind::Ordered => common,
             GroupKind::Classic(classic) => Self { classic, ..common },
-            GroupKind::Link { excluded_topics } => Self { excluded_topics, ..common },
+            GroupKind::Link { excluded_topics, is_standby } => {
+                Self { excluded_topics, is_standby, ..common }
+            }
             GroupKind::Queue(queue) => Self {
                 failures_max: queue.failures_max,
                 is_paused: queue.is_paused,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::cluster::command::{Id, Topic};
+use crate::cluster::command::{Id, SET_ASIDE_PREFIX, Topic};
 use crate::cluster::{Rejection, State};
 use crate::group::{Group, GroupKind, Groups, Mode, TOPICS_MAX, TopicStartOffsets};
 
@@ -275,21 +275,6 @@ impl Groups {
     }
 }
 
-/// Returns true if the group reads a topic in another cluster, which owns the topic.
-pub fn is_elsewhere(state: &State, group: &Group, topic: &Topic) -> bool {
-    let is_in_origin = state
-        .link_of(topic)
-        .is_some_and(|link| link.groups.iter().any(|other| other.id == group.id));
-    is_in_origin || (group.has_moved_topics && topic.successor().is_some())
-}
-
-/// Returns true if the group with this id reads a topic that this cluster owns. The `arriving`
-/// topics do not count.
-pub fn is_in_use(state: &State, group: Id, arriving: &[&str]) -> bool {
-    let Some(group) = state.groups().get(group) else { return false };
-    topics(state, group).any(|topic| topic.accepts_records() && !arriving.contains(&&*topic.name))
-}
-
 /// Returns true if a topic is retired and no group of this cluster reads it any more, so that it
 /// can be deleted.
 pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
@@ -297,7 +282,7 @@ pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
         return false;
     }
     if !topic.accepts_records() {
-        // The topic is a copy, or is moving or has moved to another cluster.
+        // The topic is a mirror, or a switchover has sealed it.
         return false;
     }
     for group in state.groups().iter() {
@@ -352,7 +337,9 @@ pub fn is_linked(topics: &[String], excluded_topics: &[String], topic: &str) -> 
 /// Returns true if the group reads topics with this name.
 pub fn reads_name(group: &Group, topic: &str) -> bool {
     match &group.kind {
-        GroupKind::Link { excluded_topics } => is_linked(&group.topics, excluded_topics, topic),
+        _ if topic.starts_with(SET_ASIDE_PREFIX) => false,
+        GroupKind::Link { is_standby: true, .. } => true,
+        GroupKind::Link { excluded_topics, .. } => is_linked(&group.topics, excluded_topics, topic),
         _ => group.topics.iter().any(|pattern| matches(pattern, topic)),
     }
 }
@@ -371,8 +358,10 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
 /// Returns true if the group stands for another cluster for which the topic keeps records, if that
 /// cluster copies the topic. A compacted topic keeps the records that delete their keys.
 pub fn may_need(group: &Group, topic: &Topic) -> bool {
-    let is_kept = topic.config.is_kept_until_consumed || topic.is_compacted();
-    let is_copied = group.mode() == Mode::Link && !topic.config.is_local;
+    // A standby that is down must not fill the disks of its primary.
+    let is_kept =
+        topic.is_compacted() || (topic.config.is_kept_until_consumed && !group.is_of_standby());
+    let is_copied = group.mode() == Mode::Link && topic.is_shared();
     is_copied && is_kept && reads_name(group, &topic.name)
 }
 
@@ -394,61 +383,11 @@ pub fn topics<'a>(state: &'a State, group: &'a Group) -> impl Iterator<Item = &'
     topics.into_iter().filter(|topic| reads(group, topic))
 }
 
-/// Returns a topic of a group whose topics have all moved to the same other cluster. Groups that
-/// were created since then read the local copies.
-pub fn moved_topic<'a>(state: &'a State, group: &'a Group) -> Option<&'a Topic> {
-    moved_topic_among(state.topics(), group)
-}
-
-fn moved_topic_among<'a>(all: impl Iterator<Item = &'a Topic>, group: &Group) -> Option<&'a Topic> {
-    if !group.has_moved_topics {
-        return None;
-    }
-    let mut topics = all.filter(|topic| reads(group, topic));
-    let first = topics.next()?;
-    let successor = first.successor()?;
-    if topics.any(|topic| topic.successor() != Some(successor)) {
-        // Another topic of the group is still here, or has moved to a third cluster.
-        return None;
-    }
-    Some(first)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::command::{Id, RemoteTopic, RoleState};
-
-    #[test]
-    fn a_group_moves_if_all_its_topics_have_moved_to_one_cluster() {
-        let topic = |(name, successor): (&str, Option<u64>)| {
-            let owner =
-                |low| RemoteTopic { cluster: Id { high: 0, low }, ..RemoteTopic::default() };
-            let mut topic = Topic { name: name.to_owned(), ..Topic::default() };
-            topic.role.state = successor.map(owner).map(RoleState::Moved);
-            topic
-        };
-        let all =
-            [("east1", Some(1)), ("east2", Some(1)), ("here", None), ("west", Some(2))].map(topic);
-        // The topics of the group, whether it is older than their move, and the result.
-        for (topics, has_moved_topics, expected) in [
-            ("east*", true, Some("east1")),
-            ("west", true, Some("west")),
-            ("east*", false, None),
-            ("missing", true, None),
-            ("here", true, None),
-            ("east1 here", true, None),
-            ("here west", true, None),
-            ("east1 west", true, None),
-        ] {
-            let topics = topics.split(' ').map(str::to_owned).collect();
-            let group = Group { topics, has_moved_topics, ..Group::default() };
-            let moved = moved_topic_among(all.iter(), &group).map(|topic| topic.name.as_str());
-            assert_eq!(moved, expected, "{:?}", group.topics);
-        }
-    }
 
     /// Reference implementation of [`matches`].
     fn matches_reference(pattern: &[u8], name: &[u8]) -> bool {

@@ -7,8 +7,8 @@ use quipu_protocol::types::EARLIEST_TIME_MS;
 
 use super::*;
 use crate::cluster::command::{
-    Command, CommandKind, CreateTopic, Id, Node, OriginTopic, Placement, RegisterNode, RemoteTopic,
-    RoleState, Topic, TopicConfig, TopicRole,
+    Command, CommandKind, CreateTopic, Id, Node, OriginTopic, Placement, RegisterNode, RoleState,
+    Topic, TopicConfig, TopicRole,
 };
 use crate::cluster::{COMMAND_BYTES_MAX, CommandResult, Rejection, State};
 
@@ -287,16 +287,13 @@ fn a_deleted_topic_is_removed_from_groups() {
 }
 
 #[test]
-fn the_generations_of_a_group_increase_when_it_moves() {
-    let mut origin = Group { generation: 7, ..Group::default() };
+fn the_generations_of_a_group_increase_with_each_takeover() {
+    let mut primary = Group { generation: 7, ..Group::default() };
     for _ in 0..3 {
-        let mut copy = origin.definition(false);
-        copy.take_over(0);
-        assert!(copy.generation > origin.generation);
-        let returned = copy.definition(false);
-        origin.take_over(returned.generation);
-        assert!(origin.generation > copy.generation + 1_000);
-        origin.generation += 1_000;
+        let mut standby = primary.definition(Some);
+        standby.take_over(primary.generation);
+        assert!(standby.generation > primary.generation + 1_000);
+        primary = Group { generation: standby.generation + 1_000, ..standby };
     }
 }
 
@@ -328,7 +325,7 @@ fn another_cluster_is_a_group_without_members_whose_topics_can_change() {
     let set = |topics: &[&str], excluded: &[&str]| {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let name = "link.7".to_owned();
-        let kind = GroupKind::Link { excluded_topics: names(excluded) };
+        let kind = GroupKind::Link { excluded_topics: names(excluded), is_standby: false };
         let topics = names(topics);
         let group = Group { id: id(7), name, kind, topics, ..Group::default() };
 
@@ -353,13 +350,13 @@ fn another_cluster_is_a_group_without_members_whose_topics_can_change() {
 #[test]
 fn another_cluster_needs_only_topics_that_keep_records_for_it() {
     let group = Group {
-        kind: GroupKind::Link { excluded_topics: Vec::new() },
+        kind: GroupKind::Link { excluded_topics: Vec::new(), is_standby: false },
         topics: vec!["*".into()],
         ..Group::default()
     };
     let topic = |is_kept_until_consumed, origin: Option<OriginTopic>| Topic {
         config: TopicConfig { is_kept_until_consumed, ..TopicConfig::default() },
-        role: origin.map_or_else(TopicRole::default, |origin| TopicRole::of_copy(origin, 0)),
+        role: TopicRole { version: 1, state: origin.map(RoleState::Mirror) },
         ..Topic::default()
     };
     let needs = |topic: Topic| {
@@ -370,41 +367,6 @@ fn another_cluster_needs_only_topics_that_keep_records_for_it() {
     assert_eq!(needs(topic(true, Some(OriginTopic::default()))), (false, true));
     let settings = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
     assert_eq!(needs(Topic { settings, ..topic(false, None) }), (true, true));
-}
-
-/// If the new owner does not list a group that has moved there, the group is deleted when its
-/// topics return.
-#[test]
-fn a_group_counts_as_moved_only_while_the_owner_of_its_topics_has_it() {
-    let mut groups = Log::new().0.groups().clone();
-    let owned_by = |cluster| Topic {
-        id: TOPIC,
-        name: "t".to_owned(),
-        role: TopicRole {
-            state: Some(RoleState::Moved(RemoteTopic { cluster: id(cluster), topic: TOPIC })),
-            ..TopicRole::default()
-        },
-        ..Topic::default()
-    };
-    let marks = |groups: &Groups, group| {
-        let group = groups.get(group).unwrap();
-        (group.has_moved_topics, group.has_moved)
-    };
-    let follow = |groups: &mut Groups, cluster, was_own| {
-        let topic = owned_by(cluster);
-        groups.follow_topics(&[(&topic, was_own)], &[&topic]);
-    };
-    follow(&mut groups, 7, true);
-    assert_eq!(marks(&groups, GROUP), (true, false));
-    let group = groups.get(GROUP).unwrap().definition(false);
-    groups.mark_moved(&[group.clone().into()]);
-    assert_eq!(marks(&groups, GROUP), (true, true));
-
-    // A group that was created since then reads the copies.
-    let later = Group { id: id(2), name: "later".to_owned(), ..group };
-    groups.create(later, 0).unwrap();
-    follow(&mut groups, 8, false);
-    assert_eq!((marks(&groups, GROUP), marks(&groups, id(2))), ((true, false), (false, false)));
 }
 
 #[test]

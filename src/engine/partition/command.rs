@@ -6,8 +6,8 @@
 //! # Invariants
 //! * A new field requires a new level, just as a new command does. Otherwise, it would stop the old
 //!   nodes during a rolling upgrade.
-//! * After a move, only the new owner's replicas decide when tombstones are removed, because one of
-//!   them may have been down and still contain a deleted key.
+//! * After a takeover, only the new primary's replicas decide when tombstones are removed, because
+//!   one of them may have been down and still contain a deleted key.
 //! * New progress reports from the replicas do not extend the lifetime of tombstones, which would
 //!   otherwise remain forever in a busy partition.
 
@@ -125,7 +125,7 @@ pub struct SetRole {
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// If the partition accepts no more records, because another cluster takes over: the token of
-    /// the hand-over, or nil.
+    /// the switchover, or nil.
     #[prost(message, optional, tag = "2")]
     pub seal: Option<Id>,
 }
@@ -157,7 +157,7 @@ impl Compact {
 
     /// Returns the offset before which this cluster removes tombstones.
     ///
-    /// DURABILITY: after a move, `deleted_before` is that of the former owner. A replica that is
+    /// DURABILITY: after a takeover, `deleted_before` is the former primary's. A replica that is
     /// down here can still have an earlier record of the key.
     pub(super) fn removable_before(&self) -> u64 {
         self.deleted_before.min(self.finished_before)

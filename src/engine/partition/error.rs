@@ -94,7 +94,7 @@ pub enum Rejection {
     #[error("the partition is a copy of another cluster's")]
     ReadOnlyMirror,
     /// The partition is sealed: another cluster accepts the records.
-    #[error("the partition has moved to another cluster")]
+    #[error("the partition is sealed for a switchover")]
     Sealed,
     /// The role was changed by a newer version of the metadata.
     #[error("outdated role: the current version is {current}")]

@@ -337,9 +337,8 @@ impl Groups {
 
     /// Adds the groups of an origin, up to the maximum number.
     ///
-    /// A local group can have the same id, because it had moved here before, or because its members
-    /// were faster than the hand-over. The later commit counts: generations increase when a group
-    /// moves, and offsets increase within a generation.
+    /// A local group has the same id if this cluster was the primary before. The later commit
+    /// counts: generations increase with each takeover, and offsets increase within a generation.
     pub(super) fn merge(&mut self, mut origin: Self) {
         for (id, copied) in origin.by_id {
             if let Some(local) = self.by_id.remove(&id)

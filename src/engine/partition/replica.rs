@@ -911,6 +911,10 @@ impl StateMachine for Replica {
         Skipped { losses: self.state.skipped_losses, end }
     }
 
+    fn is_copy(&self) -> bool {
+        self.state.mirror().is_some()
+    }
+
     fn has_open_transactions(&self) -> bool {
         self.state.has_open_transactions()
     }

@@ -1,6 +1,6 @@
 //! Skips offsets after a loss, so that no offset ever names two records.
 //!
-//! After a recovery, a forced move or a restore, the log can lack records that consumers have read.
+//! After a recovery, a failover or a restore, the log can lack records that consumers have read.
 //! If new records got their offsets, a consumer with a stored position would miss the new ones.
 //!
 //! The metadata therefore counts the losses of each partition, in [`DueSkips`], and the partition

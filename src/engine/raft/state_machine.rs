@@ -138,6 +138,11 @@ pub trait StateMachine: Sized {
         0
     }
 
+    /// Returns true if the log copies another one.
+    fn is_copy(&self) -> bool {
+        false
+    }
+
     /// Returns true if transactions are open.
     fn has_open_transactions(&self) -> bool {
         false

@@ -1,5 +1,5 @@
-//! The HTTP port: `/metrics`, `/healthz` (the process is alive) and `/readyz` (it accepts
-//! requests).
+//! The HTTP port: `/metrics`, `/healthz` (the process is alive), `/readyz` (it accepts requests)
+//! and `/primary` (it serves applications, which a standby does not).
 //!
 //! * Only GET and HEAD are allowed.
 //! * The number of connections is limited. A further connection replaces the oldest one, so that
@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -58,13 +58,24 @@ impl Default for Limits {
     }
 }
 
-/// The responses to `/healthz` and `/readyz`. A cheap clone.
+/// Returns the reason why a node serves no applications, as an error.
+pub struct PrimaryCheck(pub Box<dyn Fn() -> Result<(), String> + Send + Sync>);
+
+/// The responses to `/healthz`, `/readyz` and `/primary`. A cheap clone.
 #[derive(Debug, Clone)]
 pub struct Probes {
     /// An error has the reason why the node accepts no requests.
     pub is_ready: watch::Receiver<Result<(), String>>,
     /// A node that drains or stops is not ready.
     pub shutdown: Shutdown,
+    /// Empty until the node knows its cluster.
+    pub is_primary: Arc<OnceLock<PrimaryCheck>>,
+}
+
+impl std::fmt::Debug for PrimaryCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PrimaryCheck").finish_non_exhaustive()
+    }
 }
 
 impl Probes {
@@ -73,7 +84,13 @@ impl Probes {
         let state = match (path, self.shutdown.stage()) {
             ("/healthz", _) => Ok("ok"),
             ("/readyz", Stage::Running) => self.is_ready.borrow().clone().map(|()| "ready"),
-            ("/readyz", Stage::Draining | Stage::Stopping) => Err("draining".to_owned()),
+            ("/primary", Stage::Running) => match self.is_primary.get() {
+                Some(check) => (check.0)().map(|()| "primary"),
+                None => Err("starting".to_owned()),
+            },
+            ("/readyz" | "/primary", Stage::Draining | Stage::Stopping) => {
+                Err("draining".to_owned())
+            }
             _ => return None,
         };
         Some(match state {
@@ -145,7 +162,11 @@ fn answer(request: &Request<Incoming>, metrics: &Metrics, probes: &Probes) -> Re
     match request.uri().path() {
         "/metrics" => respond(StatusCode::OK, MEDIA_TYPE, metrics.text()),
         path => probes.answer(path).unwrap_or_else(|| {
-            respond(StatusCode::NOT_FOUND, TEXT, "use /metrics, /healthz or /readyz\n".to_owned())
+            respond(
+                StatusCode::NOT_FOUND,
+                TEXT,
+                "use /metrics, /healthz, /readyz or /primary\n".to_owned(),
+            )
         }),
     }
 }
@@ -264,7 +285,11 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (metrics, _) = Metrics::new::<()>(&[]);
         let shutdown = Shutdown::new();
-        let probes = Probes { is_ready: watch::channel(ready).1, shutdown: shutdown.clone() };
+        let probes = Probes {
+            is_ready: watch::channel(ready).1,
+            shutdown: shutdown.clone(),
+            is_primary: Arc::default(),
+        };
         let serving = serve(listener, limits, metrics.clone(), probes);
         Port { address, metrics, shutdown, serving: tokio::spawn(serving) }
     }

@@ -18,7 +18,6 @@ use quipu_protocol::types::LogId;
 
 use super::classic::{subscribed_topics, uuid_of};
 use super::consumer::Generations;
-use super::has_moved;
 use crate::client::Client;
 use crate::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, GROUP_SUBSCRIBED_TO_TOPIC, ILLEGAL_GENERATION,
@@ -38,7 +37,6 @@ use crate::messages::groups::{
 use crate::messages::transactions::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use crate::metadata::epoch;
 use crate::offsets::{EARLIEST, LATEST};
 use crate::{call, partition_of, remove_repeated, remove_repeated_partitions};
 
@@ -191,11 +189,6 @@ pub(crate) async fn offsets_to_hold(
                 // Only in a classic group do all partitions have the generation of the group.
                 return Err(UNKNOWN_MEMBER_ID);
             }
-            if has_moved(&state, group, request.topics.iter().map(|topic| &topic.name)) {
-                // DURABILITY: the group continues in another cluster, which would never get the
-                // offsets, and would deliver the records again.
-                return Err(UNKNOWN_MEMBER_ID);
-            }
             Access::new(group.id, group.generation)
         }
         access => access?,
@@ -289,7 +282,7 @@ fn commit_of(
     if metadata.len() > METADATA_BYTES_MAX {
         return Err(OFFSET_METADATA_TOO_LARGE);
     }
-    let id = (target.topic_id.into(), target.partition);
+    let id = (target.topic(), target.partition);
     let generation = match &access.assigned {
         Some(assigned) => *assigned.get(&id).ok_or(UNKNOWN_MEMBER_ID)?,
         None => access.generation,
@@ -600,9 +593,11 @@ async fn fill_in(
                 response.metadata = Some(found.metadata);
                 // The offset can be from another cluster. A client ignores leaders with an earlier
                 // epoch than its own.
-                let current = gate.topology().leader_of(log).map_or(0, |leader| leader.term);
+                let term = gate.topology().leader_of(log).map_or(0, |leader| leader.term);
+                let current = gate.topology().first_leader_epoch() + term;
                 if (1..=current).contains(&found.leader_epoch) {
-                    response.committed_leader_epoch = epoch(found.leader_epoch);
+                    response.committed_leader_epoch =
+                        i32::try_from(found.leader_epoch).unwrap_or(-1);
                 }
             }
             Ok(_) => {}

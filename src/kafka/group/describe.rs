@@ -340,7 +340,7 @@ fn by_topic<'a>(
         let topic = state.topic(of_topic[0].topic)?;
         let partitions = of_topic.iter().map(|assigned| assigned.partition as i32).collect();
         Some(AssignedPartitions {
-            topic_id: topic.id.uuid(),
+            topic_id: topic.root.uuid(),
             topic_name: topic.name.clone(),
             partitions,
         })

@@ -16,8 +16,6 @@ mod consumer;
 mod describe;
 mod member;
 
-use quipu_engine::cluster::State;
-use quipu_engine::group::subscription::moved_topic;
 use quipu_engine::group::{Group, GroupKind};
 use uuid::Uuid;
 
@@ -47,27 +45,6 @@ fn new_group(name: &str, expire_after_idle_ms: u64) -> Group {
         expire_after_idle_ms,
         ..Group::default()
     }
-}
-
-/// Returns true if the group continues in another cluster, because all its topics have moved there.
-/// `new_topics` are the topics that a request adds to the group.
-fn has_moved<'a>(
-    state: &State,
-    group: &Group,
-    new_topics: impl IntoIterator<Item = &'a String>,
-) -> bool {
-    if moved_topic(state, group).is_none() {
-        return false;
-    }
-    for name in new_topics {
-        if let Some(topic) = state.topic_named(name)
-            && topic.successor().is_none()
-        {
-            // The group will read a topic that has not moved, so the group stays in this cluster.
-            return false;
-        }
-    }
-    true
 }
 
 /// Returns the generation for Kafka clients, who have 31 bits for it.

@@ -191,13 +191,12 @@ async fn serve_heartbeat(
         None => queue::find_or_create(client, &allowed).await?,
     };
     // The heartbeat fails if another cluster has taken over the queue.
-    allowed.check_cluster(&queue).map_err(|error| client.group_refusal(&error))?;
     check_not_exclusive(&queue).map_err(|error| client.group_refusal(&error))?;
     let state = allowed.state();
     let mut assigned = Vec::new();
     for topic in member.topics.iter().filter_map(|name| state.topic_named(name)) {
         queue::add_topic(client, &queue, &topic.name).await?;
-        assigned.push((topic.id.uuid(), topic.partitions.len()));
+        assigned.push((topic.root.uuid(), topic.partitions.len()));
     }
     if assigned != member.assigned || *member_epoch == JOIN {
         member.assigned = assigned;
@@ -335,7 +334,7 @@ fn shown(
     shows_address: bool,
 ) -> ShareGroupMember {
     let topics = member.assigned.iter().filter_map(|(topic_id, count)| {
-        let topic_name = state.topic((*topic_id).into())?.name.clone();
+        let topic_name = state.topic_with_root((*topic_id).into())?.name.clone();
         Some(AssignedPartitions {
             topic_id: *topic_id,
             topic_name,

@@ -101,7 +101,7 @@ async fn offsets_of_topic(
     if !subscription::reads(queue, topic) {
         return response;
     }
-    response.topic_id = topic.id.uuid();
+    response.topic_id = topic.root.uuid();
     let mut known = Vec::new();
     let mut starts = Vec::new();
     for shown in &mut response.partitions {
@@ -147,7 +147,7 @@ async fn check_change(client: &Client, name: &str) -> Result<Authorized<to::UseG
 async fn readable_id(client: &Client, topic: &str) -> Result<Uuid, Refusal> {
     let found = async { client.caller.authorize::<to::Read>(topic).await?.lookup().await };
     let found = found.await.map_err(|error| client.refusal(&error))?;
-    Ok(found.topic().id.uuid())
+    Ok(found.id())
 }
 
 /// Serves an AlterShareGroupOffsets request. Like `quipu queue reset`, it also forgets the dead

@@ -57,6 +57,7 @@ pub(super) enum Kind {
     Switch(Set<bool>),
     Address(Set<SocketAddr>),
     Endpoint(Set<String>),
+    Endpoints(Set<Vec<String>>),
     Seeds(Set<Vec<(NodeId, String)>>),
     Directory(Set<PathBuf>),
     File(Set<PathBuf>),
@@ -111,6 +112,7 @@ impl Key {
             Kind::Address(_) => "an IP address and port like 127.0.0.1:7401".to_owned(),
             Kind::Endpoint(_) => "a host and port like log-1.example.org:7401".to_owned(),
             Kind::Seeds(_) => "a comma-separated list of id@host:port, each node once".to_owned(),
+            Kind::Endpoints(_) => "a comma-separated list of host:port".to_owned(),
             Kind::Directory(_) => "the path of a directory".to_owned(),
             Kind::File(_) => "the path of a file".to_owned(),
             Kind::Networks(_) => {
@@ -163,6 +165,11 @@ impl Key {
             }
             Kind::Address(set) => set(config, text.parse().ok()?),
             Kind::Endpoint(set) => set(config, Some(text).filter(|t| is_endpoint(t))?.to_owned()),
+            Kind::Endpoints(set) => {
+                let endpoints = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+                let checked = |part: &str| is_endpoint(part).then(|| part.to_owned());
+                set(config, endpoints.map(checked).collect::<Option<_>>()?);
+            }
             Kind::Networks(set) => set(config, AllowList::parse(text)?),
             Kind::Directory(set) | Kind::File(set) => {
                 set(config, Some(text).filter(|t| !t.is_empty())?.into());

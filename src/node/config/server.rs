@@ -41,6 +41,10 @@ pub struct ServerConfig {
     pub rejoin: bool,
     /// The rack or availability zone; empty for none.
     pub rack: String,
+    /// The name of the cluster in messages; empty for the beginning of its id.
+    pub cluster_name: String,
+    /// The client addresses of the other cluster of a pair; empty without a standby.
+    pub standby_peer: Vec<String>,
     /// The time for which a seed waits for the nodes of a former cluster, before it creates a new
     /// cluster. No key sets it.
     pub discovery_time: Duration,
@@ -108,6 +112,8 @@ impl ServerConfig {
             join: false,
             rejoin: false,
             rack: String::new(),
+            cluster_name: String::new(),
+            standby_peer: Vec::new(),
             discovery_time: Duration::from_secs(2),
             shards: 0,
             append_buffer_bytes: 0,

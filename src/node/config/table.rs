@@ -60,6 +60,13 @@ pub static KEYS: &[Key] = &[
         Kind::Label(|c, v| c.rack = v),
         "Rack or availability zone of this node. The replicas of a partition are spread over racks",
     ),
+    key(
+        "cluster_name",
+        Text(""),
+        Kind::Label(|c, v| c.cluster_name = v),
+        "Name by which messages tell a primary from its standby, such as the data center. By \
+         default, the beginning of the cluster's id",
+    ),
     // Addresses.
     key(
         "listen",
@@ -251,6 +258,13 @@ pub static KEYS: &[Key] = &[
         Text("true"),
         Kind::Switch(|c, v| c.is_web_enabled = v),
         "Also serve HTTP on `listen`: the console, the JSON API, and records",
+    ),
+    key(
+        "standby.peer",
+        Text(""),
+        Kind::Endpoints(|c, v| c.standby_peer = v),
+        "Client addresses of the nodes of the other cluster in a pair. A cluster that is created \
+         with this setting is a standby. One that receives it later is the primary",
     ),
     key(
         "topics.partitions",

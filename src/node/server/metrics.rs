@@ -19,6 +19,7 @@ use quipu_engine::raft;
 use quipu_engine::telemetry::{
     CollectedMetric, DurationHistogram, MetricDescriptor, Metrics, Read, SampleSource, Series,
 };
+use quipu_link::standby;
 use quipu_protocol::proto::internal::{GetMeasurementsResponse, GroupLag, QueueTotals, Stall};
 use quipu_protocol::proto::stream::ClientMemory;
 use quipu_protocol::proto::{Method, error};
@@ -165,10 +166,22 @@ impl Snapshot {
         counts.iter().map(|(cause, count)| series(cause, *count)).collect()
     }
 
+    /// Returns the copies that this node runs, unless they are those of a standby.
+    fn copies_of_links(&self) -> impl Iterator<Item = CopyStatus> {
+        let all = self.context.feature::<Copies>().all().into_iter().map(|(_, copy)| copy);
+        all.filter(|copy| self.state.link(&copy.link).is_some())
+    }
+
+    /// Returns a value of the pair, or no series if the cluster has no standby.
+    fn of_pair(&self, value: fn(&standby::status::Gauges) -> u64) -> Vec<Series> {
+        let gauges = standby::status::gauges(&self.context, &self.state);
+        gauges.iter().map(|gauges| series(&gauges.name, value(gauges))).collect()
+    }
+
     /// Returns a total or a maximum over the copied partitions of each link.
     fn by_link(&self, value: fn(&CopyStatus) -> u64, add: fn(u64, u64) -> u64) -> Vec<Series> {
         let mut links = BTreeMap::new();
-        for (_, copy) in self.context.feature::<Copies>().all() {
+        for copy in self.copies_of_links() {
             let value = value(&copy);
             links.entry(copy.link).and_modify(|total| *total = add(*total, value)).or_insert(value);
         }
@@ -178,7 +191,7 @@ impl Snapshot {
     /// Returns the number of copied partitions by link and state.
     fn copies(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for (_, copy) in self.context.feature::<Copies>().all() {
+        for copy in self.copies_of_links() {
             let state = copy.state().as_str_name().trim_start_matches("MIRROR_STATE_");
             *counts.entry(vec![copy.link, state.to_lowercase()]).or_insert(0) += 1;
         }
@@ -187,7 +200,8 @@ impl Snapshot {
 
     fn link_totals(&self, value: fn(&LinkTotals) -> u64) -> Vec<Series> {
         let totals = self.context.feature::<Copies>().totals();
-        totals.iter().map(|(link, totals)| series(link, value(totals))).collect()
+        let of_links = totals.iter().filter(|(link, _)| self.state.link(link).is_some());
+        of_links.map(|(link, totals)| series(link, value(totals))).collect()
     }
 
     fn requests(&self) -> Vec<Series> {
@@ -628,6 +642,27 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "Records that workers of queues have finished, could not process, rejected or returned \
          unprocessed through this node",
         Read::Counters(&["outcome"], Snapshot::queue_outcomes),
+    ),
+    CollectedMetric::new(
+        "quipu_standby_is_primary",
+        "1 if this node serves applications, and 0 in a standby. Only in a pair of clusters",
+        Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.is_primary.into())),
+    ),
+    CollectedMetric::new(
+        "quipu_standby_stopped",
+        "1 if the standby does not follow its primary until an operator intervenes",
+        Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.is_stopped.into())),
+    ),
+    CollectedMetric::seconds(
+        "quipu_standby_lag",
+        "Age of the first change that the standby may lack: the time for which the other cluster \
+         has been silent, or the lag of the partitions that this node copies",
+        Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.lag.as_secs())),
+    ),
+    CollectedMetric::new(
+        "quipu_standby_diverged_topics",
+        "Topics that are set aside, because some of their records never reached the primary",
+        Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.diverged_topics.into())),
     ),
     CollectedMetric::new(
         "quipu_link_partitions",

@@ -24,6 +24,7 @@ mod runtime;
 mod service_manager;
 mod tasks;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -400,7 +401,28 @@ fn registration(
         http_address: addresses.http.map(|http| http.to_string()).unwrap_or_default(),
         has_tls: config.tls.dir.is_some(),
         level: Level::NEWEST.0,
+        standby_peer: config.standby_peer.clone(),
+        cluster_name: config.cluster_name.clone(),
+        shared_settings: shared_settings(config),
     }
+}
+
+/// Returns the settings on which applications depend, so that a standby must share them.
+fn shared_settings(config: &ServerConfig) -> BTreeMap<String, String> {
+    let has_client_authorities =
+        config.tls.dir.as_ref().is_some_and(|dir| dir.join("clients.crt").exists());
+    let settings = [
+        ("amqp.enabled", config.is_amqp_enabled.to_string()),
+        ("kafka.enabled", config.kafka.is_enabled.to_string()),
+        ("kafka.auto_create_topics", config.kafka.creates_topics.to_string()),
+        ("web.enabled", config.is_web_enabled.to_string()),
+        ("oidc.issuer", config.oidc.issuer.clone().unwrap_or_default()),
+        ("oidc.audience", config.oidc.audience.clone()),
+        ("oidc.claim", config.oidc.claim.clone()),
+        ("the presence of clients.crt", has_client_authorities.to_string()),
+        ("webhook.allow", config.limits.webhook_allow.to_string()),
+    ];
+    settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 /// Makes the node a member of its cluster, and returns its description for the metadata.

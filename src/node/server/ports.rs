@@ -5,7 +5,9 @@
 //!   planned restart fails no calls.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use quipu_engine::telemetry::http::PrimaryCheck;
 use std::time::{Duration, UNIX_EPOCH};
 
 use quipu_api::gate::{Gate, GroupStore};
@@ -91,6 +93,7 @@ pub(super) struct Ports {
     /// The port for clients, which closes before the others, and the connections of AMQP clients.
     clients: JoinSet<()>,
     release: watch::Sender<bool>,
+    is_primary: Arc<OnceLock<PrimaryCheck>>,
 }
 
 impl Ports {
@@ -109,7 +112,12 @@ impl Ports {
         let peer_server = PeerServer::new(opened.bootstrap.clone());
         let is_restarted = opened.bootstrap.identity().cluster.is_some();
         let shutdown = Shutdown::new();
-        let probes = Probes { is_ready: is_ready.clone(), shutdown: shutdown.clone() };
+        let probes = Probes {
+            is_ready: is_ready.clone(),
+            shutdown: shutdown.clone(),
+            is_primary: Arc::default(),
+        };
+        let is_primary = probes.is_primary.clone();
         let api = port::Ports::starting(
             peer_server,
             is_ready.clone(),
@@ -152,6 +160,7 @@ impl Ports {
             metrics,
             samples,
             known_clients,
+            is_primary,
             tls,
             stop,
             shutdown,
@@ -163,6 +172,15 @@ impl Ports {
 
     /// Starts to serve all calls through the running node.
     pub(super) fn open(&mut self, context: &Context, config: &ServerConfig, is_ready: IsReady) {
+        let probed = context.clone();
+        self.is_primary.get_or_init(|| {
+            PrimaryCheck(Box::new(move || match probed.local_state() {
+                // A removed node drains without stopping.
+                Ok(_) if probed.is_draining() => Err("draining".to_owned()),
+                Ok(state) => probed.check_primary(&state).map_err(|reason| reason.to_string()),
+                Err(error) => Err(error.to_string()),
+            }))
+        });
         let kafka = config.kafka;
         let gate = Gate::new(context.clone(), self.tls.clone());
         let server =
@@ -170,13 +188,14 @@ impl Ports {
         let server = kafka.is_enabled.then_some(server);
         if config.is_amqp_enabled {
             let server = quipu_amqp::Server::new(gate.clone());
-            let serving = serve_amqp(server, self.api.accept_amqp(), self.release.subscribe());
+            let serving =
+                serve_amqp(server, gate.clone(), self.api.accept_amqp(), self.release.subscribe());
             self.clients.spawn(context.runner().guard("amqp", serving));
         }
-        self.api.open(context, gate, server.clone());
+        self.api.open(context, gate.clone(), server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
-            let serving = serve_kafka(server, connections, self.stop.subscribe());
+            let serving = serve_kafka(server, gate, connections, self.stop.subscribe());
             self.tasks.spawn(context.runner().guard("kafka", serving));
         }
         let reporting = self.api.report_health(context.clone(), is_ready);
@@ -266,6 +285,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
 /// Serves the connections of Kafka clients until the node stops.
 async fn serve_kafka(
     server: quipu_kafka::Server,
+    gate: Gate,
     mut connections: mpsc::Receiver<port::RawConnection>,
     stops: watch::Receiver<bool>,
 ) {
@@ -275,6 +295,10 @@ async fn serve_kafka(
     loop {
         tokio::select! {
             Some(connection) = connections.recv() => {
+                if !gate.is_primary() {
+                    // A standby closes the connection, so that the client tries its next address.
+                    continue;
+                }
                 let port::RawConnection { stream, received, permit } = connection;
                 let server = server.clone();
                 let stops = stops.clone();
@@ -297,6 +321,7 @@ async fn serve_kafka(
 /// returns its deliveries, and tells its client to use another node.
 async fn serve_amqp(
     server: Arc<quipu_amqp::Server>,
+    gate: Gate,
     mut connections: mpsc::Receiver<port::RawConnection>,
     mut released: watch::Receiver<bool>,
 ) {
@@ -304,6 +329,10 @@ async fn serve_amqp(
     loop {
         tokio::select! {
             Some(connection) = connections.recv() => {
+                if !gate.is_primary() {
+                    // A standby closes the connection, so that the client tries its next address.
+                    continue;
+                }
                 let port::RawConnection { stream, received, permit } = connection;
                 let server = server.clone();
                 open.spawn(async move {

@@ -24,3 +24,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Maximum size of a request header, in bytes.
 pub const HEADER_BYTES_MAX: u32 = 16 << 10;
+
+/// The header with which a client asks a standby to serve a call that changes nothing. Without it,
+/// a client that knows both clusters of a pair could read outdated data.
+pub const READ_STANDBY_HEADER: &str = "quipu-read-standby";

@@ -133,10 +133,10 @@ impl Method {
                 | Self::Nack
                 | Self::Extend
                 | Self::Work
-                | Self::DescribeOrigin
                 | Self::KeepRecords
                 | Self::ReportCopies
                 | Self::Pull
+                | Self::GetDefinitions
         );
         !is_routine && self.is_public() && !self.is_read_only()
     }
@@ -186,8 +186,8 @@ mod tests {
             all.map(|method| method.name().split('/').nth(1).unwrap())
         };
         let adds = [
-            "Add", "Consume", "Create", "Delete", "Drop", "Produce", "Promote", "Publish",
-            "Recover", "Redrive", "Reset", "Restore", "Work", "Write",
+            "Add", "Consume", "Create", "Delete", "Detach", "Drop", "Failover", "Produce",
+            "Publish", "Recover", "Redrive", "Reset", "Restore", "Work", "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

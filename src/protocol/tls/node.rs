@@ -34,7 +34,7 @@ use tokio_util::either::Either;
 use super::certificate::{Accepted, ClientCertificate, expiry_ms};
 use super::clients::{ClientVerifier, describe};
 use super::connect::{Tls, certified};
-use super::files::{CLIENT_AUTHORITIES, Files, authority, exposed, invalid};
+use super::files::{ADMIN, CLIENT_AUTHORITIES, Files, authority, exposed, invalid};
 use super::{HTTP1, HTTP2, Stream, TlsError, Token, TokenHash, provider};
 use crate::proto::v1::NewToken;
 use crate::types::now_ms;
@@ -139,7 +139,16 @@ impl NodeTls {
 
     /// Returns true for the hash of the token that may do everything.
     pub fn is_admin(&self, token: &TokenHash) -> bool {
-        self.current().admin.as_ref().is_some_and(|admin| token.is(&admin.sha256))
+        let current = self.current();
+        current.admin.as_ref().is_some_and(|admin| token.is(&admin.sha256))
+            || current.pair_tokens.iter().any(|pair| token.is(pair.hash().bytes()))
+    }
+
+    /// Returns the authorities in PEM form, and the token, with which this node calls the other
+    /// cluster of its pair. Both derive from the cluster key, which the two clusters share.
+    pub fn pair_credentials(&self) -> (String, Token) {
+        let current = self.current();
+        (current.authorities.clone(), current.pair_tokens[0].clone())
     }
 
     /// Returns the hashes of the token that may do everything, if the node has such a token.
@@ -307,6 +316,11 @@ struct Certificates {
     client_verifier: Option<Arc<ClientVerifier>>,
     issuer: Issuer<'static, KeyPair>,
     user_id_keys: Arc<[hmac::Key]>,
+
+    /// The certificates of the cluster keys, in PEM form.
+    authorities: String,
+    /// An administrator's token for each cluster key. There is at least one.
+    pair_tokens: Vec<Token>,
     /// The key of all certificates that the node issues to itself.
     key: KeyPair,
     /// The certificate in `tls.crt`, if there is one.
@@ -325,11 +339,14 @@ impl Certificates {
     fn new(files: Files, allows_tls12: bool) -> Result<(Self, ClientConfig), TlsError> {
         let issuers = files.issuers()?;
         let user_id_keys = issuers.iter().map(|issuer| user_id_key(issuer.key())).collect();
+        let pair_tokens = issuers.iter().map(|issuer| pair_token(issuer.key())).collect();
+        let mut authorities = String::new();
         let mut roots = RootCertStore::empty();
         for issuer in &issuers {
             let certificate = authority(issuer.key())
                 .self_signed(issuer.key())
                 .map_err(invalid("cluster.key"))?;
+            authorities.push_str(&certificate.pem());
             roots.add(certificate.der().clone()).map_err(invalid("cluster.key"))?;
         }
         let roots = Arc::new(roots);
@@ -371,6 +388,8 @@ impl Certificates {
             files,
             issuer,
             user_id_keys,
+            authorities,
+            pair_tokens,
             key,
             expires_ms: given.as_ref().and_then(|given| expiry_ms(&given.cert)),
             given,
@@ -425,6 +444,24 @@ fn with_protocols(mut config: ServerConfig, protocols: &[&[u8]]) -> ServerConfig
 fn user_id_key(cluster_key: &KeyPair) -> hmac::Key {
     let secret = hmac::Key::new(hmac::HMAC_SHA256, cluster_key.serialized_der());
     hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&secret, b"quipu amqp user_id").as_ref())
+}
+
+/// Derives the token of the pair's other cluster. Whoever has the cluster key can act as a node
+/// anyway, so the token grants nothing new.
+fn pair_token(cluster_key: &KeyPair) -> Token {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, cluster_key.serialized_der());
+    let tag = hmac::sign(&secret, b"quipu standby token");
+    let digits = u128::from_le_bytes(tag.as_ref()[..16].try_into().expect("a tag has 32 bytes"));
+    Token::parse(&format!("quipu_{ADMIN}_{digits:032x}")).expect("it has the form of a token")
+}
+
+impl Tls {
+    /// Like [`Self::with_authorities`], but asks each node for a certificate that the cluster key
+    /// has signed, even if the node has another one for its host name.
+    pub fn of_pair(pem: &[u8]) -> Result<Self, TlsError> {
+        let name = ServerName::try_from(PEER_NAME).expect("it is a valid name");
+        Ok(Self { name: Some(name), ..Self::with_authorities(pem)? })
+    }
 }
 
 fn der(key: &KeyPair) -> PrivateKeyDer<'static> {

@@ -631,27 +631,3 @@ async fn a_commit_fails_if_a_corrupt_batch_ends_the_stream() {
     session.send(ToClient::Data(data)).await;
     timeout(TIMEOUT, committing).await.expect("the commit has an outcome").unwrap_err();
 }
-
-/// That cluster can have another group with the same name.
-#[tokio::test]
-async fn a_member_joins_only_its_own_group_in_another_cluster() {
-    let mut cluster = GroupCluster::start().await;
-    let mut other = GroupCluster::start().await;
-    cluster.fake.state().partners = vec![other.fake.servers()];
-    let client = cluster.fake.client_with(Duration::from_secs(60));
-    let mut consumer = client.group_consumer(manual());
-    let reading = tokio::spawn(async move { while consumer.next().await.is_ok() {} });
-    let session = cluster.session().await;
-    session.join(vec![assignment(1, 0, 0)]).await;
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    drop(session);
-    // The member looks for other clusters after ten seconds.
-    let join = loop {
-        tokio::select! {
-            session = cluster.session() => drop(session),
-            session = other.session() => break session.join,
-        }
-    };
-    assert_eq!(join.group_id, joined().group_id);
-    reading.abort();
-}

@@ -11,7 +11,6 @@ use quipu::client::{
     Client, ClientConfig, DeliveryFuture, Error, ErrorReason, Producer, ProducerConfig,
 };
 use quipu_testing::fake::{FakeCluster, Fault, TOPIC, decode};
-use quipu_testing::wait_for;
 
 /// Returns a configuration with small batches.
 fn config() -> ProducerConfig {
@@ -399,27 +398,4 @@ async fn an_unreachable_leader_is_used_through_another_node() {
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(fake.stored(0), numbers(10));
     assert!(fake.state().received.iter().all(|received| received.node == 2));
-}
-
-/// The other cluster shares other topics with this one.
-#[tokio::test]
-async fn a_producer_does_not_use_another_topic_with_the_same_name() {
-    let other = FakeCluster::start(1).await;
-    other.state().root_id = "another topic".to_owned();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let fake = runtime.spawn(FakeCluster::start(1)).await.unwrap();
-    fake.state().partners = vec![other.servers()];
-    let config = ProducerConfig { delivery_timeout: Duration::from_secs(60), ..config() };
-    let producer = fake.client().producer(config).await.unwrap();
-    send(&producer, "a").await.await.unwrap();
-    runtime.shutdown_background();
-    let _sending = send(&producer, "b").await;
-    // The producer looks for other clusters after ten seconds. A second look shows that it has
-    // rejected the topic.
-    wait_for("two looks at the other cluster", async || {
-        let state = other.state();
-        state.topology_calls >= 2 || !state.received.is_empty()
-    })
-    .await;
-    assert!(other.state().received.is_empty());
 }

@@ -320,34 +320,23 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::AlterLink => {
             one(&[Admin], &api::AlterLinkRequest { name: "l".to_owned(), ..Default::default() })
         }
-        Method::PromoteLink => {
-            one(&[Admin], &api::PromoteLinkRequest { name: "l".to_owned(), ..Default::default() })
-        }
+        Method::DescribeStandby => one(&[Monitor], &api::DescribeStandbyRequest::default()),
+        Method::Switchover => one(&[Admin], &api::SwitchoverRequest {}),
+        Method::Failover => one(&[Admin], &api::FailoverRequest::default()),
+        Method::ResyncStandby => one(&[Admin], &api::ResyncStandbyRequest {}),
+        Method::DetachStandby => one(&[Admin], &api::DetachStandbyRequest {}),
+        Method::ListDiverged => one(&[Monitor], &api::ListDivergedRequest::default()),
+        Method::ResendDiverged => one(&[Admin], &api::ResendDivergedRequest::default()),
+        Method::WatchPeer => one(&[Admin], &api::WatchPeerRequest::default()),
+        Method::GetDefinitions => one(&[Admin], &api::GetDefinitionsRequest::default()),
         Method::DeleteLink => {
-            one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false })
+            one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), detach: false })
         }
         Method::DescribeOrigin => {
             let another =
                 api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
-            let secrets = api::DescribeOriginRequest { with_webhooks: true, ..Default::default() };
-            [
-                one(&[Monitor], &api::DescribeOriginRequest::default()),
-                one(&[Monitor, Group], &another),
-                one(&[Admin], &secrets),
-            ]
-            .concat()
+            one(&[Group], &another)
         }
-        Method::HandOver => one(
-            &[Manage, Group],
-            &api::HandOverRequest {
-                topics: vec![api::MovingTopic {
-                    topic_id: ids.topic.clone(),
-                    ..Default::default()
-                }],
-                cluster_id: "x".to_owned(),
-                ..Default::default()
-            },
-        ),
         Method::KeepRecords => one(
             &[Read, Group],
             &api::KeepRecordsRequest {
@@ -781,7 +770,7 @@ async fn calls_without_a_token_are_listed_while_the_cluster_changes_to_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
+async fn a_link_with_tls_needs_a_token_with_permissions() {
     let root = temp_dir();
     let tls = ["hq", "dr"].map(|name| files(root.path(), name));
     let start = |tls: &TlsConfig| {
@@ -799,8 +788,7 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
         .each_ref()
         .map(|tls| std::fs::read_to_string(tls.dir.as_ref().unwrap().join("ca.crt")).unwrap());
     let shop = create_user(&admins[0], "shop", &[(Write, "orders")]).await;
-    let both = Tls::with_authorities(ca.concat().as_bytes()).unwrap();
-    let producer = client_with(&hq, Some(both), Some(shop.clone()));
+    let producer = client_with(&hq, Tls::with_authorities(ca[0].as_bytes()).ok(), Some(shop));
     let producer = producer.producer(ProducerConfig::new("orders")).await.unwrap();
     let record = ProducerRecord { value: Some(b"v"), ..ProducerRecord::default() };
     producer.send(&record).await.unwrap().await.unwrap();
@@ -817,7 +805,7 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
     assert!(refused.contains("uses TLS"), "{refused}");
     let link = api::CreateLinkRequest { access: Some(access), ..open };
     let refused = admins[1].create_link(link.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("quipu user grant dr --group 'link.*'"), "{refused}");
+    assert!(refused.contains("quipu user grant dr --group link."), "{refused}");
     let grant = vec![api::Grant { permission: Group.into(), name: "link.*".to_owned() }];
     let name = || "dr".to_owned();
     let request = api::AlterUserRequest { name: name(), grant, ..Default::default() };
@@ -831,28 +819,8 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
     })
     .await;
 
-    let promote = || api::PromoteLinkRequest { name: "hq".to_owned(), ..Default::default() };
-    let refused = admins[1].promote_link(promote()).await.unwrap_err().to_string();
-    assert!(refused.contains("quipu user grant dr --manage orders"), "{refused}");
-    let grant = api::Grant { permission: Manage.into(), name: "orders".to_owned() };
-    let grant = vec![grant];
-    let request = api::AlterUserRequest { name: name(), grant, ..Default::default() };
-    admins[0].call(request).await.unwrap();
-    let refused = admins[1].promote_link(promote()).await.unwrap_err().to_string();
-    assert!(refused.contains("clients of shop could not follow"), "{refused}");
-    // Users need the same tokens in both clusters.
-    add_user(&admins[1], &shop, &[(Write, "orders")]).await;
-    wait_for("the move", async || admins[1].promote_link(promote()).await.ok()).await;
-    producer.send(&record).await.unwrap().await.expect("the producer follows");
-    let offsets = admins[1].list_offsets("orders", vec![], OffsetSpec::Latest).await.unwrap();
-    assert_eq!(offsets[0].offset, 2);
-
-    // A cluster that refuses the token of the link is not lost.
     admins[0].call(api::DeleteUserRequest { name: name(), ..Default::default() }).await.unwrap();
     wait_for("the refusal", async || admins[1].describe_link("hq").await.ok()?.origin_error).await;
-    let forget = api::DeleteLinkRequest { name: "hq".to_owned(), forget: true };
-    let refused = admins[1].call(forget).await.unwrap_err().to_string();
-    assert!(refused.contains("is not lost"), "{refused}");
 }
 
 /// Otherwise anyone who reaches the port for nodes could create an administrator, who stays.

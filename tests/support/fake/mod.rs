@@ -100,12 +100,6 @@ pub struct State {
     pub groups: Groups,
     /// Keys of the topic's configuration, besides the durability.
     pub topic_config: Vec<(&'static str, &'static str)>,
-    /// The addresses of other clusters.
-    pub partners: Vec<String>,
-    /// Number of calls of GetTopology.
-    pub topology_calls: usize,
-    /// The id that the topic has in common with its copies.
-    pub root_id: String,
     next_producer_id: u64,
 }
 
@@ -498,6 +492,7 @@ impl LogService for Node {
             producer_epoch,
             next_sequence: 0,
             fenced_end_sequence: ended_sequence,
+            fenced_epoch: producer_epoch.saturating_sub(1),
         }))
     }
 }

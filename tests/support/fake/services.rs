@@ -45,7 +45,7 @@ impl Node {
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
             partitions: (0..).zip(&state.partitions).map(partition).collect(),
-            owner: None,
+            link: String::new(),
         }
     }
 
@@ -131,8 +131,7 @@ impl ClusterService for Node {
         request: Request<api::GetTopologyRequest>,
     ) -> GrpcResult<api::GetTopologyResponse> {
         let is_known = request.into_inner().topics.iter().any(|topic| topic == TOPIC);
-        let mut state = self.state();
-        state.topology_calls += 1;
+        let state = self.state();
         let leader = |(partition, log): (u32, &super::Partition)| api::PartitionLeader {
             partition,
             leader_id: state.reported_leader.unwrap_or(log.leader),
@@ -142,13 +141,11 @@ impl ClusterService for Node {
         let topic = || api::TopicTopology {
             name: TOPIC.into(),
             id: TOPIC_ID.into(),
-            root_id: state.root_id.clone(),
             partitions: (0..).zip(&state.partitions).map(leader).collect(),
         };
         let topics = is_known.then(topic).into_iter().collect();
-        let partners = state.partners.clone();
         let nodes = self.nodes();
-        Ok(api::GetTopologyResponse { nodes, topics, partners, ..Default::default() }.into())
+        Ok(api::GetTopologyResponse { nodes, topics, ..Default::default() }.into())
     }
 
     not_served! {

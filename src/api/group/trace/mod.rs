@@ -12,7 +12,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message as _;
-use quipu_engine::group::subscription::{moved_topic, reads_name};
+use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{Content, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
@@ -111,10 +111,6 @@ impl Trace<'_> {
             if group.mode() == Mode::Link || !reads_name(group, &self.partition.topic) {
                 continue;
             }
-            if moved_topic(&state, group).is_some() {
-                // Another cluster has taken over the group.
-                continue;
-            }
             let (state, error) = self.state_in(group, record.clone()).await?;
             response.groups.push(api::RecordStatus {
                 group: group.name.clone(),
@@ -179,7 +175,7 @@ impl Trace<'_> {
         record: Arc<api::LogRecord>,
     ) -> Result<(RecordState, String), Error> {
         let GroupPartition { topic, target } = self.partition;
-        let start = group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0);
+        let start = group.start_offset(target.topic(), target.partition).unwrap_or(0);
         // The cursor is read first. So a record below it that is not open is really finished.
         let cursor = self.handle.scan_start(QueueRef { group: group.id, start }).await?.cursor;
         for kind in [OpenRecordKind::Unfinished, OpenRecordKind::Dead] {

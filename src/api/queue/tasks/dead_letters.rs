@@ -22,9 +22,8 @@ use crate::exchange::message::{
     omitted_headers, signature_of,
 };
 use crate::exchange::names::{RESERVED_PREFIX, name_of};
-use crate::exchange::publish::{Address, copied_destination, delivery_time, route, target};
+use crate::exchange::publish::{Address, delivery_time, route, target};
 use crate::exchange::publisher::{Publisher, Target};
-use crate::group::admin::ends_in_origin;
 use crate::group::partitions::GroupPartition;
 use crate::peer::{CallSource, RequestContext};
 use crate::queue::failed;
@@ -75,10 +74,12 @@ impl DeadLetterRouter {
         queue: &Group,
         partition: &GroupPartition,
     ) -> Result<bool, Error> {
-        let Some(to) = &queue.settings().dead_letter_route else { return Ok(false) };
+        if queue.settings().dead_letter_route.is_none() {
+            return Ok(false);
+        }
         let oldest = self.read(context, queue, partition, 0).await?;
         let Some(oldest_end) = end_of(&oldest) else { return Ok(false) };
-        let state = routing_state(context, to).await?;
+        let state = routing_state(context).await?;
         let result =
             self.publish(context, &state, queue, partition, oldest, &BTreeSet::new()).await;
         if result.is_ok() {
@@ -90,7 +91,7 @@ impl DeadLetterRouter {
         let later = self.read(context, queue, partition, from).await?;
         if let Some(end) = end_of(&later) {
             // DURABILITY: these letters can be younger than `state`, and need a newer binding.
-            let state = routing_state(context, to).await?;
+            let state = routing_state(context).await?;
             self.scan.next_offset = end;
             let refusing = self.scan.refusing.clone();
             self.publish(context, &state, queue, partition, later, &refusing).await?;
@@ -191,16 +192,12 @@ impl DeadLetterRouter {
 }
 
 /// Returns the metadata by which to route dead letters. Fails if the route cannot be used now.
-async fn routing_state(context: &Context, to: &DeadLetterRoute) -> Result<Arc<State>, Error> {
+async fn routing_state(context: &Context) -> Result<Arc<State>, Error> {
     // DURABILITY: with older metadata, a binding could be missing, and the letters would be
     // dropped.
     let state = context.state(Freshness::Linearizable).await?;
-    if ends_in_origin(&state, to) {
-        // DURABILITY: the letters would match no binding here, and would be dropped.
-        let text = "the queue for the dead letters is still in another cluster; move its topic \
-                    here with `quipu link promote`";
-        return Err(Error::Precondition(text.to_owned()));
-    }
+    // A standby routes nothing, so the letters would be dropped there, too.
+    context.check_primary(&state)?;
 
     Ok(state)
 }
@@ -253,14 +250,6 @@ fn copies_of(
     let mut targets = Vec::new();
     let header = |name: &str| message.header(name).map(comparable);
     let routed = route(state, &address, &header);
-    if let Some(copy) = copied_destination(state, &address, &header, &routed) {
-        // DURABILITY: a shared exchange arrives with its first queue, without the other bindings.
-        return Err(Error::Precondition(format!(
-            "the queue {} for a dead letter is still in another cluster; move its topic here with \
-             `quipu link promote`",
-            copy.name
-        )));
-    }
 
     let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the

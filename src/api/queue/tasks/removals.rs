@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, DeleteTopic, Topic};
 use quipu_engine::cluster::{State, tick};
-use quipu_engine::group::subscription::{is_abandoned, is_elsewhere, reads};
+use quipu_engine::group::subscription::{is_abandoned, reads};
 
 use crate::Context;
 use crate::group::subscribe::remove_if_finished;
@@ -56,12 +56,6 @@ async fn remove_subscriptions(context: &Context, state: &State) -> Failures {
     for queue in state.groups().iter() {
         for ending in &queue.subscriptions {
             if ending.ends.is_none() {
-                continue;
-            }
-            if let Some(topic) = state.topic_named(&ending.topic)
-                && is_elsewhere(state, queue, topic)
-            {
-                // The workers read this topic in the other cluster, which owns the topic.
                 continue;
             }
             removals.push(async move {

@@ -72,11 +72,8 @@ fn needed(state: &State, node: NodeId) -> HashSet<ScanKey> {
     for queue in state.groups().iter().filter(|group| group.mode().is_queue() && group.has_filter())
     {
         for GroupPartition { topic, target } in served_partitions(state, queue) {
-            let key = ScanKey {
-                queue: queue.id,
-                topic: target.topic_id.into(),
-                partition: target.partition,
-            };
+            let key =
+                ScanKey { queue: queue.id, topic: target.topic(), partition: target.partition };
             let is_here = state.topic(key.topic).is_some_and(|topic| {
                 topic.partitions[key.partition as usize].replica_on(node).is_some()
             });

@@ -81,8 +81,7 @@ fn needed(state: &State, node: NodeId) -> HashSet<Key> {
             continue;
         }
         for GroupPartition { target, .. } in served_partitions(state, queue) {
-            let topic =
-                state.topic(target.topic_id.into()).expect("the partition is in this state");
+            let topic = state.topic(target.topic()).expect("the partition is in this state");
             let has_replica =
                 topic.partitions[target.partition as usize].replica_on(node).is_some();
             if has_replica && target.accepts_records {

@@ -1,6 +1,6 @@
-//! Finds transactions that a former owner has committed, and that the new owner has aborted.
+//! Finds transactions that a former primary has committed, and that the new primary has aborted.
 //!
-//! The end of a transaction has no offset. So if a forced move loses a commit, both logs have the
+//! The end of a transaction has no offset. So if a failover loses a commit, both logs have the
 //! same record batches, but their readers get different records.
 
 use std::collections::BTreeMap;

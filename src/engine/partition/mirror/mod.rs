@@ -49,6 +49,7 @@ use uuid::Uuid;
 use self::role::Role;
 use super::command::{Command, Compact};
 use super::error::{CommandError, Rejection};
+use super::groups::Groups;
 use super::producers::{Producers, SequenceCheck};
 use super::state::{Applied, Effect, State, StoredBatch};
 use crate::storage::{
@@ -457,7 +458,7 @@ impl State {
             && position.log == start.position.log
         {
             // The mirror continues at a later position of the same log.
-            if start.role_version != current {
+            if start.role_version < current {
                 return false;
             }
             // Compacted records have index 0. They can follow any entry, if the origin has deleted
@@ -497,6 +498,11 @@ impl State {
                 if self.mirror.is_none() {
                     // The producers continue in the copied state.
                     self.producers = Producers::default();
+                }
+                if self.role.seal.is_some() {
+                    // So do the groups of a former primary. Its own offsets must not return at the
+                    // next takeover, because the new primary may have deleted or reset them.
+                    self.groups = Groups::default();
                 }
                 self.role = Role { version: role_version, ..Role::default() };
                 let state = match self.mirror.take() {

@@ -1,10 +1,10 @@
 //! Reads the log of a partition for its copies in other clusters.
 //!
 //! # Invariants
-//! * A log that continues another one starts directly after their last common record. Otherwise, it
-//!   could miss the end of a transaction and hide that transaction's records.
-//! * A former owner copies a log only if that log contains its last record or is known to have
-//!   continued from it. This protects records that only the former owner holds.
+//! * A log with open transactions that continues another one starts directly after their last
+//!   common record. Otherwise, it could miss the end of a transaction and hide its records.
+//! * A former primary copies a log only if that log contains its last record or is known to have
+//!   continued from it. This protects records that only the former primary holds.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -51,7 +51,7 @@ pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, Compa
     let log = handle.log();
     let mut next = offset.max(handle.committed().local_start());
     loop {
-        let start = if next <= reader.segments()[0].base_offset() {
+        let start = if next < reader.segments()[0].base_offset() {
             copy_start(reader, log)?
         } else {
             // The copy can have a part of the records of an entry.
@@ -112,6 +112,8 @@ pub struct LogEnd {
     /// Header of the last record batch without the fields that differ from log to log. Empty if the
     /// log has deleted it, and [`COMPACTED`] if compaction has merged it with others.
     pub last_batch: Bytes,
+    /// True if the log has the outcomes of all transactions with these records.
+    pub is_settled: bool,
 }
 
 /// Stands for the header of a compacted batch, which says nothing about other logs.
@@ -125,11 +127,15 @@ impl LogEnd {
     /// As [`LogReader::read`].
     pub fn at(reader: &LogReader, offset: u64) -> storage::Result<Self> {
         if offset <= reader.log_start_offset() {
-            return Ok(Self { offset, last_batch: Bytes::new() });
+            return Ok(Self { offset, ..Self::default() });
         }
         let index = match reader.index_of_offset(offset - 1, Access::Blocking) {
             Err(storage::Error::OffsetOutOfRange { .. }) if reader.compacted_end() >= offset => {
-                return Ok(Self { offset, last_batch: Bytes::from_static(COMPACTED) });
+                return Ok(Self {
+                    offset,
+                    last_batch: Bytes::from_static(COMPACTED),
+                    is_settled: false,
+                });
             }
             found => found?,
         };
@@ -143,7 +149,7 @@ impl LogEnd {
             // The log skips offsets here.
             _ => Bytes::new(),
         };
-        Ok(Self { offset: header.end_offset().max(offset), last_batch })
+        Ok(Self { offset: header.end_offset().max(offset), last_batch, is_settled: false })
     }
 }
 
@@ -173,8 +179,10 @@ pub fn copy_start_at(
     if !has_same_records {
         return Ok(None);
     }
-    // The entries after the last common record can end transactions of the other log.
-    let index = if end.offset > log_start.max(reader.compacted_end()) {
+    // The entries after the last common record can end transactions of the other log. Without such
+    // transactions, they are left out: they include what this log has copied from the other one, so
+    // an idle partition would grow exponentially with the number of switchovers.
+    let index = if !end.is_settled && end.offset > log_start.max(reader.compacted_end()) {
         reader.index_of_offset(end.offset - 1, Access::Blocking)?
     } else {
         reader.index_of_offset(end.offset.max(log_start), Access::Blocking)? - 1
@@ -190,7 +198,7 @@ fn has_batch(reader: &LogReader, end: &LogEnd, has_continued: bool) -> storage::
         return Ok(has_continued);
     }
     let is_known = !own.last_batch.is_empty() && !end.last_batch.is_empty();
-    Ok(own.offset == end.offset && (!is_known || own == *end))
+    Ok(own.offset == end.offset && (!is_known || own.last_batch == end.last_batch))
 }
 
 /// Returns the position and the state right after the entry `index`. Returns `None` if the log no

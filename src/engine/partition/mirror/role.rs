@@ -6,7 +6,7 @@
 //! | sealed | rejected: another cluster takes over |
 //! | mirror | records are copied from another cluster; local groups commit offsets |
 //!
-//! # Hand-over
+//! # Switchover
 //! The origin seals its partitions, which is an entry of their logs. When a mirror has copied the
 //! seal, it has every acknowledged record, and can be opened. It then continues with the producers
 //! and group offsets of the origin, so that retries are still recognized.
@@ -43,7 +43,7 @@ pub struct Role {
 
 /// A log of another cluster whose records this partition has.
 ///
-/// The former owner compares its log with this one before it becomes a copy. Retention can have
+/// The former primary compares its log with this one before it becomes a copy. Retention can have
 /// deleted the records that both logs have, and then only this shows that they are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ContinuedLog {

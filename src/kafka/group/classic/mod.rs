@@ -31,7 +31,7 @@ use uuid::Uuid;
 
 use self::protocol::{Classic, Joining, Outcome, Reply};
 use super::commits::{Access, call_to_leaders};
-use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group};
+use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, new_group};
 use crate::codec::{Bytes, Reader, Value};
 use crate::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, GROUP_ID_NOT_FOUND,
@@ -183,12 +183,11 @@ impl Coordinator {
         }
     }
 
-    /// Loads a group unless it is in memory and current. `new_topics` are those of a member that
-    /// joins.
+    /// Loads a group unless it is in memory and current.
     ///
     /// # Errors
     /// An error code.
-    async fn load(&self, name: &str, new_topics: &[String]) -> Result<(), i16> {
+    async fn load(&self, name: &str) -> Result<(), i16> {
         if !self.gate.topology().leads_metadata() {
             return Err(NOT_COORDINATOR);
         }
@@ -207,11 +206,6 @@ impl Coordinator {
             self.groups().remove(name);
             return Err(GROUP_ID_NOT_FOUND);
         };
-        // The group continues in another cluster. Its members try to join again and again, until
-        // they are restarted with the addresses of that cluster.
-        if has_moved(&state, group, new_topics) {
-            return Err(UNKNOWN_MEMBER_ID);
-        }
         if !group.accepts_classic_members() {
             return Err(match group.mode() {
                 _ if group.has_filter() => INCONSISTENT_GROUP_PROTOCOL,
@@ -232,17 +226,16 @@ impl Coordinator {
     async fn load_or_create(
         &self,
         allowed: &Authorized<to::Consume>,
-        new_topics: &[String],
         expire_after_idle_ms: u64,
     ) -> Result<(), i16> {
         let name = allowed.name();
-        match self.load(name, new_topics).await {
+        match self.load(name).await {
             Err(GROUP_ID_NOT_FOUND) => {}
             loaded => return loaded,
         }
         let created = allowed.create(new_group(name, expire_after_idle_ms)).await;
         // Another request can have created it.
-        let loaded = self.load(name, new_topics).await;
+        let loaded = self.load(name).await;
         match created {
             Err(error) if loaded == Err(GROUP_ID_NOT_FOUND) => {
                 Err(error::group_code(&self.gate, &error))
@@ -285,9 +278,7 @@ impl Coordinator {
             Err((error_code, member_id)) => return refused_join(error_code, member_id),
         };
         let id = joining.id.clone();
-        let topics: Vec<_> =
-            joining.protocols.iter().flat_map(|(_, it)| subscribed_topics(it)).collect();
-        let joined = match self.load_or_create(allowed, &topics, IDLE_MS_MAX).await {
+        let joined = match self.load_or_create(allowed, IDLE_MS_MAX).await {
             Ok(()) => {
                 let join = |group: &mut Classic, reply| group.join(joining, Instant::now(), reply);
                 self.answer(name, join).await
@@ -304,7 +295,7 @@ impl Coordinator {
         request: SyncGroupRequest,
     ) -> SyncGroupResponse {
         let name = allowed.name();
-        let synced = match self.load(name, &[]).await {
+        let synced = match self.load(name).await {
             Ok(()) => {
                 let sync = |group: &mut Classic, reply| group.sync(request, Instant::now(), reply);
                 self.answer(name, sync).await
@@ -325,7 +316,7 @@ impl Coordinator {
     ) -> HeartbeatResponse {
         let name = allowed.name();
         let HeartbeatRequest { generation_id, member_id, group_instance_id, .. } = request;
-        let error_code = match self.load(name, &[]).await {
+        let error_code = match self.load(name).await {
             Ok(()) => {
                 let mut groups = self.groups();
                 groups.get_mut(name).map_or(NOT_COORDINATOR, |group| {
@@ -349,7 +340,7 @@ impl Coordinator {
         let is_single = members.is_empty();
         let single = MemberIdentity { member_id, ..MemberIdentity::default() };
         let leaving = if is_single { vec![single] } else { members };
-        if let Err(error_code) = self.load(name, &[]).await {
+        if let Err(error_code) = self.load(name).await {
             let error_code = member_error(error_code);
             return LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() };
         }
@@ -403,7 +394,7 @@ impl Coordinator {
         generation: i32,
     ) -> Result<Access, i16> {
         let name = allowed.name();
-        self.load(name, &[]).await.map_err(member_error)?;
+        self.load(name).await.map_err(member_error)?;
         let generation = match self.groups().get_mut(name) {
             Some(group) => group.commit(member, instance, generation, Instant::now())?,
             None => return Err(NOT_COORDINATOR),
@@ -433,7 +424,7 @@ impl Coordinator {
             // The group has members whose partitions the server assigns.
             return Err(UNKNOWN_MEMBER_ID);
         }
-        self.load_or_create(allowed, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;
+        self.load_or_create(allowed, 0).await?;
         if self.groups().get(name).ok_or(NOT_COORDINATOR)?.has_members() {
             // The group has classic members.
             return Err(UNKNOWN_MEMBER_ID);

@@ -25,7 +25,6 @@ use quipu_api::peer::RequestContext;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::command::{Id, log_of};
 use quipu_engine::cluster::{State, tick};
-use quipu_engine::group::subscription::moved_topic;
 use quipu_engine::group::{
     Assignment, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeavingMember, Member, Mode,
     ReleaseAssignments, Session,
@@ -40,7 +39,7 @@ pub(super) use self::held::Generations;
 use self::held::{Difference, Held, PartitionId, Returning};
 use self::request::{is_valid, owned_partitions, subscription};
 use super::commits::Access;
-use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group, shown};
+use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, new_group, shown};
 use crate::client::Client;
 use crate::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, INVALID_GROUP_ID,
@@ -187,10 +186,6 @@ impl Consumers {
     ) -> Option<Result<Access, i16>> {
         let group = state.groups().named(&request.group_id)?;
         let member = member_named(group, &request.member_id)?;
-        if moved_topic(state, group).is_some() {
-            // The group continues in another cluster.
-            return Some(Err(UNKNOWN_MEMBER_ID));
-        }
         let clients = self.clients();
         let served = client_of(&clients, group.id, member);
         if !is_current(member, served, request.generation_id_or_member_epoch) {
@@ -325,7 +320,7 @@ impl Consumers {
             .filter(|topic| client.caller.has(Permission::Read, topic));
         let former = known.as_ref().and_then(|member| member.kafka.as_ref());
         let kafka = subscription(request, former, readable)?;
-        let owned = owned_partitions(request);
+        let owned = owned_partitions(&self.store.state(), request);
         // Epoch 0 begins a new membership. With any other epoch, the client continues.
         let is_returning = request.member_epoch != 0;
         let member = match &known {
@@ -425,15 +420,6 @@ impl Consumers {
                 }
             }
         };
-        // If the group continues in another cluster, its members lose their partitions. They try to
-        // join again and again, until they are restarted with the addresses of that cluster.
-        let topics = request.subscribed_topic_names.iter().flatten();
-        if has_moved(&self.store.state(), &group, topics) {
-            return Err(match request.member_epoch {
-                0 => COORDINATOR_LOAD_IN_PROGRESS,
-                _ => UNKNOWN_MEMBER_ID,
-            });
-        }
         match group.mode() {
             Mode::Ordered => {}
             // Clients of the other protocol have to leave first. This one tries again.
@@ -566,7 +552,10 @@ impl Consumers {
             member_epoch: shown(served.session),
             heartbeat_interval_ms: HEARTBEAT_INTERVAL_MS_MAX.min(group.session_timeout_ms / 3)
                 as i32,
-            assignment: served.held.tell(kept, new, owned.is_some()).map(assignment_of),
+            assignment: served
+                .held
+                .tell(kept, new, owned.is_some())
+                .map(|told| assignment_of(&self.store.state(), told)),
             ..ConsumerGroupHeartbeatResponse::default()
         })
     }
@@ -626,10 +615,12 @@ fn timeout_of(group: &Group) -> Duration {
     Duration::from_millis(group.session_timeout_ms.into())
 }
 
-fn assignment_of(partitions: &BTreeSet<PartitionId>) -> HeartbeatAssignment {
+fn assignment_of(state: &State, partitions: &BTreeSet<PartitionId>) -> HeartbeatAssignment {
     let mut topics: BTreeMap<Id, Vec<i32>> = BTreeMap::new();
     for (topic, partition) in partitions {
-        topics.entry(*topic).or_default().push(*partition as i32);
+        // A deleted topic has no partitions to assign.
+        let Some(topic) = state.topic(*topic) else { continue };
+        topics.entry(topic.root).or_default().push(*partition as i32);
     }
     let topic = |(topic, partitions): (Id, Vec<i32>)| TopicPartitions {
         topic_id: topic.uuid(),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use quipu_api::convert::check_name;
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
 use quipu_engine::group::{KAFKA_TOPICS_MAX, KafkaMember};
 use regex_lite::RegexBuilder;
@@ -34,11 +35,13 @@ pub(super) fn is_valid(request: &ConsumerGroupHeartbeatRequest, client_id: &str)
 
 /// Returns the partitions that the client has, if it names them.
 pub(super) fn owned_partitions(
+    state: &State,
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Option<BTreeSet<PartitionId>> {
     let topics = request.topic_partitions.as_ref()?;
     let of_topic = |topic: &TopicPartitions| {
-        let id = Id::from(topic.topic_id);
+        let root = Id::from(topic.topic_id);
+        let id = state.topic_with_root(root).map_or(root, |topic| topic.id);
         let partitions = topic.partitions.iter().filter_map(|number| u32::try_from(*number).ok());
         partitions.map(move |number| (id, number)).collect::<Vec<_>>()
     };

@@ -162,7 +162,7 @@ pub(in crate::aws) fn wrap(state: &State, queue: &str, mut delivery: Delivery) -
     let (message, attributes) = content_of(record.value.take(), &record.headers);
     let mut envelope = json!({
         "Type": "Notification",
-        "MessageId": message_id(topic.id.uuid(), delivery.partition, delivery.offset),
+        "MessageId": message_id(topic.root.uuid(), delivery.partition, delivery.offset),
         "TopicArn": arn,
         "Message": message,
         "Timestamp": time(delivery.append_time_ms),

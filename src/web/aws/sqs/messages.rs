@@ -130,7 +130,7 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
     let state = worker.state();
     // `source` is set for a dead letter, and names the queue in which the message has failed.
     let message = |(source, delivery): (Option<String>, api::Delivery)| {
-        let topic = state.topic_named(&delivery.topic).map(|topic| topic.id.uuid());
+        let topic = state.topic_named(&delivery.topic).map(|topic| topic.root.uuid());
         let id = message_id(topic.unwrap_or_default(), delivery.partition, delivery.offset);
         let delivery = sns::notification::wrap(&state, source.as_deref().unwrap_or(name), delivery);
         let source = source.map(|source| caller.arn(&source));

@@ -91,12 +91,7 @@ pub(crate) async fn send_queues(context: Context, connector: Connector) {
 /// its webhook, as far as the limit of the node allows.
 fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
     let mut own = Vec::new();
-    // A queue lacks the URL if its webhook belongs to another cluster.
-    for queue in state
-        .groups()
-        .iter()
-        .filter(|queue| !queue.settings().is_paused && !queue.lacks_webhook_url())
-    {
+    for queue in state.groups().iter().filter(|queue| !queue.settings().is_paused) {
         if let Some(webhook) = &queue.settings().webhook
             && sending_node(context, state, queue) == Some(context.node().id())
         {

@@ -158,14 +158,15 @@ impl Sender {
     async fn receive(&self, wait_ms: Option<u32>) -> Option<Delivery> {
         let mut request = ReceiveRequest {
             group: self.assignment.name.clone(),
-            group_id: self.assignment.queue.uuid().to_string(),
             lease_ms: self.lease().as_millis() as u64,
             wait_ms,
             call_id: Uuid::new_v4().as_u64_pair().1,
             ..ReceiveRequest::default()
         };
         while !self.is_stopping() {
-            let received = receive::receive(&self.context, &self.session, &request, call()).await;
+            let queue = Some(self.assignment.queue);
+            let received =
+                receive::receive_from(&self.context, &self.session, &request, queue, call()).await;
             self.report(&received);
             if let Ok(mut response) = received {
                 return response.deliveries.pop();

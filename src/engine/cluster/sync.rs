@@ -1,0 +1,529 @@
+//! The definitions that a primary shares with its standby, and the commands that replace the
+//! standby's with them.
+//!
+//! The two clusters number their topics independently, so definitions name each topic by its
+//! [root](Topic::root). Nodes, placement, members, and exclusive and auto-delete queues stay local.
+//!
+//! # Invariants
+//! * A standby deletes a topic only if the primary has had all of its records. Otherwise, the topic
+//!   is *set aside* under another name, until the operator resends or discards it.
+//! * A group is removed before its topics, and created after them, so that a failover in the middle
+//!   of a synchronization finds no group without its topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use quipu_protocol::types::NAME_BYTES_MAX;
+use uuid::Uuid;
+
+use super::command::{
+    Binding, CLEANUP_POLICY, CreateTopic, Exchange, Id, OriginTopic, Partition, PartitionAddition,
+    Placement, RoleState, Stage, Topic, TopicConfig, TopicRole, Topology, User,
+};
+use super::error::Rejection;
+use super::metadata::COMMAND_BYTES_MAX;
+use super::placement::PlacementError;
+use super::state::{CommandResult, State, unknown};
+use super::timeline::ClockJump;
+use crate::group::{DeleteGroup, Group, StoredGroup};
+
+/// The beginning of the names of topics that are set aside.
+pub const SET_ASIDE_PREFIX: &str = "__diverged.";
+
+/// Everything that a standby copies from the metadata of its primary.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Definitions {
+    #[prost(message, repeated, tag = "1")]
+    pub topics: Vec<SharedTopic>,
+    /// Their start offsets name the roots of topics.
+    #[prost(message, repeated, tag = "2")]
+    pub groups: Vec<StoredGroup>,
+    #[prost(message, required, tag = "3")]
+    pub topology: Topology,
+    #[prost(message, repeated, tag = "4")]
+    pub users: Vec<User>,
+}
+
+/// The fields of a [`Topic`] that both clusters share.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SharedTopic {
+    #[prost(message, required, tag = "1")]
+    pub root: Id,
+    /// The id in the primary, which names the logs that the standby copies.
+    #[prost(message, optional, tag = "2")]
+    pub primary_id: Option<Id>,
+    #[prost(string, tag = "3")]
+    pub name: String,
+    #[prost(uint32, tag = "4")]
+    pub partition_count: u32,
+    #[prost(message, required, tag = "5")]
+    pub config: TopicConfig,
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub settings: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "7")]
+    pub additions: Vec<PartitionAddition>,
+    #[prost(message, optional, tag = "8")]
+    pub downtime: Option<ClockJump>,
+    #[prost(message, optional, tag = "9")]
+    pub owner: Option<Id>,
+    /// The number of replicas in the primary. The standby uses it only for new partitions.
+    #[prost(uint32, tag = "10")]
+    pub replicas: u32,
+}
+
+/// Changes the definitions of a standby, if its pair still has this version.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Synchronize {
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub changes: Vec<Change>,
+    /// The definitions to which the changes lead. Missing if they only advance the stages of
+    /// topics.
+    #[prost(message, optional, tag = "3")]
+    pub target: Option<SyncTarget>,
+}
+
+/// The new values of the [`Pair`](super::command::Pair)'s fields with the same names.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SyncTarget {
+    #[prost(uint64, tag = "1")]
+    pub sync_count: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: Vec<u8>,
+    #[prost(bool, tag = "3")]
+    pub is_incomplete: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Change {
+    #[prost(oneof = "ChangeKind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    pub kind: Option<ChangeKind>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+#[allow(clippy::large_enum_variant, reason = "changes are short-lived")]
+pub enum ChangeKind {
+    #[prost(message, tag = "1")]
+    RemoveBinding(Binding),
+    #[prost(string, tag = "2")]
+    RemoveExchange(String),
+    #[prost(message, tag = "3")]
+    RemoveGroup(Id),
+    #[prost(message, tag = "4")]
+    RemoveTopic(Id),
+    #[prost(string, tag = "5")]
+    RemoveUser(String),
+    #[prost(message, tag = "6")]
+    PutTopic(PutTopic),
+    #[prost(message, tag = "7")]
+    PutGroup(StoredGroup),
+    #[prost(message, tag = "8")]
+    PutExchange(Exchange),
+    #[prost(message, tag = "9")]
+    PutBinding(Binding),
+    #[prost(message, tag = "10")]
+    PutUser(User),
+    /// The topic with this id reaches [`Stage::Following`].
+    #[prost(message, tag = "11")]
+    CaughtUp(Id),
+    #[prost(message, tag = "12")]
+    SetAside(SetTopicAside),
+}
+
+/// Creates or updates a topic of a standby.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PutTopic {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(message, required, tag = "2")]
+    pub topic: SharedTopic,
+    /// The nodes of the partitions that the standby lacks.
+    #[prost(message, repeated, tag = "3")]
+    pub added: Vec<Placement>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetTopicAside {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// For each partition that has diverged, the first offset that the primary may lack.
+    #[prost(btree_map = "uint32, uint64", tag = "2")]
+    pub offsets: BTreeMap<u32, u64>,
+    /// True if the primary lacks the whole topic.
+    #[prost(bool, tag = "3")]
+    pub is_unknown: bool,
+}
+
+/// The past of a topic that is set aside.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetAside {
+    /// The former name, root and owner.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(message, required, tag = "2")]
+    pub root: Id,
+    #[prost(message, optional, tag = "3")]
+    pub owner: Option<Id>,
+    /// The partitions with records that have not reached the primary yet.
+    #[prost(btree_map = "uint32, message", tag = "4")]
+    pub diverged: BTreeMap<u32, Unsent>,
+    /// True once this cluster has all other records in a new copy of the primary's topic, or if the
+    /// primary has no such topic.
+    #[prost(bool, tag = "5")]
+    pub is_replaced: bool,
+}
+
+/// The records of a partition that the primary lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Unsent {
+    /// The offset of the first one.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// The number of records that were resent so far.
+    #[prost(uint64, tag = "2")]
+    pub resent: u64,
+}
+
+/// Records the progress of resending a partition of a topic that is set aside.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct NoteResent {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(message, required, tag = "3")]
+    pub before: Unsent,
+    /// Missing if no record is left.
+    #[prost(message, optional, tag = "4")]
+    pub after: Option<Unsent>,
+}
+
+/// Chooses the nodes for the partitions that a standby lacks. The slice holds those that it has.
+pub type Place<'a> =
+    dyn Fn(&State, &SharedTopic, &[Partition]) -> Result<Vec<Placement>, PlacementError> + 'a;
+
+/// The reason why a standby cannot adopt the definitions of its primary.
+#[derive(Debug, thiserror::Error)]
+pub enum SyncError {
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+}
+
+impl SharedTopic {
+    fn of(topic: &Topic, primary_id: Option<Id>, replicas: u32) -> Self {
+        Self {
+            root: topic.root,
+            primary_id,
+            name: topic.name.clone(),
+            partition_count: topic.partitions.len() as u32,
+            config: topic.config,
+            settings: topic.settings.clone(),
+            additions: topic.additions.clone(),
+            downtime: topic.downtime,
+            owner: topic.owner,
+            replicas,
+        }
+    }
+}
+
+impl State {
+    /// Returns the definitions of a primary. Changes of members do not affect them.
+    pub fn definitions(&self) -> Definitions {
+        let mut definitions = Definitions::default();
+        for topic in self.topics().filter(|topic| topic.is_shared()) {
+            let replicas = topic.partitions[0].desired_replicas().len() as u32;
+            definitions.topics.push(SharedTopic::of(topic, Some(topic.id), replicas));
+        }
+        let root_of = |id| Some(self.topic(id).filter(|topic| topic.is_shared())?.root);
+        let mut exchanges = self.exchanges.clone();
+        for group in self.groups.iter() {
+            if group.is_local() {
+                // The queue will end with its clients, and take its bindings with it.
+                exchanges.forget_queue(&group.name);
+            } else if !group.is_of_standby() {
+                definitions.groups.push(group.definition(root_of).into());
+            }
+        }
+        definitions.topology = exchanges.topology();
+        definitions.users = self.users().cloned().collect();
+        definitions
+    }
+
+    /// Returns the commands that replace the definitions of this standby with `wanted`, in order.
+    ///
+    /// # Errors
+    /// The standby has no room for a topic.
+    pub fn plan_sync(
+        &self,
+        wanted: &Definitions,
+        target: &SyncTarget,
+        place: &Place<'_>,
+    ) -> Result<Vec<Synchronize>, SyncError> {
+        let mut plan = Plan { next: self.clone(), changes: Vec::new() };
+        plan.remove_others(wanted)?;
+        for topic in &wanted.topics {
+            plan.put_topic(topic, place)?;
+        }
+        plan.put_groups(&wanted.groups)?;
+        plan.put_topology(&wanted.topology)?;
+        for user in wanted.users.iter().filter(|user| self.user(&user.name) != Some(user)) {
+            plan.push(ChangeKind::PutUser(user.clone()))?;
+        }
+        Ok(split(plan.changes, self.pair.version, target))
+    }
+
+    pub(super) fn synchronize(&mut self, sync: &Synchronize) -> Result<CommandResult, Rejection> {
+        if sync.version != self.pair.version || !self.pair.is_following() {
+            return Err(Rejection::Stale);
+        }
+        // The changes apply to a copy, so that a rejected command changes nothing.
+        let mut next = self.clone();
+        for change in &sync.changes {
+            next.apply_change(change.kind.as_ref().ok_or(Rejection::Stale)?)?;
+        }
+        if let Some(target) = &sync.target {
+            next.pair.sync_count = target.sync_count;
+            next.pair.digest.clone_from(&target.digest);
+            next.pair.is_incomplete = target.is_incomplete;
+        }
+        next.pair.version += 1;
+        *self = next;
+        Ok(0)
+    }
+
+    fn apply_change(&mut self, change: &ChangeKind) -> Result<(), Rejection> {
+        match change {
+            ChangeKind::RemoveBinding(binding) => drop(self.exchanges.remove_binding(binding)),
+            ChangeKind::RemoveExchange(name) => drop(self.exchanges.remove(name)),
+            ChangeKind::RemoveGroup(id) => {
+                self.groups.delete(DeleteGroup::forced(*id, false))?;
+            }
+            ChangeKind::RemoveTopic(id) => drop(self.topics.remove(id)),
+            ChangeKind::RemoveUser(name) => drop(self.users_mut().remove(name)),
+            ChangeKind::PutTopic(put) => self.put_topic(put)?,
+            ChangeKind::PutGroup(group) => self.groups.put(group.to_group()),
+            ChangeKind::PutExchange(exchange) => {
+                self.exchanges.remove(&exchange.name);
+                self.exchanges.insert(exchange.clone());
+            }
+            ChangeKind::PutBinding(binding) => self.exchanges.insert_binding(binding.clone()),
+            ChangeKind::PutUser(user) => {
+                self.users_mut().insert(user.name.clone(), user.clone());
+            }
+            ChangeKind::CaughtUp(id) => self.note_caught_up(*id)?,
+            ChangeKind::SetAside(set) => self.set_aside(set)?,
+        }
+        Ok(())
+    }
+
+    fn put_topic(
+        &mut self,
+        PutTopic { id, topic: shared, added }: &PutTopic,
+    ) -> Result<(), Rejection> {
+        if self.topics.contains(id) {
+            let partitions = self.new_partitions(added)?;
+            self.topics.get_mut(id).expect("the topic exists").partitions.extend(partitions);
+        } else {
+            let name = shared.name.clone();
+            let partitions = added.clone();
+            let create = CreateTopic { id: *id, name, partitions, ..CreateTopic::default() };
+            // A topic that the primary has just created only lags, like all others.
+            let stage = if self.pair.is_incomplete { Stage::Copying } else { Stage::Following };
+            let origin =
+                OriginTopic { root: shared.root, stage: stage.into(), ..Default::default() };
+            let role = TopicRole { version: 1, state: Some(RoleState::Mirror(origin)) };
+            let topic = Topic { root: shared.root, role, ..self.new_topic(&create)? };
+            self.topics.insert(topic);
+        }
+        let topic = self.topics.get_mut(id).expect("the topic exists");
+        topic.role.copy_from(shared.primary_id.ok_or(Rejection::Stale)?);
+        topic.config = shared.config;
+        topic.settings.clone_from(&shared.settings);
+        topic.additions.clone_from(&shared.additions);
+        topic.downtime = shared.downtime;
+        topic.owner = shared.owner;
+        Ok(())
+    }
+
+    fn note_caught_up(&mut self, id: Id) -> Result<(), Rejection> {
+        let topic = self.topics.get_mut(&id).ok_or_else(|| unknown(id))?;
+        let Some(RoleState::Mirror(origin)) = &mut topic.role.state else {
+            return Err(Rejection::Stale);
+        };
+        origin.set_stage(Stage::Following);
+        let root = topic.root;
+        let replaced = self.set_aside_topics().filter(|(_, past)| past.root == root);
+        for id in replaced.map(|(topic, _)| topic.id).collect::<Vec<_>>() {
+            let topic = self.topics.get_mut(&id).expect("the topic was just found");
+            topic.set_aside.as_mut().expect("it is set aside").is_replaced = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the topics that are set aside, by name.
+    pub fn set_aside_topics(&self) -> impl Iterator<Item = (&Topic, &SetAside)> {
+        let later = self.topics_from(SET_ASIDE_PREFIX);
+        later.map_while(|topic| Some((topic, topic.set_aside.as_ref()?)))
+    }
+
+    /// Renames a topic, and ends everything that could delete its records. The next synchronization
+    /// copies the primary's topic again.
+    fn set_aside(&mut self, set: &SetTopicAside) -> Result<(), Rejection> {
+        let mut topic = self.topics.remove(&set.id).ok_or_else(|| unknown(set.id))?;
+        let suffix = format!(".{:x}", super::command::topic_number(topic.id));
+        let kept = NAME_BYTES_MAX - SET_ASIDE_PREFIX.len() - suffix.len();
+        let name = format!("{SET_ASIDE_PREFIX}{:.kept$}{suffix}", topic.name);
+        let unsent =
+            |(partition, offset): (&u32, &u64)| (*partition, Unsent { offset: *offset, resent: 0 });
+        topic.set_aside = Some(SetAside {
+            name: std::mem::replace(&mut topic.name, name),
+            root: std::mem::replace(&mut topic.root, set.id),
+            owner: topic.owner.take(),
+            diverged: set.offsets.iter().map(unsent).collect(),
+            is_replaced: set.is_unknown,
+        });
+        topic.settings.retain(|key, _| key != CLEANUP_POLICY && key != super::command::RETIRED);
+        // The partitions are opened, so that the records which the primary has can be deleted.
+        topic.role.change(None);
+        self.topics.insert(topic);
+        self.pair.is_incomplete = true;
+        Ok(())
+    }
+
+    pub(super) fn note_resent(&mut self, note: NoteResent) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.get_mut(&note.topic).ok_or_else(|| unknown(note.topic))?;
+        let diverged = &mut topic.set_aside.as_mut().ok_or(Rejection::Stale)?.diverged;
+        if diverged.get(&note.partition) != Some(&note.before) {
+            return Err(Rejection::Stale);
+        }
+        match note.after {
+            Some(after) => diverged.insert(note.partition, after),
+            None => diverged.remove(&note.partition),
+        };
+        Ok(0)
+    }
+}
+
+/// The changes of a synchronization, and the state after them.
+struct Plan {
+    next: State,
+    changes: Vec<ChangeKind>,
+}
+
+impl Plan {
+    fn push(&mut self, change: ChangeKind) -> Result<(), Rejection> {
+        // The placement of a topic depends on the totals after the previous one.
+        let earlier = self.next.topics.clone();
+        self.next.apply_change(&change)?;
+        self.next.topics.update_totals(&earlier);
+        self.changes.push(change);
+        Ok(())
+    }
+
+    /// Removes everything that the primary does not have.
+    fn remove_others(&mut self, wanted: &Definitions) -> Result<(), Rejection> {
+        let known = self.next.clone();
+        let Topology { exchanges, bindings } = known.exchanges.topology();
+        let kept: BTreeSet<_> = wanted.topology.bindings.iter().collect();
+        for binding in bindings.into_iter().filter(|binding| !kept.contains(binding)) {
+            self.push(ChangeKind::RemoveBinding(binding))?;
+        }
+        let kept: BTreeSet<_> = wanted.topology.exchanges.iter().map(|it| &it.name).collect();
+        for exchange in exchanges.into_iter().filter(|exchange| !kept.contains(&exchange.name)) {
+            self.push(ChangeKind::RemoveExchange(exchange.name))?;
+        }
+        let kept: BTreeSet<_> = wanted.groups.iter().map(|group| group.id).collect();
+        for group in known.groups.iter().filter(|group| !kept.contains(&group.id)) {
+            self.push(ChangeKind::RemoveGroup(group.id))?;
+        }
+        let kept: BTreeSet<_> = wanted.topics.iter().map(|topic| topic.root).collect();
+        for topic in known.topics().filter(|topic| !kept.contains(&topic.root)) {
+            let Some(origin) = topic.origin() else { continue };
+            if origin.topic.is_none() && origin.stage() != Stage::Following {
+                // DURABILITY: the primary may never have known this topic.
+                let offsets = (0..topic.partitions.len() as u32).map(|n| (n, 0)).collect();
+                self.push(ChangeKind::SetAside(SetTopicAside {
+                    id: topic.id,
+                    offsets,
+                    is_unknown: true,
+                }))?;
+            } else {
+                self.push(ChangeKind::RemoveTopic(topic.id))?;
+            }
+        }
+        let kept: BTreeSet<_> = wanted.users.iter().map(|user| &user.name).collect();
+        for user in known.users().filter(|user| !kept.contains(&user.name)) {
+            self.push(ChangeKind::RemoveUser(user.name.clone()))?;
+        }
+        Ok(())
+    }
+
+    fn put_topic(&mut self, wanted: &SharedTopic, place: &Place<'_>) -> Result<(), SyncError> {
+        let known = self.next.topic_with_root(wanted.root);
+        if let Some(known) = known {
+            let primary_id = known.origin().and_then(|origin| origin.topic);
+            if SharedTopic::of(known, primary_id, wanted.replicas) == *wanted {
+                return Ok(());
+            }
+        }
+        let present = known.map_or(&[][..], |known| &known.partitions);
+        // A partition that only the standby has counts as diverged when it is compared.
+        let is_missing_some = present.len() < wanted.partition_count as usize;
+        let added = if is_missing_some { place(&self.next, wanted, present)? } else { Vec::new() };
+        let id = known.map_or_else(|| self.next.next_topic_id(Uuid::new_v4()), |known| known.id);
+        Ok(self.push(ChangeKind::PutTopic(PutTopic { id, topic: wanted.clone(), added }))?)
+    }
+
+    fn put_groups(&mut self, wanted: &[StoredGroup]) -> Result<(), Rejection> {
+        for stored in wanted {
+            let local_id = |root| Some(self.next.topic_with_root(root)?.id);
+            let mut group = stored.to_group().definition(local_id);
+            let known = self.next.groups.get(group.id).map(|known| known.definition(Some));
+            // DURABILITY: the logs may hold commits of this cluster's own generations, which must
+            // not fence later members.
+            group.generation = group.generation.max(known.as_ref().map_or(0, |it| it.generation));
+            if known.as_ref() != Some::<&Group>(&group) {
+                self.push(ChangeKind::PutGroup(group.into()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn put_topology(&mut self, wanted: &Topology) -> Result<(), Rejection> {
+        for exchange in &wanted.exchanges {
+            if self.next.exchanges.named_from(&exchange.name).next() != Some(exchange) {
+                self.push(ChangeKind::PutExchange(exchange.clone()))?;
+            }
+        }
+        for binding in &wanted.bindings {
+            if !self.next.exchanges.has_binding(binding) {
+                self.push(ChangeKind::PutBinding(binding.clone()))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Distributes changes over commands that fit into the log. Only the last one completes `target`.
+fn split(changes: Vec<ChangeKind>, version: u64, target: &SyncTarget) -> Vec<Synchronize> {
+    let mut commands = vec![Synchronize::default()];
+    let mut bytes = 0;
+    for kind in changes {
+        let change = Change { kind: Some(kind) };
+        bytes += change.encoded_len();
+        if bytes > COMMAND_BYTES_MAX / 2 {
+            bytes = change.encoded_len();
+            commands.push(Synchronize::default());
+        }
+        commands.last_mut().expect("there is a command").changes.push(change);
+    }
+    let count = commands.len();
+    for (n, command) in commands.iter_mut().enumerate() {
+        command.version = version + n as u64;
+        command.target = Some(SyncTarget { is_incomplete: n + 1 < count, ..target.clone() });
+    }
+    commands
+}

@@ -1,0 +1,389 @@
+//! Describes this cluster for its peer, and the pair for the operator.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use prost::Message as _;
+use quipu_api::lifetime::Messages;
+use quipu_api::limits::NAMED_PARTITIONS_MAX;
+use quipu_api::peer::RequestContext;
+use quipu_api::topic::settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
+use quipu_api::{Context, Error, Freshness};
+use quipu_engine::cluster::command::{Id, PairEvent, PairRole, Stage, Topic};
+use quipu_engine::cluster::{Copies, State};
+use quipu_engine::wait;
+use quipu_protocol::proto::v1::{
+    self as api, ClusterRole, ClusterStatus, DescribeStandbyResponse, Finding, MirrorState,
+    MirroredPartition, StandbyState,
+};
+use quipu_protocol::types::text::count;
+use tokio::time::{Instant, sleep};
+
+use super::rules::{ABOUT, CHOOSE_HISTORY, Sides, id_of};
+use super::watch::{Contact, connect};
+use super::{change_pair, pair_id};
+use crate::describe::copies_of_standby;
+use crate::source::PRIMARY;
+
+/// The time after which [`watch`] answers although nothing has changed.
+const WATCH_TIME: Duration = Duration::from_secs(1);
+/// The minimum time between two comparisons of the status, which can be expensive.
+const WATCH_PAUSE: Duration = Duration::from_millis(10);
+/// The lag up to which a standby counts as in sync.
+const IN_SYNC_MS: u64 = 5_000;
+const PART_BYTES: usize = 1 << 20;
+
+/// The encoded definitions of this cluster, and their hash.
+#[derive(Debug, Clone, Default)]
+struct Encoded {
+    applied_index: u64,
+    bytes: Bytes,
+    digest: Bytes,
+}
+
+fn encoded_definitions(context: &Context, state: &State) -> Encoded {
+    let cache = context.feature::<Mutex<Encoded>>();
+    let mut cached = cache.lock().expect("no thread panics with the lock");
+    if cached.applied_index != state.applied_index() {
+        let bytes = Bytes::from(state.definitions().encode_to_vec());
+        *cached = Encoded { applied_index: state.applied_index(), digest: hash(&bytes), bytes };
+    }
+    cached.clone()
+}
+
+pub(super) fn hash(definitions: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(digest(&SHA256, definitions).as_ref())
+}
+
+/// Returns the status of this cluster, without the digest of its definitions.
+pub(super) fn own_status(context: &Context, state: &State) -> ClusterStatus {
+    let pair = state.pair();
+    let text = |id: Id| id.uuid().to_string();
+    let cluster_id = context.node().cluster().0.to_string();
+    let named = state.nodes().map(|node| &*node.cluster_name).find(|name| !name.is_empty());
+    let role = match pair.role() {
+        PairRole::Primary => ClusterRole::Primary,
+        PairRole::Sealed => ClusterRole::Sealed,
+        PairRole::Standby => ClusterRole::Standby,
+    };
+    let has_id = pair.id.is_some() || !pair.is_standby();
+    let is_tiered = |topic: &Topic| {
+        let mut limits = [LOCAL_RETENTION_MS, LOCAL_RETENTION_BYTES].into_iter();
+        limits.any(|key| topic.settings.get(key).is_some_and(|limit| !limit.starts_with('-')))
+    };
+    let settings = state.nodes().next().map(|node| node.shared_settings.clone());
+    ClusterStatus {
+        name: named.unwrap_or(&cluster_id[..8]).to_owned(),
+        cluster_id,
+        role: role.into(),
+        pair_id: if has_id { text(pair_id(context, state)) } else { String::new() },
+        peer_id: pair.peer.as_ref().map(|peer| text(peer.cluster)).unwrap_or_default(),
+        epoch: pair.epoch,
+        takeovers: pair.takeovers,
+        switchover_token: pair.switchover.map(|it| text(it.token)).unwrap_or_default(),
+        switchover_epoch: pair.switchover.map_or(0, |switchover| switchover.epoch),
+        sync_count: pair.sync_count,
+        digest: Bytes::new(),
+        skips_max: state.skips_max(),
+        level: state.level().0,
+        supported_level: state.level_of_nodes().0,
+        settings: settings.into_iter().flatten().collect(),
+        diverged_topics: state.set_aside_topics().filter(|(_, it)| !it.diverged.is_empty()).count()
+            as u32,
+        relies_on_bucket: state.bucket().is_some() && state.topics().any(is_tiered),
+    }
+}
+
+/// Serves the peer's long poll for the status of this cluster.
+pub async fn watch(
+    context: &Context,
+    request: api::WatchPeerRequest,
+    _: RequestContext,
+) -> Result<api::WatchPeerResponse, Error> {
+    let deadline = Instant::now() + WATCH_TIME;
+    let mut states = context.node().watch_state();
+    loop {
+        states.mark_unchanged();
+        // DURABILITY: the peer changes its role because of this answer, so it must be current.
+        let state = context.state(Freshness::Linearizable).await?;
+        let mut status = own_status(context, &state);
+        if !state.pair().is_standby() && state.pair().peer.is_some() {
+            status.digest = encoded_definitions(context, &state).digest;
+        }
+        if request.known.as_ref() != Some(&status) || Instant::now() >= deadline {
+            return Ok(api::WatchPeerResponse { status: Some(status) });
+        }
+        sleep(WATCH_PAUSE).await;
+        wait::until(deadline, states.changed()).await;
+    }
+}
+
+/// Sends the definitions of this primary to its standby.
+pub async fn send_definitions(
+    context: &Context,
+    request: api::GetDefinitionsRequest,
+) -> Result<Messages<api::GetDefinitionsResponse>, Error> {
+    let state = context.state(Freshness::Linearizable).await?;
+    let pair = state.pair();
+    if pair.peer.as_ref().map(|peer| peer.cluster) != id_of(&request.cluster_id) {
+        return Err(Error::Precondition("this cluster has another standby".to_owned()));
+    }
+    if request.sync_count > pair.sync_count {
+        // DURABILITY: if the count caught up, the standby could no longer notice the loss.
+        return Err(Error::Precondition("this cluster has lost definitions".to_owned()));
+    }
+    // DURABILITY: the count is stored first, so that any state without these definitions has a
+    // lower one.
+    let sync_count = change_pair(context, pair.version, PairEvent::CountSync(())).await?;
+    let Encoded { bytes, digest, .. } = encoded_definitions(context, &state);
+    let parts = (0..bytes.len().max(1)).step_by(PART_BYTES).map(move |start| {
+        let part = bytes.slice(start..bytes.len().min(start + PART_BYTES));
+        Ok(api::GetDefinitionsResponse { part, sync_count, digest: digest.clone() })
+    });
+    Ok(stream::iter(parts).boxed())
+}
+
+/// Describes the pair.
+pub async fn describe(
+    context: &Context,
+    request: api::DescribeStandbyRequest,
+    _: RequestContext,
+) -> Result<DescribeStandbyResponse, Error> {
+    if !request.is_brief {
+        context.try_catch_up().await;
+    }
+    let state = context.local_state()?;
+    let mut response = DescribeStandbyResponse {
+        cluster: Some(own_status(context, &state)),
+        is_serving: context.check_primary(&state).is_ok(),
+        ..DescribeStandbyResponse::default()
+    };
+    let addresses = state.peer_addresses();
+    if request.is_brief || addresses.is_empty() {
+        return Ok(response);
+    }
+    let contact = Contact::of(context);
+    response.silent_ms = contact.silence().map(|silence| silence.as_millis() as u64);
+    response.peer = contact.status.clone().or_else(|| {
+        let peer = state.pair().peer.as_ref()?;
+        let cluster_id = peer.cluster.uuid().to_string();
+        Some(ClusterStatus { cluster_id, name: peer.name.clone(), ..ClusterStatus::default() })
+    });
+    response.set_state(StandbyState::Behind);
+    if let Some(stop) = stop_of(context, &state, &contact) {
+        response.set_state(StandbyState::Stopped);
+        response.obstacles.push(stop);
+    } else if response.silent_ms.is_some() {
+        response.obstacles.push(unreachable(&response, &addresses, &contact));
+    }
+    if state.pair().is_standby() {
+        describe_standby(context, &state, &mut response).await;
+    } else if response.obstacles.is_empty() {
+        ask_standby(context, &state, &mut response).await;
+    }
+    Ok(response)
+}
+
+/// Returns the reason why the pair does not work until an operator intervenes.
+pub(super) fn stop_of(context: &Context, state: &State, contact: &Contact) -> Option<Finding> {
+    let pair = state.pair();
+    if !pair.stop_reason.is_empty() {
+        let what = format!("the standby has stopped, because {}", pair.stop_reason);
+        return Some(Finding::problem(ABOUT, what, CHOOSE_HISTORY));
+    }
+    if let Some(link) = state.links().next() {
+        let what = "a cluster with links cannot have a standby";
+        let remedy =
+            format!("run `quipu link delete {} --detach`, or remove standby.peer", link.name);
+        return Some(Finding::problem(ABOUT, what, remedy));
+    }
+    let cluster = context.node().cluster().0.into();
+    Sides { cluster, pair, peer: contact.status.as_ref()?, addresses: &[] }.mismatch()
+}
+
+fn unreachable(pair: &DescribeStandbyResponse, addresses: &[String], contact: &Contact) -> Finding {
+    let name = pair.peer.as_ref().map_or("the other cluster", |peer| &peer.name);
+    let what = format!("{name} does not answer at {}: {}", addresses.join(", "), contact.error);
+    let check = "check that it runs with the same cluster.key, and that standby.peer is right";
+    // The primary shows the findings of its standby, so they name the cluster.
+    let own = pair.cluster.as_ref().map_or("", |cluster| &cluster.name);
+    if pair.is_serving {
+        let remedy =
+            format!("{check}; if it is gone for good, run `quipu standby detach` in {own}");
+        return Finding::problem(ABOUT, what, remedy);
+    }
+    let remedy = format!("{check}; if it is lost, run `quipu standby failover` in {own}");
+    Finding::problem(ABOUT, format!("{own} serves no applications, and {what}"), remedy)
+}
+
+/// Completes the description in a primary with what its standby knows.
+async fn ask_standby(context: &Context, state: &State, response: &mut DescribeStandbyResponse) {
+    if response.peer.as_ref().is_none_or(|peer| peer.role() != ClusterRole::Standby) {
+        let what = "the other cluster is not a standby yet";
+        response.obstacles.push(Finding::problem(ABOUT, what, "it yields within seconds"));
+        return;
+    }
+    let asked =
+        async { connect(context, state)?.call(api::DescribeStandbyRequest::default()).await };
+    match asked.await {
+        Ok(standby) => {
+            response.state = standby.state;
+            response.obstacles = standby.obstacles;
+            response.lag_ms = standby.lag_ms;
+            response.lag_records = standby.lag_records;
+            response.copying_topics = standby.copying_topics;
+        }
+        Err(error) => {
+            let what = format!("the standby does not describe itself: {error}");
+            response.obstacles.push(Finding::problem(ABOUT, what, "run `quipu doctor` there"));
+        }
+    }
+}
+
+/// Adds the lag of this standby, and what keeps it from taking over.
+async fn describe_standby(
+    context: &Context,
+    state: &State,
+    response: &mut DescribeStandbyResponse,
+) {
+    let copies = copies_of_standby(context).await;
+    let mirrors = || state.topics().filter_map(|topic| Some((topic, topic.origin()?)));
+    let partitions: usize = mirrors().map(|(topic, _)| topic.partitions.len()).sum();
+    let contact = Contact::of(context);
+    // A node that has restarted does not know when the standby last heard from its primary.
+    let is_known = contact.status.is_some() && response.state() != StandbyState::Stopped;
+    if copies.len() == partitions && state.pair().is_following() && is_known {
+        let lag_ms = copies.iter().map(|copy| copy.lag_ms).max().unwrap_or(0);
+        response.lag_ms = Some(lag_ms.max(contact.delay().as_millis() as u64));
+        if copies.iter().all(|copy| copy.last_contact_ms.is_some()) {
+            response.lag_records =
+                Some(copies.iter().map(lag_records).fold(0, u64::saturating_add));
+        }
+    }
+    let copying = mirrors().filter(|(_, origin)| origin.stage() == Stage::Copying);
+    response.copying_topics =
+        copying.map(|(topic, _)| topic.name.clone()).take(NAMED_PARTITIONS_MAX).collect();
+    if !response.obstacles.is_empty() {
+        return;
+    }
+    let (Some(own), Some(peer)) = (&response.cluster, &response.peer) else { return };
+    let differences = differences(state, own, peer);
+    match delay_of(state, response, &copies) {
+        Some(delay) => response.obstacles.push(delay),
+        None => response.set_state(StandbyState::InSync),
+    }
+    response.obstacles.extend(differences);
+}
+
+pub(super) fn lag_records(copy: &MirroredPartition) -> u64 {
+    copy.origin_high_watermark.saturating_sub(copy.end_offset)
+}
+
+/// Returns the reason why a standby that reaches its peer is not in sync.
+fn delay_of(
+    state: &State,
+    pair: &DescribeStandbyResponse,
+    copies: &[MirroredPartition],
+) -> Option<Finding> {
+    let (own, peer) = (pair.cluster.as_ref()?, pair.peer.as_ref()?);
+    let problem = |what: String, remedy: &str| Some(Finding::problem(ABOUT, what, remedy));
+    let wait = "wait, and run `quipu doctor` in both clusters if this lasts";
+    if peer.role() == ClusterRole::Standby {
+        let remedy =
+            "if a switchover does not complete, run `quipu standby failover` in one of them";
+        return problem("neither cluster is the primary".to_owned(), remedy);
+    }
+    if peer.peer_id != own.cluster_id {
+        let what = format!("{} has not accepted {} as its standby", peer.name, own.name);
+        return problem(
+            what,
+            "set standby.peer there, too; `quipu standby status` there shows more",
+        );
+    }
+    if state.pair().is_incomplete || state.pair().digest.is_empty() {
+        return problem("the standby has not received all definitions yet".to_owned(), wait);
+    }
+    let is_pending =
+        |topic: &&Topic| topic.origin().is_some_and(|it| it.stage() != Stage::Following);
+    let pending: Vec<_> = state.topics().filter(is_pending).collect();
+    if let Some(first) = pending.first() {
+        let topics = count(pending.len() as u64, "topic");
+        return problem(
+            format!("the standby is still copying {topics}, like {}", first.name),
+            wait,
+        );
+    }
+    let is_running = |copy: &&MirroredPartition| {
+        matches!(copy.state(), MirrorState::Live | MirrorState::Copying)
+    };
+    if let Some(copy) = copies.iter().find(|copy| !is_running(copy)) {
+        let cause = copy.error.as_ref().map_or("it is connecting", |error| &error.message);
+        return problem(format!("{}/{} is not copied: {cause}", copy.topic, copy.partition), wait);
+    }
+    match pair.lag_ms {
+        None => problem("some partitions of the standby have no leader".to_owned(), wait),
+        Some(lag_ms) if lag_ms > IN_SYNC_MS => {
+            let what = format!("the standby is {} s behind", lag_ms / 1_000);
+            problem(what, "check the bandwidth between the clusters, and the standby's disks")
+        }
+        Some(_) => None,
+    }
+}
+
+/// Returns the differences with which applications would fail after a takeover.
+fn differences(state: &State, own: &ClusterStatus, peer: &ClusterStatus) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let keys: BTreeSet<_> = own.settings.keys().chain(peer.settings.keys()).collect();
+    for key in keys {
+        let value = |side: &ClusterStatus| side.settings.get(key).cloned().unwrap_or_default();
+        if value(own) != value(peer) {
+            let (here, there) = (value(own), value(peer));
+            let what = format!("{key} is {here:?} in {}, but {there:?} in {}", own.name, peer.name);
+            findings.push(Finding::problem(ABOUT, what, "give both clusters the same setting"));
+        }
+    }
+    if own.level != peer.level {
+        let what = "the clusters use different levels of formats";
+        let remedy = "upgrade both, and run `quipu cluster finalize` in the standby first";
+        findings.push(Finding::problem(ABOUT, what, remedy));
+    }
+    if peer.relies_on_bucket && state.bucket().is_none() {
+        let what = "the primary keeps older records only in a bucket, but the standby has none";
+        let remedy = "give the standby a bucket of its own with `quipu backup set`";
+        findings.push(Finding::problem(ABOUT, what, remedy));
+    }
+    findings
+}
+
+/// The values of the standby's metrics on this node.
+#[derive(Debug, Clone)]
+pub struct Gauges {
+    pub name: String,
+    pub is_primary: bool,
+    pub is_stopped: bool,
+    pub lag: Duration,
+    pub diverged_topics: u32,
+}
+
+/// Returns the values of the metrics, or `None` if the cluster belongs to no pair.
+pub fn gauges(context: &Context, state: &State) -> Option<Gauges> {
+    if state.peer_addresses().is_empty() {
+        return None;
+    }
+    let contact = Contact::of(context);
+    let copies = context.feature::<Copies>().all().into_iter();
+    let lags = copies.filter(|(_, copy)| copy.link == PRIMARY).map(|(_, copy)| copy.lag_ms());
+    let lag = Duration::from_millis(lags.max().unwrap_or(0));
+    let ClusterStatus { name, diverged_topics, .. } = own_status(context, state);
+    Some(Gauges {
+        name,
+        is_primary: context.check_primary(state).is_ok(),
+        is_stopped: stop_of(context, state, &contact).is_some(),
+        lag: lag.max(contact.silence().unwrap_or_default()),
+        diverged_topics,
+    })
+}

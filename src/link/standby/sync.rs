@@ -1,0 +1,264 @@
+//! The work of a standby's metadata leader: it adopts the primary's definitions, decides which
+//! topics have caught up or diverged, and completes switchovers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::stream::StreamExt as _;
+use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error, topic};
+use quipu_engine::cluster::command::{
+    Change, ChangeKind, CommandKind, Definitions, PairEvent, Partition, SetTopicAside, SharedTopic,
+    Stage, Switchover, SyncTarget, Synchronize, Topic,
+};
+use quipu_engine::cluster::{Rejection, State, placement};
+use quipu_engine::wait;
+use quipu_protocol::proto::replicated;
+use quipu_protocol::proto::v1::{
+    self as api, ClusterRole, ClusterStatus, MirrorState, MirroredPartition,
+};
+use quipu_protocol::types::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::rules::{Sides, id_of, react};
+use super::status::hash;
+use super::watch::{Contact, connect};
+use super::{change_pair, next_epoch};
+use crate::describe::copies_of_standby;
+use crate::source::unreachable;
+
+/// The interval at which the last answer of the primary is checked. That costs no request.
+const STEP_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval at which topics are checked that have not caught up.
+const STAGE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which a switchover is given up, and its increase for each partition.
+const SWITCHOVER_TIME: Duration = Duration::from_secs(10);
+const PARTITION_TIME: Duration = Duration::from_millis(5);
+/// A topic whose partitions all lag less has caught up.
+const CAUGHT_UP_MS: u64 = 2_000;
+
+pub(super) struct Synchronizer {
+    context: Context,
+    /// The switchover in progress, with the time since which this node knows it.
+    switchover: Option<(Switchover, Instant)>,
+    stages_checked: Instant,
+}
+
+impl Task for Synchronizer {
+    const NAME: &'static str = "standby_sync";
+    const EFFECT: &'static str =
+        "the standby does not follow the topics, groups and users of its primary";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let state = self.context.node().state();
+        if !state.pair().is_following() || !self.context.node().leads_metadata() {
+            self.switchover = None;
+            return Ok(());
+        }
+        match self.advance(&state).await {
+            // The next step decides again.
+            Ok(()) | Err(Error::Metadata(Rejection::Stale)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn wait(&mut self) {
+        sleep(STEP_INTERVAL).await;
+        let states = self.context.node().watch_state();
+        wait::for_value(states, |state| state.pair().is_following()).await;
+    }
+}
+
+impl Synchronizer {
+    pub(super) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), switchover: None, stages_checked: Instant::now() }
+    }
+
+    async fn advance(&mut self, state: &State) -> Result<(), Error> {
+        let pair = state.pair();
+        if self.is_switchover_late(state) {
+            let copies = copies_of_standby(&self.context).await;
+            let token = pair.switchover.map(|it| it.token.uuid().to_string());
+            let late = copies.iter().find(|copy| Some(&copy.seal) != token.as_ref());
+            let partition = late.map(|copy| format!("{}/{}", copy.topic, copy.partition));
+            tracing::warn!(
+                partition,
+                "giving up the switchover, because the last changes are late"
+            );
+            return change_pair(&self.context, pair.version, PairEvent::Reopen(())).await.map(drop);
+        }
+        let Some(primary) = self.current_primary(state) else { return Ok(()) };
+        if primary.digest != pair.digest || pair.is_incomplete {
+            return synchronize(&self.context, state).await;
+        }
+        if let Some(switchover) = pair.switchover.filter(|switchover| switchover.epoch == 0)
+            && primary.role() == ClusterRole::Sealed
+            && id_of(&primary.switchover_token) == Some(switchover.token)
+            && has_all_seals(state, &primary, &copies_of_standby(&self.context).await)
+        {
+            let confirm = Switchover { epoch: next_epoch(pair.epoch), ..switchover };
+            change_pair(&self.context, pair.version, PairEvent::Switch(confirm)).await?;
+        } else if self.stages_checked.elapsed() > STAGE_INTERVAL {
+            self.stages_checked = Instant::now();
+            advance_stages(&self.context, state).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the status of the primary, if it is newer than the last change of the pair, and
+    /// gives no reason for another one.
+    fn current_primary(&self, state: &State) -> Option<ClusterStatus> {
+        let contact = Contact::of(&self.context);
+        if contact.silence().is_some() || contact.version != state.pair().version {
+            return None;
+        }
+        let peer = contact.status?;
+        let cluster = self.context.node().cluster().0.into();
+        let addresses = &state.peer_addresses();
+        let sides = Sides { cluster, pair: state.pair(), peer: &peer, addresses };
+        let is_settled = sides.mismatch().is_none() && react(&sides).is_none();
+        let is_accepted = id_of(&peer.peer_id) == Some(cluster);
+        (is_settled && is_accepted && peer.role() != ClusterRole::Standby).then_some(peer)
+    }
+
+    fn is_switchover_late(&mut self, state: &State) -> bool {
+        // After the request for confirmation, only the primary's answer ends a switchover.
+        let Some(current) = state.pair().switchover.filter(|it| it.epoch == 0) else {
+            return false;
+        };
+        let known = self.switchover.filter(|(known, _)| *known == current);
+        let (_, since) = *self.switchover.insert(known.unwrap_or((current, Instant::now())));
+        since.elapsed() > SWITCHOVER_TIME + PARTITION_TIME * state.partitions() as u32
+    }
+}
+
+/// Fetches the definitions of the primary, and replaces those of this standby.
+async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
+    let mut initial = context.node().identity().cluster.iter().flat_map(|it| &it.initial_nodes);
+    let is_starting =
+        initial.any(|it| state.node(NodeId(it.node)).is_none() && !state.is_removed(it.directory));
+    if is_starting && state.pair().digest.is_empty() && state.partitions() == 0 {
+        // The topics would receive fewer replicas than the cluster can hold.
+        return Err(Error::Starting);
+    }
+    let (definitions, target) = fetch_definitions(context, state).await?;
+    let _placing = topic::lock_placement(context).await;
+    let slots = context.node().all_replica_slots();
+    let default = topic::replicas_of(0, state)?;
+    let place = |state: &State, topic: &SharedTopic, present: &[Partition]| {
+        let replicas = (topic.replicas as usize).max(default).min(state.nodes().len());
+        let missing = topic.partition_count as usize - present.len();
+        placement::place(state, &slots, present, missing, replicas)
+    };
+    let commands = state.plan_sync(&definitions, &target, &place).map_err(|error| {
+        Error::Precondition(format!("the standby has no room for the primary's topics: {error}"))
+    })?;
+    for command in commands {
+        context.propose(CommandKind::Synchronize(command)).await?;
+    }
+    Ok(())
+}
+
+async fn fetch_definitions(
+    context: &Context,
+    state: &State,
+) -> Result<(Definitions, SyncTarget), Error> {
+    let pair = state.pair();
+    let failed = |error| unreachable(&state.peer_addresses(), &error);
+    let request = api::GetDefinitionsRequest {
+        cluster_id: context.node().cluster().0.to_string(),
+        sync_count: if pair.digest.is_empty() { 0 } else { pair.sync_count },
+    };
+    let client = connect(context, state).map_err(failed)?;
+    let mut responses = client.get_definitions(request).await.map_err(failed)?;
+    let mut bytes = BytesMut::new();
+    let mut target = SyncTarget::default();
+    while let Some(response) = responses.next().await {
+        let response = response.map_err(failed)?;
+        bytes.extend_from_slice(&response.part);
+        target.sync_count = response.sync_count;
+        target.digest = response.digest.to_vec();
+    }
+    if hash(&bytes) != target.digest {
+        // DURABILITY: the standby would delete whatever is missing.
+        return Err(Error::Unexpected("the definitions of the primary are incomplete"));
+    }
+    let Ok(definitions) = replicated::decode(&bytes) else {
+        let text = "the primary has settings that this version does not know; upgrade the standby";
+        return Err(Error::Precondition(text.to_owned()));
+    };
+    Ok((definitions, target))
+}
+
+/// Returns true if every partition has applied the seal of the primary's switchover.
+///
+/// DURABILITY: the leaders report their applied state, so a majority has stored the seals, and with
+/// them all earlier records.
+fn has_all_seals(state: &State, primary: &ClusterStatus, copies: &[MirroredPartition]) -> bool {
+    let mirrors = state.topics().filter(|topic| topic.origin().is_some());
+    let partitions: usize = mirrors.map(|topic| topic.partitions.len()).sum();
+    let is_sealed = |copy: &&MirroredPartition| copy.seal == primary.switchover_token;
+    copies.iter().filter(is_sealed).count() == partitions
+}
+
+/// Notes the topics that have caught up, and sets those aside that have diverged.
+async fn advance_stages(context: &Context, state: &State) -> Result<(), Error> {
+    let is_pending =
+        |topic: &&Topic| topic.origin().is_some_and(|it| it.stage() != Stage::Following);
+    let mut pending = state.linked_topics().filter(is_pending).peekable();
+    if pending.peek().is_none() {
+        return Ok(());
+    }
+    let pending: Vec<_> = pending.collect();
+    let copies = copies_of_standby(context).await;
+    let by_topic: BTreeMap<_, _> =
+        copies.chunk_by(|a, b| a.topic == b.topic).map(|all| (&all[0].topic, all)).collect();
+    let mut changes = Vec::new();
+    for topic in pending {
+        if let Some(kind) = by_topic.get(&topic.name).and_then(|copies| next_stage(topic, copies)) {
+            if matches!(kind, ChangeKind::SetAside(_)) {
+                tracing::warn!(topic = topic.name, "setting aside records that the primary lacks");
+            }
+            changes.push(Change { kind: Some(kind) });
+        }
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let command = Synchronize { version: state.pair().version, changes, target: None };
+    context.propose(CommandKind::Synchronize(command)).await.map(drop)
+}
+
+/// Decides about a topic that does not follow yet, once all of its partitions have been compared
+/// with the primary's.
+fn next_stage(topic: &Topic, copies: &[MirroredPartition]) -> Option<ChangeKind> {
+    let is_compared = |copy: &MirroredPartition| {
+        copy.confirmed_version == topic.role.version && copy.state() != MirrorState::Connecting
+    };
+    if copies.len() != topic.partitions.len() || !copies.iter().all(is_compared) {
+        return None;
+    }
+    let mut offsets = BTreeMap::new();
+    for copy in copies {
+        match copy.state() {
+            MirrorState::Diverged => drop(offsets.insert(copy.partition, copy.diverged_offset?)),
+            MirrorState::Live | MirrorState::Copying | MirrorState::Damaged => {}
+            _ => return None,
+        }
+    }
+    let is_damaged = copies.iter().any(|copy| copy.state() == MirrorState::Damaged);
+    let is_compared = topic.origin()?.stage() == Stage::Comparing;
+    if !offsets.is_empty() || (is_damaged && is_compared) {
+        return Some(ChangeKind::SetAside(SetTopicAside {
+            id: topic.id,
+            offsets,
+            is_unknown: false,
+        }));
+    }
+    let is_close = |copy: &MirroredPartition| {
+        copy.last_contact_ms.is_some() && copy.lag_ms <= CAUGHT_UP_MS && !is_damaged
+    };
+    // A topic that was only compared is as complete as before, however far it lags.
+    (is_compared || copies.iter().all(is_close)).then_some(ChangeKind::CaughtUp(topic.id))
+}
