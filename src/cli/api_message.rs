@@ -48,7 +48,7 @@ mod tests {
         let json = serde_json::to_string(&ApiMessage::of(&topic)).unwrap();
         let expected = concat!(
             r#"{"name":"orders","id":"","#,
-            r#""config":{"a":"","b":"","c":"","d":"","e":""},"partitions":[]}"#
+            r#""config":{"a":"","b":"","c":"","d":"","e":""},"partitions":[],"link":""}"#
         );
         assert_eq!(json, expected);
         let copy =

@@ -194,7 +194,10 @@ fn print_status(
             output.colored_paragraph(color, &health.summary)?;
             output.line("")?;
             output.line(&format!("  cluster          {}", cluster.cluster_id))?;
-            output.line(&format!("  metadata leader  {}", optional(metadata_leader)))?;
+            if cluster.is_standby {
+                output.line("  role             standby: see `quipu standby status`")?;
+            }
+            output.line(&format!("  metadata leader   {}", optional(metadata_leader)))?;
             let voters: Vec<_> = cluster.metadata_voter_ids.iter().map(u64::to_string).collect();
             output.line(&format!("  metadata voters  {}", or_dash(voters.join(", "))))?;
             output.line(&format!("  topics           {}", cluster.topic_count))?;

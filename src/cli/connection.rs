@@ -128,6 +128,7 @@ impl Args {
             tls,
             token: token.map(|token| read_token(&token)).transpose()?,
             trace: self.traceparent,
+            reads_standby: true,
             ..ClientConfig::new(servers)
         })
     }

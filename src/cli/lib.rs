@@ -53,6 +53,7 @@ mod queue;
 mod record_json;
 mod recover;
 mod serve;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -112,9 +113,11 @@ enum Command {
     Doctor(doctor::Args),
     /// Set up, verify and restore the backup in a bucket
     Backup(backup::Args),
-    /// Recover from the loss of a majority of replicas, or of another cluster
+    /// Recover from the loss of a majority of replicas
     Recover(recover::Args),
-    /// Copy topics from other clusters
+    /// Check the standby cluster, and switch or fail over to it
+    Standby(standby::Args),
+    /// Mirror topics of other clusters
     Link(link::Args),
     /// Create users and tokens, and change permissions and quotas
     User(user::Args),
@@ -219,6 +222,10 @@ impl Cli {
             }
             Command::Transaction(args) => {
                 self.call(async |client| transaction::run(args, &client, output).await)
+            }
+            Command::Standby(args) => {
+                let config = self.remote.config()?;
+                self.call(async |_| standby::run(args, config, output).await)
             }
             Command::Link(args) => self.call(async |client| link::run(args, &client, output).await),
             Command::Cluster(args) => {

@@ -7,14 +7,13 @@ use anyhow::Context as _;
 use quipu_client::Client;
 use quipu_engine::storage::fs::os::read_whole;
 use quipu_protocol::proto::v1::{
-    AlterLinkRequest, CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, Link,
-    MirrorState, MirroredPartition, OriginAccess, PromoteLinkRequest, PromoteLinkResponse,
+    AlterLinkRequest, CreateLinkRequest, DescribeLinkResponse, Link, MirrorState,
+    MirroredPartition, OriginAccess,
 };
 use quipu_protocol::types::Unit;
 use serde::Serialize;
 
 use super::api_message::ApiMessage;
-use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, duration};
 use super::{completions, connection};
 
@@ -48,17 +47,14 @@ enum Subcommand {
         #[command(flatten)]
         selection: Selection,
     },
-    /// Move copied topics to this cluster: it starts accepting writes, and the other one stops
-    Promote(Promote),
-    /// Delete a link; its topics are kept and remain read-only
+    /// Delete a link
     Delete {
-        /// The link, or the id of a cluster to forget
+        /// The link
         #[arg(add = completions::links())]
         name: String,
-        /// The other cluster is permanently gone: stop retaining records for it and querying its
-        /// topics
+        /// Keep its mirror topics, and make them writable and independent for good
         #[arg(long)]
-        forget: bool,
+        detach: bool,
     },
 }
 
@@ -66,7 +62,7 @@ enum Subcommand {
 struct Create {
     /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
     name: String,
-    /// Nodes of the other cluster; one is enough
+    /// Nodes of the other cluster, and of its standby if it has one
     #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',')]
     from: Vec<String>,
     #[command(flatten)]
@@ -77,12 +73,9 @@ struct Create {
     /// Topics to exclude
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     except: Vec<String>,
-    /// Rename the copies: 'east.*' turns orders into east.orders. Renamed copies cannot be promoted
+    /// Rename the copies: 'east.*' turns orders into east.orders.
     #[arg(long, value_name = "NAME")]
     rename: Option<String>,
-    /// Also copy the URLs and secrets of webhooks; needs the token of an administrator
-    #[arg(long, conflicts_with = "rename")]
-    with_webhooks: bool,
     /// Maximum data per second for the whole cluster, like 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -97,8 +90,8 @@ struct Access {
     /// The ca.crt of the other cluster, if it uses TLS
     #[arg(long, value_name = "FILE", requires = "from_token")]
     from_ca: Option<PathBuf>,
-    /// File containing a token for the other cluster. Its user needs --read for the topics, --group
-    /// 'link.*', and --manage to move the topics
+    /// File containing a token for the other cluster. Its user needs --read for the topics, and
+    /// --group 'link.*'
     #[arg(long, value_name = "FILE", requires = "from_ca")]
     from_token: Option<String>,
 }
@@ -110,24 +103,6 @@ impl Access {
         let token = connection::read_token(token)?.reveal().to_owned();
         Ok(Some(OriginAccess { ca: String::from_utf8_lossy(&pem).into_owned(), token }))
     }
-}
-
-#[derive(Debug, clap::Args)]
-struct Promote {
-    /// The link
-    #[arg(add = completions::links())]
-    name: String,
-    /// Topics to move; all topics of the link by default
-    #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
-    topics: Vec<String>,
-    /// Promote without the other cluster; records that have not been copied yet will be missing
-    #[arg(long)]
-    force: bool,
-    /// Show what would happen, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    confirmation: Confirmation,
 }
 
 /// At least one of the arguments is required.
@@ -142,9 +117,6 @@ struct Selection {
     /// New list of topics to exclude; '' for an empty list
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     except: Vec<String>,
-    /// Recopy these topics from their first record, after their local copies were deleted
-    #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
-    copy_again: Vec<String>,
     /// New maximum data per second, like 20MiB; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -160,7 +132,9 @@ struct Selection {
 
 const AFTER_HELP: &str = "\
 Run all commands against the cluster that receives the copies. The other cluster needs no
-configuration. Copies have the same offsets, timestamps and settings, and are read-only.
+configuration. These mirror topics have the same offsets, timestamps and settings, and are
+read-only. To copy a topic again, delete its mirror. To stop copying it, exclude it. To survive
+the loss of a whole cluster, see `quipu standby --help` instead.
 
 Examples:
   quipu link create hq --from hq-1:7401,hq-2:7401 --topics 'orders*' --except '*.tmp'
@@ -168,10 +142,8 @@ Examples:
   quipu link status hq
   quipu consume orders-eu --from earliest
   quipu link create oslo --from oslo-1:7401 --topics orders --rename 'oslo.*'
-  quipu link promote hq                   accept records here, without loss
-  quipu link promote hq --force           the other cluster is down
-  quipu link delete hq
-  quipu link delete hq --forget           the other cluster is permanently gone
+  quipu link alter hq --except orders-eu
+  quipu link delete hq --detach
 
 States:
   LIVE          up to date
@@ -180,8 +152,8 @@ States:
   PAUSED        stopped by `quipu link alter --pause`
   STALLED       the other cluster has not answered for 30 s
   TARGET_FULL   the disk of this cluster is full
-  NO_TOPICS     copies nothing: no topic matches, or this cluster has taken over all of them
-  ORIGIN_DELETED, ORIGIN_MOVED, INCOMPATIBLE, DAMAGED, DIVERGED
+  NO_TOPICS     copies nothing, because no topic matches
+  ORIGIN_DELETED, INCOMPATIBLE, DAMAGED, DIVERGED
                 the message says what to do; nothing is changed or deleted
 
 JSON:
@@ -189,7 +161,6 @@ JSON:
   list       [Link]
   status     {state, lag_records, lag_ms, and the fields of DescribeLinkResponse}
   alter      Link
-  promote    PromoteLinkResponse
   delete     DeleteLinkResponse
 Capitalized names are API messages: see proto/quipu/v1/link.proto.";
 
@@ -218,7 +189,6 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
                 clear_excluded_topics: selection.except.iter().any(String::is_empty),
                 paused: (selection.pause || selection.resume).then_some(selection.pause),
                 rate_bytes: selection.rate,
-                copy_again: selection.copy_again.clone(),
                 access: selection.access.read()?,
             };
             if request == (AlterLinkRequest { name: name.clone(), ..AlterLinkRequest::default() }) {
@@ -231,25 +201,18 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             };
             print_changed(&client.alter_link(request).await?, verb, output)
         }
-        Subcommand::Promote(promote) => promote.run(client, output).await,
-        Subcommand::Delete { name, forget } => {
-            let request = DeleteLinkRequest { name: name.clone(), forget: *forget };
-            let deleted = client.call(request).await?;
+        Subcommand::Delete { name, detach } => {
+            let deleted = client.delete_link(name, *detach).await?;
             if output.format == Format::Json {
                 return output.json(&ApiMessage::of(&deleted));
             }
-            output.line(&format!("deleted {name}; its topics stay, read-only"))?;
-            if *forget {
-                output.line(
-                    "to accept the records of a topic here, run `quipu recover TOPIC --reopen`",
-                )?;
-            }
+            let topics = if *detach { "; its topics are writable now" } else { "" };
+            output.line(&format!("deleted {name}{topics}"))?;
             let Some(error) = &deleted.origin_error else { return Ok(()) };
             output.line(&format!(
                 "{}; the other cluster still keeps records for this one; to end that, run there: \
-                 quipu group delete {}; if that cluster is gone for good, run here: quipu link \
-                 delete {} --forget",
-                error.message, deleted.group, deleted.cluster_id
+                 quipu group delete {}",
+                error.message, deleted.group
             ))
         }
     }
@@ -265,7 +228,6 @@ impl Create {
             validate_only: self.dry_run,
             rename: self.rename.clone().unwrap_or_default(),
             rate_bytes: self.rate.unwrap_or(0),
-            with_webhooks: self.with_webhooks,
             access: self.access.read()?,
         };
         let created = client.create_link(request).await?;
@@ -282,128 +244,6 @@ impl Create {
         ))?;
         print_existing(&created.existing_topics, output)
     }
-}
-
-impl Promote {
-    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let request = PromoteLinkRequest {
-            name: self.name.clone(),
-            topics: self.topics.clone(),
-            force: self.force,
-            validate_only: self.dry_run,
-        };
-        if self.force && !self.dry_run {
-            let check = PromoteLinkRequest { validate_only: true, ..request.clone() };
-            let loss = async || {
-                let checked = client.promote_link(check).await?;
-                let mut lines = vec![missing(&checked)];
-                lines.extend(warnings(&checked));
-                Ok(Some(lines.join(".\n") + "."))
-            };
-            self.confirmation.request(loss).await?;
-        }
-        let promoted = client.promote_link(request).await?;
-        if output.format == Format::Json {
-            output.json(&ApiMessage::of(&promoted))?;
-        } else {
-            output.line(&self.text(&promoted))?;
-            for warning in warnings(&promoted) {
-                output.line(&warning)?;
-            }
-            for queue in &promoted.queues_without_webhook {
-                let command = format!("`quipu queue alter {queue} --webhook URL --secret FILE`");
-                output.line(&format!("the records of {queue} wait for {command}"))?;
-            }
-        }
-        anyhow::ensure!(
-            !promoted.unconfirmed,
-            "the connection broke before the other cluster confirmed the move. Either that one \
-             accepts records again within 10 seconds, or this one does as soon as the other one \
-             answers. If it is lost, run `quipu link promote {} --force`",
-            self.name
-        );
-        Ok(())
-    }
-
-    fn text(&self, promoted: &PromoteLinkResponse) -> String {
-        let topics = count(promoted.topics.len() as u64, "topic");
-        match (self.dry_run, self.force) {
-            (true, false) => format!("would move {topics} to this cluster with all records"),
-            (true, true) => format!("would open {topics} here; {}", missing(promoted)),
-            (false, true) => format!("{topics} opened here; {}", missing(promoted)),
-            (false, false) if promoted.unconfirmed => format!("{topics} not moved yet"),
-            (false, false) => format!("{topics} moved to this cluster with all records"),
-        }
-    }
-}
-
-/// Describes the records that are missing after a move without the origin.
-fn missing(promoted: &PromoteLinkResponse) -> String {
-    let records = match promoted.missing_records {
-        Some(0) if promoted.missing_ms == 0 => return "no record is missing".to_owned(),
-        Some(missing) => format!("{} were not copied", count(missing, "record")),
-        None => "it is unknown how many records were not copied".to_owned(),
-    };
-    let age = duration(promoted.missing_ms);
-    let missing = format!("{records}, and records of the last {age} may be missing");
-    if promoted.origin_answers {
-        format!("{missing}; the other cluster answers, so it is asked for them first")
-    } else {
-        missing
-    }
-}
-
-/// Describes the side effects of a move, one in each line.
-fn warnings(promoted: &PromoteLinkResponse) -> Vec<String> {
-    let mut lines = promoted.warnings.clone();
-    lines.extend(abort_warning(promoted));
-    lines.extend(split_warning(promoted));
-    lines.extend(conflict_warning(promoted));
-    lines
-}
-
-/// Names the groups of the origin that a local group displaces, if there are any.
-fn conflict_warning(promoted: &PromoteLinkResponse) -> Option<String> {
-    if promoted.existing_groups.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "this cluster keeps its own groups of the same name: {}; they do not adopt the other \
-         cluster's offsets, so they can skip or repeat records",
-        promoted.existing_groups.join(", ")
-    ))
-}
-
-/// Names the groups that may run in both clusters after a move, if there are any.
-fn split_warning(promoted: &PromoteLinkResponse) -> Option<String> {
-    if promoted.split_groups.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "these groups may also read topics that stay in the other cluster: {}; members in both \
-         clusters then get the same records, so run the members in one cluster",
-        promoted.split_groups.join(", ")
-    ))
-}
-
-/// Names the partitions in which a forced move aborts transactions, if there are any.
-fn abort_warning(promoted: &PromoteLinkResponse) -> Option<String> {
-    if promoted.aborted.is_empty() {
-        return None;
-    }
-    let mut places = Vec::new();
-    for records in &promoted.aborted {
-        let name = format!("{}/{}", records.topic, records.partition);
-        places.push(match records.first_offset {
-            Some(offset) => format!("{name} from offset {offset}"),
-            None => format!("possibly {name}"),
-        });
-    }
-    Some(format!(
-        "the move aborts the open transactions in {}; the other cluster may have committed them, \
-         so compare these records when it returns",
-        places.join(", ")
-    ))
 }
 
 fn print_existing(topics: &[String], output: &mut Output) -> anyhow::Result<()> {
@@ -442,8 +282,7 @@ fn print_list(links: &[Link], output: &mut Output) -> anyhow::Result<()> {
     for link in links {
         let paused = if link.paused { "yes" } else { "no" };
         let excluded = link.excluded_topics.iter().map(|topic| format!("not {topic}"));
-        let deleted = link.deleted_topics.iter().map(|topic| format!("not {topic} (deleted here)"));
-        let topics: Vec<_> = link.topics.iter().cloned().chain(excluded).chain(deleted).collect();
+        let topics: Vec<_> = link.topics.iter().cloned().chain(excluded).collect();
         let rename =
             if link.rename.is_empty() { String::new() } else { format!(" as {}", link.rename) };
         let from = link.servers.join(",");
@@ -514,18 +353,8 @@ fn print_status(
     for (topic, remedy) in remedies {
         output.line(&format!("\n{topic}: {remedy}"))?;
     }
-    if !status.groups.is_empty() {
-        output.line("")?;
-        let mut table = Table::new(&["GROUP THERE", "LAG"]);
-        for group in &status.groups {
-            let name = if group.name.is_empty() { &group.id } else { &group.name };
-            table.push(vec![name.clone(), group.lag_records.to_string()]);
-        }
-        table.print(output, 0)?;
-    }
     print_existing(&status.existing_topics, output)?;
-    let error = status.origin_error.as_ref().or(status.selection_error.as_ref());
-    error.map_or(Ok(()), |error| output.line(&error.message))
+    status.origin_error.as_ref().map_or(Ok(()), |error| output.line(&error.message))
 }
 
 #[cfg(test)]
@@ -540,7 +369,6 @@ mod tests {
             "--from=hq-1:7401",
             "--topics=orders",
             "--except=",
-            "--copy-again=orders",
             "--rate=0",
             "--from-ca=ca.crt --from-token=hq.token",
         ];

@@ -5,19 +5,16 @@ mod metadata;
 mod partition;
 
 use quipu_client::Client;
-use quipu_protocol::proto::v1::{HandOverRequest, HandOverStep, MovingTopic};
-use serde_json::json;
 
 use super::completions;
 use super::confirmation::Confirmation;
-use super::connection::with_topic_hint;
 use super::output::Output;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
 #[command(group = clap::ArgGroup::new("case").required(true))]
 pub(super) struct Args {
-    /// The topic, for --partition and --reopen
+    /// The topic, for --partition
     #[arg(add = completions::topics(), conflicts_with_all = ["all", "metadata"])]
     topic: Option<String>,
     /// Recover this partition of the topic from one replica
@@ -29,14 +26,11 @@ pub(super) struct Args {
     /// Recover the cluster from the metadata on --node
     #[arg(long, group = "case", requires = "node")]
     metadata: bool,
-    /// Accept writes to a topic that belongs to a lost cluster
-    #[arg(long, group = "case", requires = "topic")]
-    reopen: bool,
     /// The node with the data to use [default for a partition: the node with the newest replica]
-    #[arg(long, value_name = "NODE", conflicts_with = "reopen")]
+    #[arg(long, value_name = "NODE")]
     node: Option<u64>,
     /// Recover a partition as empty if no copy remains
-    #[arg(long, conflicts_with_all = ["metadata", "reopen"])]
+    #[arg(long, conflicts_with = "metadata")]
     allow_empty: bool,
     #[command(flatten)]
     confirmation: Confirmation,
@@ -62,8 +56,8 @@ their nodes. Damaged records remain unreadable and block replication until
 A partition has lost all of its copies, and you have no backup. It continues without records.
   quipu recover --all --allow-empty
 
-A topic is read-only, because it belongs to another cluster that is gone for good.
-  quipu recover orders --reopen
+A whole cluster is lost, and it has a standby.
+  quipu standby failover
 
 To restore deleted topics or a lost cluster from a bucket, see `quipu backup restore --help`.
 
@@ -71,7 +65,6 @@ JSON:
   --metadata     {node, recovered, and the fields of RecoverMetadataResponse}
   --partition    {name, partition, node, recovered, and the fields of RecoverPartitionResponse}
   --all          [{name, partition, node, log_end_offset, silent_nodes, recovered, error}]
-  --reopen       {name, id}
 Capitalized names are API messages: see cluster.proto and topic.proto in proto/quipu/v1.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
@@ -79,26 +72,9 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         (Some(topic), Some(partition), _) => {
             partition::run(args, topic, partition, client, output).await
         }
-        (Some(topic), None, _) => reopen(client, topic, output).await,
         (None, _, Some(node)) if args.metadata => {
             metadata::run(node, args.confirmation, client, output).await
         }
-        (None, ..) => all::run(args, client, output).await,
+        _ => all::run(args, client, output).await,
     }
-}
-
-async fn reopen(client: &Client, name: &str, output: &mut Output) -> anyhow::Result<()> {
-    let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
-    let moving = MovingTopic { topic_id: topic.id.clone(), ..Default::default() };
-    let step = HandOverStep::Reopen.into();
-    let request = HandOverRequest { step, topics: vec![moving], ..Default::default() };
-    if !client.hand_over(request).await? {
-        anyhow::bail!("the role of {name} has changed in the meantime; try again");
-    }
-    let text = format!(
-        "{name} accepts records in this cluster\n\
-         if it was a copy, its open transactions are aborted, even if the lost cluster has \
-         committed them"
-    );
-    output.result(&json!({"name": name, "id": topic.id}), &text)
 }

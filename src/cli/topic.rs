@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use quipu_api::topic_settings::{SETTINGS, Settings};
 use quipu_client::{Client, ErrorReason};
 use quipu_protocol::proto::v1::{
-    CreateTopicRequest, Partition, Topic, TopicOwner, TopicSummary, UnavailableReason,
-    UnavailableReplica,
+    CreateTopicRequest, Partition, Topic, TopicSummary, UnavailableReason, UnavailableReplica,
 };
 use serde_json::json;
 
@@ -51,13 +50,7 @@ enum Subcommand {
     /// Change the retention or other settings of a topic, or add partitions
     Alter(Alter),
     /// Write all records of a topic to a file
-    Export {
-        #[command(flatten)]
-        args: transfer::Args,
-        /// Only the records of a DIVERGED copy that the other cluster lacks
-        #[arg(long)]
-        diverged: bool,
-    },
+    Export(transfer::Args),
     /// Append records from a file to a topic
     Import(transfer::Args),
     /// Delete a topic and all its records
@@ -202,9 +195,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             print_topic(&with_topic_hint(client, name, call).await?, output)
         }
         Subcommand::Alter(alter) => alter.run(client, output).await,
-        Subcommand::Export { args, diverged } => {
-            transfer::export(args, *diverged, client, output).await
-        }
+        Subcommand::Export(args) => transfer::export(args, client, output).await,
         Subcommand::Import(args) => transfer::import(args, client, output).await,
         Subcommand::Delete { name, confirmation } => {
             if let Some(unsaved) = loss::of_unsaved(client, name).await? {
@@ -287,9 +278,9 @@ impl Alter {
             let call = client.alter_topic(name, HashMap::from_iter(config), reset.clone());
             topic = with_topic_hint(client, name, call).await?;
             changes.push(format!("keeps records {}", keep::describe(&topic.config)));
-            if topic.owner.is_some() {
+            if !topic.link.is_empty() {
                 eprintln!(
-                    "warning: {name} is a copy, so it also deletes every record that its origin \
+                    "warning: {name} is a mirror, so it also deletes every record that its origin \
                      deletes, regardless of its own retention"
                 );
             }
@@ -343,22 +334,13 @@ async fn delete(client: &Client, name: &str, output: &mut Output) -> anyhow::Res
     output.result(&json!({"name": name, "id": id}), &format!("deleted {name} ({id})"))
 }
 
-/// Returns the addresses of the cluster that accepts the records of a topic.
-fn owner_text(owner: Option<&TopicOwner>) -> String {
-    match owner {
-        None => "this cluster".to_owned(),
-        Some(owner) if owner.addresses.is_empty() => format!("lost cluster {}", owner.cluster_id),
-        Some(owner) => owner.addresses.join(","),
-    }
-}
-
 fn print_list(topics: &[TopicSummary], output: &mut Output) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&ApiMessage::all(topics));
     }
     let mut headings = vec!["TOPIC", "PARTITIONS", "REPLICAS", "SIZE", "ALL REPLICAS"];
-    let has_owners = topics.iter().any(|topic| topic.owner.is_some());
-    headings.extend(has_owners.then_some("OWNER"));
+    let has_mirrors = topics.iter().any(|topic| !topic.link.is_empty());
+    headings.extend(has_mirrors.then_some("LINK"));
     let mut table = Table::new(&headings);
     for topic in topics {
         let mut row = vec![
@@ -368,7 +350,7 @@ fn print_list(topics: &[TopicSummary], output: &mut Output) -> anyhow::Result<()
             or_dash(topic.size_bytes.map(bytes).unwrap_or_default()),
             or_dash(topic.all_replicas_bytes.map(bytes).unwrap_or_default()),
         ];
-        row.extend(has_owners.then(|| owner_text(topic.owner.as_ref())));
+        row.extend(has_mirrors.then(|| or_dash(&topic.link)));
         table.push(row);
     }
     table.print(output, 0)
@@ -380,9 +362,8 @@ fn print_topic(topic: &Topic, output: &mut Output) -> anyhow::Result<()> {
     }
     let partitions = count(topic.partitions.len() as u64, "partition");
     output.line(&format!("{}  {partitions}  {}", topic.name, topic.id))?;
-    if topic.owner.is_some() {
-        let owner = owner_text(topic.owner.as_ref());
-        output.line(&format!("  records are accepted by another cluster: {owner}"))?;
+    if !topic.link.is_empty() {
+        output.line(&format!("  a read-only mirror, copied by the link {}", topic.link))?;
     }
     output.line(&format!("  keeps records {}", keep::describe(&topic.config)))?;
     for (key, value) in topic.config.iter().collect::<BTreeMap<_, _>>() {

@@ -323,14 +323,10 @@ impl Reader<'_> {
     }
 }
 
-/// Returns true if this member has lost the partition or its membership, or if the topic has moved
-/// to another cluster, to which the member follows.
+/// Returns true if this member has lost the partition or its membership.
 fn is_lost(error: &Error) -> bool {
-    use ErrorReason::{IllegalGeneration, PartitionNotAssigned, TopicMoved, UnknownMemberId};
-    matches!(
-        error.reason(),
-        PartitionNotAssigned | IllegalGeneration | TopicMoved | UnknownMemberId
-    )
+    use ErrorReason::{IllegalGeneration, PartitionNotAssigned, UnknownMemberId};
+    matches!(error.reason(), PartitionNotAssigned | IllegalGeneration | UnknownMemberId)
 }
 
 fn list(partitions: &[TopicPartition]) -> String {

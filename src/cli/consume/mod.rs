@@ -325,7 +325,7 @@ pub(super) fn announce_gap(gap: &Gap) {
     if *is_skip {
         eprintln!(
             "warning: {topic}/{partition} continues at offset {to_offset} after a recovery, a \
-             forced move or a restore; its last records before that may be lost"
+             failover or a restore; its last records before that may be lost"
         );
         return;
     }

@@ -1,23 +1,26 @@
-//! `quipu demo --federation`: a topic moves between two clusters.
+//! `quipu demo --federation`: a switchover and a failover, with clients that never restart.
 
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use bytes::Bytes;
-use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
-use quipu_protocol::proto::v1::{CreateLinkRequest, MirrorState, PromoteLinkRequest};
-use quipu_protocol::skips;
+use indicatif::ProgressBar;
+use quipu_client::{Client, ClientConfig, ConsumerConfig, Event, OffsetSpec, Record};
+use quipu_protocol::proto::v1::{
+    DescribeStandbyRequest, FailoverRequest, PartitionOffset, SwitchoverRequest,
+};
 use serde::Serialize;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::history::{Findings, Ledger};
+use super::history::{Findings, Ledger, number_of};
 use super::nodes::Nodes;
 use super::senders::Senders;
 use super::{TOPIC, announce, create_topic, produce_all};
 use crate::output::{Format, Output};
+use crate::standby::{list_diverged, resend_diverged};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,79 +30,65 @@ const STEP: Duration = Duration::from_secs(1);
 /// The results of the demonstration.
 #[derive(Debug, Serialize)]
 pub(super) struct Summary {
-    /// Without the records that were not copied when the first cluster failed.
     verdict: Findings,
-    /// The longest pause of a partition when the topic moved to the second cluster, and back.
-    move_pauses_ms: [u64; 2],
-    read_in_first_cluster: u64,
-    /// Records that were acknowledged by the first cluster, but not copied when it failed.
-    lost_by_forced_move: u64,
+    /// The longest pause of a partition in the first switchover, and in the one back.
+    switchover_pauses_ms: [u64; 2],
+    /// The longest pause of a partition from the death of the primary on.
+    failover_pause_ms: u64,
+    /// The acknowledged records that the failover left behind, and that were resent.
+    left_behind: u64,
 }
 
-/// A cluster with three nodes and a consumer that reads the whole topic.
+/// A cluster of three nodes.
 struct Cluster {
     name: &'static str,
     nodes: Nodes,
+    /// The client of the operator, which knows only this cluster.
     client: Client,
 }
 
 impl Cluster {
-    async fn start(root: &Path, name: &'static str) -> anyhow::Result<Self> {
-        let mut nodes = Nodes::start(root, name)?;
-        let client = nodes.client()?;
-        nodes.wait_until_whole(&client).await?;
-        announce(&format!("{name}: three nodes are one cluster"));
-        Ok(Self { name, nodes, client })
+    fn prepare(root: &std::path::Path, name: &'static str) -> anyhow::Result<Self> {
+        let nodes = Nodes::prepare(root, name)?;
+        Ok(Self { name, client: nodes.client()?, nodes })
     }
 
-    /// Starts to copy the topic of another cluster.
-    async fn copy(&self, other: &Self) -> anyhow::Result<()> {
-        let link = CreateLinkRequest {
-            name: other.name.to_owned(),
-            servers: other.nodes.addresses(),
-            topics: vec![TOPIC.to_owned()],
-            ..CreateLinkRequest::default()
-        };
-        self.client.create_link(link).await?;
-        Ok(())
+    /// Starts all nodes, with the addresses of the other cluster as `standby.peer`.
+    fn start_beside(&mut self, peer: &Self) -> anyhow::Result<()> {
+        let peer = peer.nodes.addresses().join(",");
+        self.nodes.spawn_all(&["--cluster-name", self.name, "--standby-peer", &peer])
     }
 
-    /// Waits until the topic of another cluster is copied here, except for the newest records.
-    async fn wait_for_copy(&self, other: &Self, partitions: u32) -> anyhow::Result<()> {
+    /// Waits until this cluster is a standby that can take over.
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let started = Instant::now();
         loop {
-            let link = self.client.describe_link(other.name).await?;
-            let live = link.partitions.iter().filter(|copy| copy.state() == MirrorState::Live);
-            if live.count() as u64 == u64::from(partitions) {
-                break;
-            }
+            let pair = self.client.call(DescribeStandbyRequest::default()).await?;
+            let Some(obstacle) = pair.obstacles.first() else { break };
             if started.elapsed() > TIMEOUT {
-                bail!("{} does not copy {}: {:?}", self.name, other.name, link.partitions);
+                bail!("{} is not ready: {}", self.name, obstacle.what);
             }
             sleep(CHECK_INTERVAL).await;
         }
-        announce(&format!("{} has a copy of the topic in {}", self.name, other.name));
+        announce(&format!("{} is the standby, and ready to take over", self.name));
         Ok(())
     }
 
-    /// Moves the topic to this cluster.
-    async fn take_over(&self, other: &Self, force: bool) -> anyhow::Result<()> {
-        let name = other.name.to_owned();
-        let request = PromoteLinkRequest { name, force, ..PromoteLinkRequest::default() };
-        self.client.promote_link(request).await?;
-        Ok(())
-    }
-
-    /// Moves the topic to this cluster while producers run. Returns the longest pause.
-    async fn take_over_with(&self, other: &Self, senders: &mut Senders) -> anyhow::Result<u64> {
+    /// Makes this cluster the primary while producers run. Returns their longest pause.
+    async fn switch_over(&self, senders: &mut Senders) -> anyhow::Result<u64> {
         sleep(STEP).await;
         let started = Instant::now();
-        self.take_over(other, false).await?;
-        senders.wait_for_acks().await?;
-        let pause = senders.pauses(started).max().unwrap_or_default().as_millis() as u64;
-        announce(&format!("moved to {}; producers follow after {pause} ms", self.name));
+        self.client.call(SwitchoverRequest {}).await?;
+        let pause = longest_pause(senders, started).await?;
+        announce(&format!("switchover to {}; producers follow after {pause} ms", self.name));
         Ok(pause)
     }
+}
+
+/// Waits until all producers continue, and returns their longest pause in milliseconds.
+async fn longest_pause(senders: &mut Senders, since: Instant) -> anyhow::Result<u64> {
+    senders.wait_for_acks().await?;
+    Ok(senders.pauses(since).max().unwrap_or_default().as_millis() as u64)
 }
 
 /// Reads a topic until it is dropped.
@@ -127,20 +116,30 @@ impl Reader {
         Self { records, task }
     }
 
-    fn count(&self) -> u64 {
-        self.records.lock().expect("no panic").len() as u64
-    }
-
-    /// Returns all records, when there are `count`.
-    async fn read(self, count: u64) -> anyhow::Result<Vec<Record>> {
+    /// Returns the records that were read, once they reach the ends of the partitions, and the
+    /// ends.
+    async fn read_all(
+        &mut self,
+        client: &Client,
+    ) -> anyhow::Result<(Vec<Record>, Vec<PartitionOffset>)> {
+        let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
         let started = Instant::now();
-        while self.count() < count {
-            if self.task.is_finished() || started.elapsed() > TIMEOUT {
-                bail!("the consumer has read {} of {count} records", self.count());
+        while !self.has_reached(&ends) {
+            if self.task.is_finished() {
+                (&mut self.task).await??;
+            }
+            if started.elapsed() > TIMEOUT {
+                bail!("the consumer has not reached the end of the topic");
             }
             sleep(CHECK_INTERVAL).await;
         }
-        Ok(std::mem::take(&mut *self.records.lock().expect("no panic")))
+        Ok((self.records.lock().expect("no panic").clone(), ends))
+    }
+
+    fn has_reached(&self, ends: &[PartitionOffset]) -> bool {
+        let records = self.records.lock().expect("no panic");
+        let last: BTreeMap<_, _> = records.iter().map(|it| (it.partition, it.offset)).collect();
+        ends.iter().all(|end| last.get(&end.partition) == Some(&(end.offset - 1)))
     }
 }
 
@@ -153,50 +152,81 @@ impl Drop for Reader {
 pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Result<Summary> {
     let root = tempfile::Builder::new().prefix("quipu-demo-").tempdir()?;
     eprintln!("quipu demo: two clusters in {}", root.path().display());
-    let mut east = Cluster::start(root.path(), "east").await?;
-    let mut west = Cluster::start(root.path(), "west").await?;
-    create_topic(&east.client, partitions).await?;
+    let mut east = Cluster::prepare(root.path(), "east")?;
+    let mut west = Cluster::prepare(root.path(), "west")?;
+    east.start_beside(&west)?;
+    west.start_beside(&east)?;
+    east.nodes.wait_until_whole(&east.client).await?;
+    west.nodes.wait_until_whole(&west.client).await?;
+    // Both clusters are new, so neither is the primary yet.
+    east.client.call(FailoverRequest { partial: true, validate_only: false }).await?;
+    announce("east is the primary; both clusters have three nodes");
+
+    // The applications know the addresses of both clusters.
+    let servers = [east.nodes.addresses(), west.nodes.addresses()].concat();
+    let client = Client::new(ClientConfig::new(servers))?;
+    create_topic(&client, partitions).await?;
     let ledger = Ledger::default();
-    let (_, rate) = produce_all(&east.client, &ledger, lines).await?;
+    let (_, rate) = produce_all(&client, &ledger, lines).await?;
     announce(&format!("{} records stored in east, {rate:.0} a second", lines.len()));
-    west.copy(&east).await?;
-    west.wait_for_copy(&east, partitions).await?;
-    let readers = [&east, &west].map(|cluster| Reader::start(&cluster.client));
-
-    let mut senders = Senders::start(&east.client, &ledger, lines).await?;
-    let to_west = west.take_over_with(&east, &mut senders).await?;
-    east.copy(&west).await?;
-    east.wait_for_copy(&west, partitions).await?;
-    let to_east = east.take_over_with(&west, &mut senders).await?;
-    west.wait_for_copy(&east, partitions).await?;
+    let mut reader = Reader::start(&client);
+    let mut senders = Senders::start(&client, &ledger, lines).await?;
+    west.wait_until_ready().await?;
+    let to_west = west.switch_over(&mut senders).await?;
+    east.wait_until_ready().await?;
 
     sleep(STEP).await;
-    east.nodes.stop().await;
-    drop(senders);
-    announce("east was killed while producers were sending");
-    west.take_over(&east, true).await?;
-    let mut missing = 0;
-    for end in west.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
-        let copied_end = end.skips.first().map_or(end.offset, |skip| skip.start);
-        missing += ledger.remove_from(end.partition, copied_end);
-    }
-    announce(&format!("west has taken over by force; {missing} records were not copied"));
-    let senders = Senders::start(&west.client, &ledger, lines).await?;
-    sleep(STEP).await;
-    senders.stop().await.context("west does not store records")?;
-
-    let ends = west.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
-    let [in_east, in_west] = readers;
-    let read =
-        in_west.read(ends.iter().map(|end| skips::count(&end.skips, 0..end.offset)).sum()).await?;
-    announce(&format!("{} records read in west and compared", read.len()));
+    let killed = Instant::now();
     west.nodes.stop().await;
-    Ok(Summary {
-        verdict: ledger.verify(&read),
-        move_pauses_ms: [to_west, to_east],
-        read_in_first_cluster: in_east.count(),
-        lost_by_forced_move: missing,
-    })
+    announce("west was killed while producers were sending");
+    east.client.call(FailoverRequest::default()).await?;
+    let failover_pause_ms = longest_pause(&mut senders, killed).await?;
+    announce(&format!("failover to east; producers follow after {failover_pause_ms} ms"));
+    west.start_beside(&east)?;
+    west.wait_until_ready().await?;
+    let back = west.switch_over(&mut senders).await?;
+    senders.stop().await?;
+
+    let (verdict, left_behind) = resend_and_verify(&west, &mut reader, &ledger).await?;
+    east.nodes.stop().await;
+    west.nodes.stop().await;
+    Ok(Summary { verdict, switchover_pauses_ms: [to_west, back], failover_pause_ms, left_behind })
+}
+
+/// Resends what the failover has left in a cluster that is the primary again, and compares what the
+/// consumer has read with the ledger. Also returns the number of records that were left behind.
+async fn resend_and_verify(
+    Cluster { client, .. }: &Cluster,
+    reader: &mut Reader,
+    ledger: &Ledger,
+) -> anyhow::Result<(Findings, u64)> {
+    let (mut read, ends) = reader.read_all(client).await?;
+    let read_count = read.len();
+    let mut left_behind = BTreeSet::new();
+    for PartitionOffset { partition, skips, .. } in ends {
+        for skipped in skips.iter().map(|skip| skip.start..skip.end) {
+            read.retain(|record| {
+                record.partition != partition || !skipped.contains(&record.offset)
+            });
+            left_behind
+                .extend(ledger.remove(partition, skipped).into_iter().map(|it| (partition, it)));
+        }
+    }
+    let mut verdict = ledger.verify(&read);
+
+    let mut resent = 0;
+    for topic in list_diverged(client).await? {
+        resend_diverged(client, &topic, &ProgressBar::hidden(), &mut resent).await?;
+    }
+    announce(&format!("{resent} records that never reached east were resent"));
+    let left_count = left_behind.len() as u64;
+    for record in &reader.read_all(client).await?.0[read_count..] {
+        left_behind.remove(&(record.partition, number_of(record).unwrap_or(u64::MAX)));
+    }
+    verdict.acknowledged += left_count;
+    verdict.read += resent;
+    verdict.lost += left_behind.len() as u64;
+    Ok((verdict, left_count))
 }
 
 impl Summary {
@@ -209,11 +239,14 @@ impl Summary {
             return output.json(self);
         }
         self.verdict.print(output)?;
-        let [there, back] = self.move_pauses_ms;
-        output.line(&format!("moves        {there} ms pause to west, {back} ms back to east"))?;
-        let missing = self.lost_by_forced_move;
-        output.line(&format!("forced move  {missing} records were not copied when east failed"))?;
-        let good = "no other acknowledged record was lost";
+        let Self { switchover_pauses_ms: [first, second], failover_pause_ms, left_behind, .. } =
+            self;
+        output.line(&format!("switchovers  {first} ms and {second} ms pause"))?;
+        output.line(&format!(
+            "failover     {failover_pause_ms} ms pause, {left_behind} acknowledged records left \
+             behind and resent"
+        ))?;
+        let good = "no acknowledged record was lost, and no client was restarted";
         output.line(if self.is_good() { good } else { "FAILED: see the anomalies above" })
     }
 }

@@ -1,6 +1,7 @@
 //! The ledger of the demonstration: sent, acknowledged and read records.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -68,11 +69,11 @@ impl Ledger {
         sent.acknowledged.insert(receipt.offset, number);
     }
 
-    /// Removes the acknowledgments from an offset on, and returns their number.
-    pub(super) fn remove_from(&self, partition: u32, offset: u64) -> u64 {
+    /// Removes the acknowledgments of some offsets, and returns the numbers of their records.
+    pub(super) fn remove(&self, partition: u32, offsets: Range<u64>) -> Vec<u64> {
         let mut partitions = self.0.lock().expect("nobody panics with the lock");
-        let sent = partitions.get_mut(&partition);
-        sent.map_or(0, |sent| sent.acknowledged.split_off(&offset).len() as u64)
+        let acknowledged = &mut partitions.entry(partition).or_default().acknowledged;
+        acknowledged.extract_if(offsets, |_, _| true).map(|(_, number)| number).collect()
     }
 
     /// Compares the read records with the sent ones.
@@ -116,7 +117,7 @@ impl Sent {
     }
 }
 
-fn number_of(record: &Record) -> Option<u64> {
+pub(super) fn number_of(record: &Record) -> Option<u64> {
     let header = record.headers.iter().find(|header| header.name == NUMBER)?;
     Some(u64::from_le_bytes(header.value.as_ref().try_into().ok()?))
 }
@@ -172,7 +173,7 @@ mod tests {
     #[test]
     fn a_record_without_acknowledgment_can_be_stored_late() {
         let ledger = ledger_with([0, 3, 1]);
-        ledger.remove_from(0, 3);
+        ledger.remove(0, 3..4);
         let read = [record(0, 0, "a"), record(1, 2, "c"), record(2, 1, "b")];
         assert!(ledger.verify(&read).is_good());
     }

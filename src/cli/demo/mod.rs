@@ -42,7 +42,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     leader_kills: u32,
-    /// Start two clusters, and move the topic between them
+    /// Start a primary and its standby, and switch and fail over between them
     #[arg(long, conflicts_with = "leader_kills")]
     federation: bool,
     /// Process the records through a queue while workers and a service fail
@@ -55,11 +55,10 @@ pub(super) struct Args {
 
 const AFTER_HELP: &str = "\
 Starts three nodes on this machine, in a temporary directory that is deleted at the end. With
---federation, starts two clusters with three nodes each: a link copies the topic, which then
-moves to the second cluster and back while producers run. Finally, the first cluster fails, and
-the second one takes over by force. With --queue, ten workers process 2,000 orders. One order
-makes its worker crash, the service that they call is down for ten seconds, and a leader is
-killed.
+--federation, starts a primary and its standby with three nodes each. While the same clients keep
+running, the standby takes over in a switchover, is killed, and returns after a failover. With
+--queue, ten workers process 2,000 orders. One order makes its worker crash, the service that
+they call is down for ten seconds, and a leader is killed.
 
 Examples:
   quipu demo

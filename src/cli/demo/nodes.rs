@@ -23,7 +23,7 @@ pub(super) struct Nodes {
     nodes: Vec<Node>,
     seeds: String,
     /// Further options of `quipu serve`.
-    options: &'static [&'static str],
+    options: Vec<String>,
 }
 
 struct Node {
@@ -48,8 +48,15 @@ impl Nodes {
     pub(super) fn start_with(
         root: &std::path::Path,
         name: &str,
-        options: &'static [&'static str],
+        options: &[&str],
     ) -> anyhow::Result<Self> {
+        let mut nodes = Self::prepare(root, name)?;
+        nodes.spawn_all(options)?;
+        Ok(nodes)
+    }
+
+    /// Chooses the addresses of three nodes, without starting them.
+    pub(super) fn prepare(root: &std::path::Path, name: &str) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         for id in 1..=NODES {
             let ports = [ReservedPort::new()?, ReservedPort::new()?, ReservedPort::new()?];
@@ -71,9 +78,13 @@ impl Nodes {
             .map(|node| format!("{}@{}", node.id, node.addresses[1]))
             .collect::<Vec<_>>()
             .join(",");
-        let mut all = Self { nodes, seeds, options };
-        (1..=NODES).try_for_each(|id| all.spawn(id))?;
-        Ok(all)
+        Ok(Self { nodes, seeds, options: Vec::new() })
+    }
+
+    /// Starts all nodes, with further options of `quipu serve`.
+    pub(super) fn spawn_all(&mut self, options: &[&str]) -> anyhow::Result<()> {
+        self.options = options.iter().map(|&option| option.to_owned()).collect();
+        (1..=NODES).try_for_each(|id| self.spawn(id))
     }
 
     fn node(&mut self, id: u64) -> &mut Node {
@@ -83,7 +94,7 @@ impl Nodes {
     /// Starts a node, for the first time or again.
     pub(super) fn spawn(&mut self, id: u64) -> anyhow::Result<()> {
         let seeds = self.seeds.clone();
-        let options = self.options;
+        let options = self.options.clone();
         let node = self.node(id);
         let program = std::env::current_exe().context("this program cannot find itself")?;
         let [clients, peers, http] = &node.addresses;

@@ -38,17 +38,12 @@ pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Opti
 }
 
 /// Returns the partitions of a topic as its link sees them. Empty unless a link copies the topic.
-pub(super) async fn copies_of(
-    client: &Client,
-    name: &str,
-) -> Result<Vec<MirroredPartition>, Error> {
-    let mut copies = Vec::new();
-    let Some(owner) = client.describe_topic(name).await?.owner else { return Ok(copies) };
-    for link in client.list_links().await? {
-        if link.origin_cluster_id == owner.cluster_id {
-            copies.extend(client.describe_link(&link.name).await?.partitions);
-        }
+async fn copies_of(client: &Client, name: &str) -> Result<Vec<MirroredPartition>, Error> {
+    let link = client.describe_topic(name).await?.link;
+    if link.is_empty() {
+        return Ok(Vec::new());
     }
+    let mut copies = client.describe_link(&link).await?.partitions;
     copies.retain(|copy| copy.topic == name);
     Ok(copies)
 }
@@ -67,16 +62,15 @@ pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Op
         }
         copies => copies?,
     };
-    let flag = if copies.iter().any(|copy| copy.state() == MirrorState::OriginDeleted) {
-        ""
-    } else if copies.iter().any(|copy| copy.diverged_offset.is_some()) {
-        " --diverged"
-    } else {
-        return Ok(None);
+    let is_unsaved = |copy: &MirroredPartition| {
+        copy.state() == MirrorState::OriginDeleted || copy.diverged_offset.is_some()
     };
+    if !copies.iter().any(is_unsaved) {
+        return Ok(None);
+    }
     Ok(Some(format!(
         "{name} has records that the other cluster lacks. They will be lost, unless you have \
-         saved them with `quipu topic export {name} FILE{flag}`."
+         saved them with `quipu topic export {name} FILE`."
     )))
 }
 

@@ -8,7 +8,6 @@ use anyhow::{Context as _, bail};
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::fs::{File, Fs as _, OpenMode};
-use quipu_protocol::proto::v1::{MirrorState, Partition};
 use serde::Serialize;
 
 use crate::connection::with_topic_hint;
@@ -49,10 +48,9 @@ struct Copied<'a> {
     records: u64,
 }
 
-/// Writes all records to a new file, or only the diverged ones.
+/// Writes all records to a new file.
 pub(super) async fn export(
     args: &Args,
-    only_diverged: bool,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
@@ -60,10 +58,7 @@ pub(super) async fn export(
     if file.exists() {
         bail!("{} exists: remove it, or use another name", file.display());
     }
-    let starts =
-        if only_diverged { diverged_starts(client, &args.name).await? } else { Vec::new() };
-    let partitions = starts.iter().map(|(partition, _)| *partition).collect();
-    let ends = find_ends(client, &args.name, partitions, OffsetSpec::Latest).await?;
+    let ends = find_ends(client, &args.name, Vec::new(), OffsetSpec::Latest).await?;
     // The file gets its name when it is complete.
     let mut partial = file.clone().into_os_string();
     partial.push(".partial");
@@ -71,10 +66,7 @@ pub(super) async fn export(
     let disk = OsFs::new();
     let created = disk.open(&partial, OpenMode::Create);
     let created = created.with_context(|| format!("cannot create {}", partial.display()))?;
-    let replay = client.replay(ConsumerConfig {
-        partitions: starts,
-        ..ConsumerConfig::new(&args.name, OffsetSpec::Earliest)
-    });
+    let replay = client.replay(ConsumerConfig::new(&args.name, OffsetSpec::Earliest));
     let filter = Filter::default();
     let reader =
         Reader { consumer: replay.into_consumer(), ends: Some(ends), left: u64::MAX, filter };
@@ -87,31 +79,6 @@ pub(super) async fn export(
     };
     disk.rename(&partial, file).with_context(|| format!("cannot create {}", file.display()))?;
     print("exported", args, records, output)
-}
-
-/// Returns the partitions of a copy that differ from their origin, with the first difference.
-async fn diverged_starts(client: &Client, name: &str) -> anyhow::Result<Vec<(u32, OffsetSpec)>> {
-    let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
-    let copies = super::loss::copies_of(client, name).await?;
-    let mut starts = Vec::new();
-    for Partition { index, log_start_offset, .. } in topic.partitions {
-        let copy = copies.iter().find(|copy| copy.partition == index);
-        match copy.map(|copy| (copy.state(), copy.diverged_offset)) {
-            Some((_, Some(offset))) => {
-                starts.push((index, OffsetSpec::Offset(offset.max(log_start_offset.unwrap_or(0)))));
-            }
-            Some((MirrorState::Live | MirrorState::Copying, _)) => {}
-            // DURABILITY: the operator deletes the topic next, so the file must be complete.
-            _ => bail!(
-                "no link has compared {name}/{index} with the other cluster: see `quipu link \
-                 status`, or export all records without --diverged"
-            ),
-        }
-    }
-    if starts.is_empty() {
-        bail!("{name} has not diverged: the other cluster has all its records");
-    }
-    Ok(starts)
 }
 
 async fn write_records(
