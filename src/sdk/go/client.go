@@ -30,6 +30,8 @@ const (
 	attemptTimeout = 15 * time.Second
 	// avoidFor is the time for which other nodes are preferred to a node that did not answer.
 	avoidFor = 15 * time.Second
+		// searchTimeout is the time for which a search for a node that serves waits for an answer.
+	searchTimeout = 500 * time.Millisecond
 	// refreshAfter is the time after which a producer asks whether its topic has more
 	// partitions.
 	refreshAfter = 10 * time.Second
@@ -63,8 +65,12 @@ type Client struct {
 	// idleProducers has the producer ids for conditional appends.
 	idleProducers chan *pb.ProducerSequence
 
+		// needsSearch is true after a failure that may concern a whole cluster.
+	needsSearch atomic.Bool
+	searching   sync.Mutex
+
 	mu        sync.Mutex
-	nodes     []*node
+	nodes      []*node
 	current   *node
 	producers map[*Producer]struct{}
 	shared    map[string]*Producer
@@ -75,8 +81,8 @@ type Client struct {
 // Connect connects to a cluster.
 //
 // The servers are the addresses of some nodes, separated by commas. The client discovers the other
-// nodes. If servers is empty, the client uses the QUIPU_SERVER environment variable, or
-// 127.0.0.1:7401.
+// nodes. With addresses of a primary and of its standby, the client follows each takeover. If
+// servers is empty, the client uses the QUIPU_SERVER environment variable, or 127.0.0.1:7401.
 //
 // Connect returns [ErrUnavailable] if no node answers within 10 seconds, and [ErrPermissionDenied]
 // if the cluster does not accept the token. The context limits only the time for connecting.
@@ -127,7 +133,8 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 
 // discoverNodes adds the other nodes of the cluster, for the time when the present node fails.
 func (c *Client) discoverNodes() {
-	topology := c.topologyAt(c.node())
+		// After a failure, the topology is nil, and the next round tries again.
+	topology, _ := c.topologyAt(c.node(), 3*time.Second)
 	for _, found := range topology.GetNodes() {
 		if slices.ContainsFunc(c.nodes, func(n *node) bool { return n.address == found.Address }) {
 			continue
@@ -137,7 +144,7 @@ func (c *Client) discoverNodes() {
 			continue
 		}
 		// Behind NAT, an advertised address can be unreachable, or belong to another cluster.
-		if c.topologyAt(n).GetClusterId() != topology.ClusterId {
+		if own, _ := c.topologyAt(n, 3*time.Second); own.GetClusterId() != topology.ClusterId {
 			n.close()
 			continue
 		}
@@ -147,16 +154,18 @@ func (c *Client) discoverNodes() {
 	}
 }
 
-// topologyAt returns nil after any failure, because the next search tries again.
-func (c *Client) topologyAt(n *node) *pb.GetTopologyResponse {
-	ctx, cancel := context.WithTimeout(c.running, 3*time.Second)
+func (c *Client) topologyAt(n *node, timeout time.Duration) (*pb.GetTopologyResponse, error) {
+	ctx, cancel := context.WithTimeout(c.open, timeout)
 	defer cancel()
 	ctx, err := c.withMetadata(ctx)
 	if err != nil {
-		return nil
+		return nil, err
 	}
-	topology, _ := pb.NewClusterServiceClient(n.channel).GetTopology(ctx, &pb.GetTopologyRequest{})
-	return topology
+	topology, err := pb.NewClusterServiceClient(n.channel).GetTopology(ctx, &pb.GetTopologyRequest{})
+	if err != nil {
+		return nil, fromStatus(err, n.address)
+	}
+	return topology, nil
 }
 
 // Close stops all consumers, readers and workers, waits for the records of all producers, and
@@ -364,10 +373,52 @@ func (c *Client) withMetadata(ctx context.Context) (context.Context, error) {
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
+// node returns the node for the next call.
 func (c *Client) node() *node {
+	if c.needsSearch.Load() {
+		c.search()
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.current
+}
+
+// search asks all nodes at once, and continues with the first one that serves applications. Trying
+// them in turn would take seconds for each node of a cluster that has gone silent.
+func (c *Client) search() {
+	c.searching.Lock()
+	defer c.searching.Unlock()
+	if !c.needsSearch.Load() {
+		// Another call has just searched.
+		return
+	}
+	defer c.needsSearch.Store(false)
+	type answer struct {
+		node *node
+		err  error
+	}
+	c.mu.Lock()
+	nodes := c.nodes
+	c.mu.Unlock()
+	answers := make(chan answer, len(nodes))
+	for _, n := range nodes {
+		go func() {
+			_, err := c.topologyAt(n, searchTimeout)
+			answers <- answer{n, err}
+		}()
+	}
+	for range nodes {
+		next := <-answers
+		// Unlike a silent node, a standby refuses at once, and says why.
+		if next.err == nil || reasonOf(next.err) == "NOT_PRIMARY" {
+			c.mu.Lock()
+			c.current = next.node
+			c.mu.Unlock()
+		}
+		if next.err == nil {
+			return
+		}
+	}
 }
 
 // noteFailure converts the error of a call. It changes the node if another node may do better.
@@ -382,7 +433,8 @@ func (c *Client) noteFailure(ctx context.Context, failed *node, cause error) err
 	if err.Reason == "" || err.Reason == "NODE_DRAINING" {
 		failed.avoidUntil = now.Add(avoidFor)
 	}
-	if failed == c.current {
+		if failed == c.current {
+		c.needsSearch.Store(len(c.nodes) > 1 && (err.Reason == "" || err.Reason == "NOT_PRIMARY"))
 		after := slices.Index(c.nodes, failed) + 1
 		following := slices.Concat(c.nodes[after:], c.nodes[:after])
 		c.current = slices.MinFunc(following, func(a, b *node) int {

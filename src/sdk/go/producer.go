@@ -483,9 +483,9 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 			}
 			continue
 		}
-		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
-			// The partition has forgotten an idle producer. It would know the producer if an
-			// earlier attempt had stored this batch.
+				if reason := reasonOf(err); reason == "UNKNOWN_PRODUCER_ID" || reason == "OUT_OF_ORDER_SEQUENCE" {
+			// The partition has forgotten an idle producer, or lacks its last batches after a
+			// failover. It would know this batch if an earlier attempt had stored it.
 			l.needsFence = true
 			continue
 		}

@@ -34,7 +34,7 @@ const (
 	Permission_PERMISSION_READ Permission = 1
 	// Allows producing records to topics, and using the Kafka transactional ids of the same names.
 	Permission_PERMISSION_WRITE Permission = 2
-	// Allows creating, altering and deleting topics, and handing them over to other clusters.
+	// Allows creating, altering and deleting topics.
 	Permission_PERMISSION_MANAGE Permission = 3
 	// Allows using consumer groups and queues. Receiving their records also requires PERMISSION_READ
 	// on their topics.

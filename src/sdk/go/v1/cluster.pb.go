@@ -545,7 +545,9 @@ type DescribeClusterResponse struct {
 	// clock jumps do not count towards the age of records.
 	RetentionDelayMs uint64 `protobuf:"varint,12,opt,name=retention_delay_ms,json=retentionDelayMs,proto3" json:"retention_delay_ms,omitempty"`
 	// The current upgrade. Absent if it is finalized.
-	Upgrade       *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	Upgrade *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	// True if the cluster is a standby, which refuses applications.
+	IsStandby     bool `protobuf:"varint,14,opt,name=is_standby,json=isStandby,proto3" json:"is_standby,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -662,6 +664,13 @@ func (x *DescribeClusterResponse) GetUpgrade() *Upgrade {
 		return x.Upgrade
 	}
 	return nil
+}
+
+func (x *DescribeClusterResponse) GetIsStandby() bool {
+	if x != nil {
+		return x.IsStandby
+	}
+	return false
 }
 
 // Request of DescribeNode.
@@ -2071,9 +2080,7 @@ type TopicTopology struct {
 	// The id of the topic.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// The partitions, sorted by index.
-	Partitions []*PartitionLeader `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The id that the topic shares with its copies in other clusters.
-	RootId        string `protobuf:"bytes,4,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
+	Partitions    []*PartitionLeader `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2129,13 +2136,6 @@ func (x *TopicTopology) GetPartitions() []*PartitionLeader {
 	return nil
 }
 
-func (x *TopicTopology) GetRootId() string {
-	if x != nil {
-		return x.RootId
-	}
-	return ""
-}
-
 // Response of GetTopology.
 type GetTopologyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2145,11 +2145,10 @@ type GetTopologyResponse struct {
 	Topics []*TopicTopology `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Other clusters that share topics with this one, each as a comma-separated list of addresses. If
-	// this cluster is lost, one of them may take over its topics.
-	Partners []string `protobuf:"bytes,4,rep,name=partners,proto3" json:"partners,omitempty"`
 	// The id of this cluster.
-	ClusterId     string `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// Increases whenever a standby takes over. If two clusters answer, the higher epoch is current.
+	Epoch         uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2205,18 +2204,18 @@ func (x *GetTopologyResponse) GetNextPageToken() string {
 	return ""
 }
 
-func (x *GetTopologyResponse) GetPartners() []string {
-	if x != nil {
-		return x.Partners
-	}
-	return nil
-}
-
 func (x *GetTopologyResponse) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
+}
+
+func (x *GetTopologyResponse) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 // Request of DrainNode.
@@ -3203,7 +3202,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\aUpgrade\x12*\n" +
 	"\x11outdated_node_ids\x18\x01 \x03(\x04R\x0foutdatedNodeIds\x12&\n" +
 	"\x0ffinalized_at_ms\x18\x02 \x01(\x03R\rfinalizedAtMs\"\x18\n" +
-	"\x16DescribeClusterRequest\"\xb3\x04\n" +
+	"\x16DescribeClusterRequest\"\xd2\x04\n" +
 	"\x17DescribeClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12,\n" +
@@ -3219,7 +3218,9 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x16reassigning_partitions\x18\b \x01(\rR\x15reassigningPartitions\x12>\n" +
 	"\x1bunder_replicated_partitions\x18\t \x01(\rR\x19underReplicatedPartitions\x12,\n" +
 	"\x12retention_delay_ms\x18\f \x01(\x04R\x10retentionDelayMs\x12+\n" +
-	"\aupgrade\x18\r \x01(\v2\x11.quipu.v1.UpgradeR\aupgrade\"\x15\n" +
+	"\aupgrade\x18\r \x01(\v2\x11.quipu.v1.UpgradeR\aupgrade\x12\x1d\n" +
+	"\n" +
+	"is_standby\x18\x0e \x01(\bR\tisStandby\"\x15\n" +
 	"\x13DescribeNodeRequest\"p\n" +
 	"\x0eStoppedReplica\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
@@ -3334,21 +3335,20 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\tleader_id\x18\x02 \x01(\x04R\bleaderId\x12!\n" +
 	"\fleader_epoch\x18\x03 \x01(\x04R\vleaderEpoch\x12\x1a\n" +
-	"\breplicas\x18\x04 \x03(\x04R\breplicas\"\x87\x01\n" +
+	"\breplicas\x18\x04 \x03(\x04R\breplicas\"n\n" +
 	"\rTopicTopology\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x129\n" +
 	"\n" +
 	"partitions\x18\x03 \x03(\v2\x19.quipu.v1.PartitionLeaderR\n" +
-	"partitions\x12\x17\n" +
-	"\aroot_id\x18\x04 \x01(\tR\x06rootId\"\xcf\x01\n" +
+	"partitions\"\xc9\x01\n" +
 	"\x13GetTopologyResponse\x12$\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x0e.quipu.v1.NodeR\x05nodes\x12/\n" +
 	"\x06topics\x18\x02 \x03(\v2\x17.quipu.v1.TopicTopologyR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x1a\n" +
-	"\bpartners\x18\x04 \x03(\tR\bpartners\x12\x1d\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x05 \x01(\tR\tclusterId\"+\n" +
+	"cluster_id\x18\x05 \x01(\tR\tclusterId\x12\x14\n" +
+	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\"+\n" +
 	"\x10DrainNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"7\n" +
 	"\x11DrainNodeResponse\x12\"\n" +

@@ -129,8 +129,8 @@ const (
 	ErrorReason_ERROR_REASON_UNKNOWN_LINK ErrorReason = 46
 	// The other cluster's log has diverged from the one that was copied.
 	ErrorReason_ERROR_REASON_DIVERGED ErrorReason = 47
-	// Another cluster has taken over the topic.
-	ErrorReason_ERROR_REASON_TOPIC_MOVED ErrorReason = 48
+	// The cluster is a standby, is switching over, or has restarted and waits for its peer.
+	ErrorReason_ERROR_REASON_NOT_PRIMARY ErrorReason = 48
 	// The server accepts only TLS.
 	ErrorReason_ERROR_REASON_TLS_REQUIRED ErrorReason = 49
 	// The required token is missing, unknown, revoked or expired.
@@ -143,8 +143,6 @@ const (
 	ErrorReason_ERROR_REASON_USER_EXISTS ErrorReason = 53
 	// A consumer group call was made on a queue, or vice versa.
 	ErrorReason_ERROR_REASON_WRONG_GROUP_MODE ErrorReason = 58
-	// The topic is moving to another cluster, or the node has just started.
-	ErrorReason_ERROR_REASON_TOPIC_MOVING ErrorReason = 60
 	// The group is in use by Kafka clients with `group.protocol=classic`.
 	ErrorReason_ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS ErrorReason = 61
 	// The queue has too many unfinished records in a partition, and delivers no new ones.
@@ -224,14 +222,13 @@ var (
 		45: "ERROR_REASON_LINK_EXISTS",
 		46: "ERROR_REASON_UNKNOWN_LINK",
 		47: "ERROR_REASON_DIVERGED",
-		48: "ERROR_REASON_TOPIC_MOVED",
+		48: "ERROR_REASON_NOT_PRIMARY",
 		49: "ERROR_REASON_TLS_REQUIRED",
 		50: "ERROR_REASON_INVALID_TOKEN",
 		51: "ERROR_REASON_PERMISSION_DENIED",
 		52: "ERROR_REASON_UNKNOWN_USER",
 		53: "ERROR_REASON_USER_EXISTS",
 		58: "ERROR_REASON_WRONG_GROUP_MODE",
-		60: "ERROR_REASON_TOPIC_MOVING",
 		61: "ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS",
 		62: "ERROR_REASON_QUEUE_FULL",
 		63: "ERROR_REASON_KEY_REQUIRED",
@@ -293,14 +290,13 @@ var (
 		"ERROR_REASON_LINK_EXISTS":             45,
 		"ERROR_REASON_UNKNOWN_LINK":            46,
 		"ERROR_REASON_DIVERGED":                47,
-		"ERROR_REASON_TOPIC_MOVED":             48,
+		"ERROR_REASON_NOT_PRIMARY":             48,
 		"ERROR_REASON_TLS_REQUIRED":            49,
 		"ERROR_REASON_INVALID_TOKEN":           50,
 		"ERROR_REASON_PERMISSION_DENIED":       51,
 		"ERROR_REASON_UNKNOWN_USER":            52,
 		"ERROR_REASON_USER_EXISTS":             53,
 		"ERROR_REASON_WRONG_GROUP_MODE":        58,
-		"ERROR_REASON_TOPIC_MOVING":            60,
 		"ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS": 61,
 		"ERROR_REASON_QUEUE_FULL":              62,
 		"ERROR_REASON_KEY_REQUIRED":            63,
@@ -556,7 +552,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xd4C\n" +
+	"\x0f_retry_after_ms*\x89C\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -655,10 +651,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x19ERROR_REASON_UNKNOWN_LINK\x10.\x1a8\xa2\xb7\x184\n" +
 	"\tNOT_FOUND\x1a!list links with `quipu link list`\"\x04link\x12\x91\x01\n" +
 	"\x15ERROR_REASON_DIVERGED\x10/\x1av\xa2\xb7\x18r\n" +
-	"\x13FAILED_PRECONDITION\x1aIdecide which cluster has the right records; nothing is changed until then\"\x05topic\"\tpartition\x12\x88\x01\n" +
-	"\x18ERROR_REASON_TOPIC_MOVED\x100\x1aj\xa2\xb7\x18f\n" +
-	"\x13FAILED_PRECONDITION\x1a'connect to the addresses in the message\"\x05topic\"\n" +
-	"cluster_id\"\taddresses\"\bgroup_id\x12{\n" +
+	"\x13FAILED_PRECONDITION\x1aIdecide which cluster has the right records; nothing is changed until then\"\x05topic\"\tpartition\x12\xa5\x01\n" +
+	"\x18ERROR_REASON_NOT_PRIMARY\x100\x1a\x86\x01\xa2\xb7\x18\x81\x01\n" +
+	"\vUNAVAILABLE\x10d\x1ajgive clients the addresses of both clusters, or of a load balancer; `quipu standby status` shows the roles\"\x04role\x12{\n" +
 	"\x19ERROR_REASON_TLS_REQUIRED\x101\x1a\\\xa2\xb7\x18X\n" +
 	"\x0fUNAUTHENTICATED\x1aEgive the ca.crt of the cluster: --ca, QUIPU_CA or `quipu context add`\x12\x90\x01\n" +
 	"\x1aERROR_REASON_INVALID_TOKEN\x102\x1ap\xa2\xb7\x18l\n" +
@@ -671,9 +666,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x18ERROR_REASON_USER_EXISTS\x105\x1aq\xa2\xb7\x18m\n" +
 	"\x0eALREADY_EXISTS\x1aUgive it another token with `quipu user token`, or permissions with `quipu user grant`\"\x04user\x12\x9f\x01\n" +
 	"\x1dERROR_REASON_WRONG_GROUP_MODE\x10:\x1a|\xa2\xb7\x18x\n" +
-	"\x13FAILED_PRECONDITION\x1aasee the message for the right call; `quipu group list` and `quipu queue list` show which is which\x12f\n" +
-	"\x19ERROR_REASON_TOPIC_MOVING\x10<\x1aG\xa2\xb7\x18C\n" +
-	"\vUNAVAILABLE\x10\xc8\x01\x1a*no action: clients retry for a few seconds\"\x05topic\x12y\n" +
+	"\x13FAILED_PRECONDITION\x1aasee the message for the right call; `quipu group list` and `quipu queue list` show which is which\x12y\n" +
 	"$ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS\x10=\x1aO\xa2\xb7\x18K\n" +
 	"\vUNAVAILABLE\x10\xe8\a\x1a2stop them; this consumer joins when they have left\"\x05group\x12\x8d\x01\n" +
 	"\x17ERROR_REASON_QUEUE_FULL\x10>\x1ap\xa2\xb7\x18l\n" +

@@ -35,7 +35,7 @@ const (
 	MirrorState_MIRROR_STATE_COPYING MirrorState = 2
 	// The node is connecting to the origin.
 	MirrorState_MIRROR_STATE_CONNECTING MirrorState = 3
-	// The link is paused.
+	// The link is paused, or excludes the topic.
 	MirrorState_MIRROR_STATE_PAUSED MirrorState = 4
 	// The origin has not answered for more than 30 seconds.
 	MirrorState_MIRROR_STATE_STALLED MirrorState = 5
@@ -50,8 +50,6 @@ const (
 	MirrorState_MIRROR_STATE_DAMAGED MirrorState = 9
 	// The origin's log has diverged from the one that was copied. Nothing is changed.
 	MirrorState_MIRROR_STATE_DIVERGED MirrorState = 10
-	// The topic has moved from the origin to a third cluster, and the origin does not copy it back.
-	MirrorState_MIRROR_STATE_ORIGIN_MOVED MirrorState = 11
 )
 
 // Enum value maps for MirrorState.
@@ -68,7 +66,6 @@ var (
 		8:  "MIRROR_STATE_INCOMPATIBLE",
 		9:  "MIRROR_STATE_DAMAGED",
 		10: "MIRROR_STATE_DIVERGED",
-		11: "MIRROR_STATE_ORIGIN_MOVED",
 	}
 	MirrorState_value = map[string]int32{
 		"MIRROR_STATE_UNSPECIFIED":    0,
@@ -82,7 +79,6 @@ var (
 		"MIRROR_STATE_INCOMPATIBLE":   8,
 		"MIRROR_STATE_DAMAGED":        9,
 		"MIRROR_STATE_DIVERGED":       10,
-		"MIRROR_STATE_ORIGIN_MOVED":   11,
 	}
 )
 
@@ -113,125 +109,6 @@ func (MirrorState) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{0}
 }
 
-// The role of a topic in a cluster.
-type TopicRole int32
-
-const (
-	// Not set.
-	TopicRole_TOPIC_ROLE_UNSPECIFIED TopicRole = 0
-	// This cluster accepts writes to the topic.
-	TopicRole_TOPIC_ROLE_OWNER TopicRole = 1
-	// Another cluster is about to take over.
-	TopicRole_TOPIC_ROLE_SEALED TopicRole = 2
-	// Another cluster accepts writes to the topic.
-	TopicRole_TOPIC_ROLE_MOVED TopicRole = 3
-	// The topic is a copy.
-	TopicRole_TOPIC_ROLE_COPY TopicRole = 4
-)
-
-// Enum value maps for TopicRole.
-var (
-	TopicRole_name = map[int32]string{
-		0: "TOPIC_ROLE_UNSPECIFIED",
-		1: "TOPIC_ROLE_OWNER",
-		2: "TOPIC_ROLE_SEALED",
-		3: "TOPIC_ROLE_MOVED",
-		4: "TOPIC_ROLE_COPY",
-	}
-	TopicRole_value = map[string]int32{
-		"TOPIC_ROLE_UNSPECIFIED": 0,
-		"TOPIC_ROLE_OWNER":       1,
-		"TOPIC_ROLE_SEALED":      2,
-		"TOPIC_ROLE_MOVED":       3,
-		"TOPIC_ROLE_COPY":        4,
-	}
-)
-
-func (x TopicRole) Enum() *TopicRole {
-	p := new(TopicRole)
-	*p = x
-	return p
-}
-
-func (x TopicRole) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (TopicRole) Descriptor() protoreflect.EnumDescriptor {
-	return file_quipu_v1_link_proto_enumTypes[1].Descriptor()
-}
-
-func (TopicRole) Type() protoreflect.EnumType {
-	return &file_quipu_v1_link_proto_enumTypes[1]
-}
-
-func (x TopicRole) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use TopicRole.Descriptor instead.
-func (TopicRole) EnumDescriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{1}
-}
-
-// A step of a hand-over.
-type HandOverStep int32
-
-const (
-	// Not set.
-	HandOverStep_HAND_OVER_STEP_UNSPECIFIED HandOverStep = 0
-	// Seals the topics: they stop accepting records for a few seconds so that the other cluster can
-	// catch up. They reopen unless COMPLETE follows.
-	HandOverStep_HAND_OVER_STEP_SEAL HandOverStep = 1
-	// The other cluster has copied all records and owns the topics from now on.
-	HandOverStep_HAND_OVER_STEP_COMPLETE HandOverStep = 2
-	// Reopens topics whose new owner is lost.
-	HandOverStep_HAND_OVER_STEP_REOPEN HandOverStep = 3
-)
-
-// Enum value maps for HandOverStep.
-var (
-	HandOverStep_name = map[int32]string{
-		0: "HAND_OVER_STEP_UNSPECIFIED",
-		1: "HAND_OVER_STEP_SEAL",
-		2: "HAND_OVER_STEP_COMPLETE",
-		3: "HAND_OVER_STEP_REOPEN",
-	}
-	HandOverStep_value = map[string]int32{
-		"HAND_OVER_STEP_UNSPECIFIED": 0,
-		"HAND_OVER_STEP_SEAL":        1,
-		"HAND_OVER_STEP_COMPLETE":    2,
-		"HAND_OVER_STEP_REOPEN":      3,
-	}
-)
-
-func (x HandOverStep) Enum() *HandOverStep {
-	p := new(HandOverStep)
-	*p = x
-	return p
-}
-
-func (x HandOverStep) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (HandOverStep) Descriptor() protoreflect.EnumDescriptor {
-	return file_quipu_v1_link_proto_enumTypes[2].Descriptor()
-}
-
-func (HandOverStep) Type() protoreflect.EnumType {
-	return &file_quipu_v1_link_proto_enumTypes[2]
-}
-
-func (x HandOverStep) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use HandOverStep.Descriptor instead.
-func (HandOverStep) EnumDescriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{2}
-}
-
 // A link to another cluster.
 type Link struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -247,14 +124,11 @@ type Link struct {
 	ExcludedTopics []string `protobuf:"bytes,5,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
 	// True if copying is paused.
 	Paused bool `protobuf:"varint,6,opt,name=paused,proto3" json:"paused,omitempty"`
-	// The naming pattern for copies, such as "east.*", where "*" stands for the original name.
-	// Renamed copies cannot accept records. Empty if the copies keep the original names.
+	// The naming pattern for mirrors, such as "east.*", where "*" stands for the original name.
+	// Empty if the mirrors keep the original names.
 	Rename string `protobuf:"bytes,7,opt,name=rename,proto3" json:"rename,omitempty"`
 	// The maximum number of bytes per second that the cluster receives. 0 means no limit.
-	RateBytes uint64 `protobuf:"varint,8,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
-	// The topics whose copies were deleted. The link does not recreate these copies. A name is
-	// removed from the list once that topic no longer exists in the origin.
-	DeletedTopics []string `protobuf:"bytes,9,rep,name=deleted_topics,json=deletedTopics,proto3" json:"deleted_topics,omitempty"`
+	RateBytes     uint64 `protobuf:"varint,8,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -345,20 +219,13 @@ func (x *Link) GetRateBytes() uint64 {
 	return 0
 }
 
-func (x *Link) GetDeletedTopics() []string {
-	if x != nil {
-		return x.DeletedTopics
-	}
-	return nil
-}
-
 // Request of CreateLink.
 type CreateLinkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the link: 1 to 249 of the characters A-Z a-z 0-9 . _ -
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Addresses of the origin's nodes, as host and port. One is enough: the link discovers the
-	// others.
+	// others. If the origin has a standby, add addresses of that cluster.
 	Servers []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
 	// See `Link`. Topics whose names begin with "__" match no pattern.
 	Topics []string `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
@@ -371,10 +238,7 @@ type CreateLinkRequest struct {
 	// See `Link`.
 	RateBytes uint64 `protobuf:"varint,7,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
 	// The credentials for the origin, if it uses TLS.
-	Access *OriginAccess `protobuf:"bytes,8,opt,name=access,proto3" json:"access,omitempty"`
-	// Also copies the URLs and secrets of webhooks, so that webhooks continue after a move. The
-	// origin must use TLS, and the token must belong to an administrator of the origin.
-	WithWebhooks  bool `protobuf:"varint,9,opt,name=with_webhooks,json=withWebhooks,proto3" json:"with_webhooks,omitempty"`
+	Access        *OriginAccess `protobuf:"bytes,8,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -465,21 +329,13 @@ func (x *CreateLinkRequest) GetAccess() *OriginAccess {
 	return nil
 }
 
-func (x *CreateLinkRequest) GetWithWebhooks() bool {
-	if x != nil {
-		return x.WithWebhooks
-	}
-	return false
-}
-
 // The credentials for an origin that uses TLS. They are never returned by any call.
 type OriginAccess struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The trusted CA certificates in PEM format: the origin's `ca.crt`.
 	Ca string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
-	// The token of a user of the origin. The user needs PERMISSION_READ for the copied topics,
-	// PERMISSION_GROUP for the group `link.ID`, where ID is this cluster's id, and PERMISSION_MANAGE
-	// to move the topics.
+	// The token of a user of the origin. The user needs PERMISSION_READ for the copied topics, and
+	// PERMISSION_GROUP for the group `link.ID`, where ID is this cluster's id.
 	Token         string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -721,8 +577,6 @@ type AlterLinkRequest struct {
 	Paused *bool `protobuf:"varint,6,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// The new limit. 0 removes it.
 	RateBytes *uint64 `protobuf:"varint,7,opt,name=rate_bytes,json=rateBytes,proto3,oneof" json:"rate_bytes,omitempty"`
-	// Names of topics whose copies were deleted. The link copies them again from their first record.
-	CopyAgain []string `protobuf:"bytes,8,rep,name=copy_again,json=copyAgain,proto3" json:"copy_again,omitempty"`
 	// The new credentials for the origin.
 	Access        *OriginAccess `protobuf:"bytes,9,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -808,13 +662,6 @@ func (x *AlterLinkRequest) GetRateBytes() uint64 {
 	return 0
 }
 
-func (x *AlterLinkRequest) GetCopyAgain() []string {
-	if x != nil {
-		return x.CopyAgain
-	}
-	return nil
-}
-
 func (x *AlterLinkRequest) GetAccess() *OriginAccess {
 	if x != nil {
 		return x.Access
@@ -868,293 +715,20 @@ func (x *AlterLinkResponse) GetLink() *Link {
 	return nil
 }
 
-// Request of PromoteLink.
-type PromoteLinkRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the link.
-	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The names of the topics. Empty for all topics of the link.
-	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Fails over without the origin if it is down. Records that were not yet copied will be missing.
-	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
-	// Validates the request without applying it.
-	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PromoteLinkRequest) Reset() {
-	*x = PromoteLinkRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PromoteLinkRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PromoteLinkRequest) ProtoMessage() {}
-
-func (x *PromoteLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PromoteLinkRequest.ProtoReflect.Descriptor instead.
-func (*PromoteLinkRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *PromoteLinkRequest) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *PromoteLinkRequest) GetTopics() []string {
-	if x != nil {
-		return x.Topics
-	}
-	return nil
-}
-
-func (x *PromoteLinkRequest) GetForce() bool {
-	if x != nil {
-		return x.Force
-	}
-	return false
-}
-
-func (x *PromoteLinkRequest) GetValidateOnly() bool {
-	if x != nil {
-		return x.ValidateOnly
-	}
-	return false
-}
-
-// Response of PromoteLink.
-type PromoteLinkResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The names of the topics.
-	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The number of records that were not copied at the last contact with the origin. Without
-	// `force`, they are copied before the topics move. Absent if it is unknown.
-	MissingRecords *uint64 `protobuf:"varint,2,opt,name=missing_records,json=missingRecords,proto3,oneof" json:"missing_records,omitempty"`
-	// The age of the first record that is missing or may be missing, in milliseconds.
-	MissingMs uint64 `protobuf:"varint,3,opt,name=missing_ms,json=missingMs,proto3" json:"missing_ms,omitempty"`
-	// Groups of the origin that do not continue here, because this cluster has a group of the same
-	// name.
-	ExistingGroups []string `protobuf:"bytes,4,rep,name=existing_groups,json=existingGroups,proto3" json:"existing_groups,omitempty"`
-	// True if the origin is reachable, so that the topics can move without `force` and without data
-	// loss.
-	OriginAnswers bool `protobuf:"varint,5,opt,name=origin_answers,json=originAnswers,proto3" json:"origin_answers,omitempty"`
-	// True if this cluster has copied all records, but the connection broke before the origin
-	// confirmed the new owner. The topics become writable here as soon as the origin responds. If the
-	// origin is lost, use `force`.
-	Unconfirmed bool `protobuf:"varint,6,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
-	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets
-	// `webhook`.
-	QueuesWithoutWebhook []string `protobuf:"bytes,7,rep,name=queues_without_webhook,json=queuesWithoutWebhook,proto3" json:"queues_without_webhook,omitempty"`
-	// The consumer groups that may run in both clusters, because some of their topics may remain in
-	// the origin.
-	SplitGroups []string `protobuf:"bytes,8,rep,name=split_groups,json=splitGroups,proto3" json:"split_groups,omitempty"`
-	// Up to 1,000 partitions in which `force` aborts open transactions.
-	Aborted []*AbortedRecords `protobuf:"bytes,9,rep,name=aborted,proto3" json:"aborted,omitempty"`
-	// What `force` can lose in addition to `missing_records`, as sentences for the operator. Empty
-	// without `force`.
-	Warnings      []string `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PromoteLinkResponse) Reset() {
-	*x = PromoteLinkResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PromoteLinkResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PromoteLinkResponse) ProtoMessage() {}
-
-func (x *PromoteLinkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PromoteLinkResponse.ProtoReflect.Descriptor instead.
-func (*PromoteLinkResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *PromoteLinkResponse) GetTopics() []string {
-	if x != nil {
-		return x.Topics
-	}
-	return nil
-}
-
-func (x *PromoteLinkResponse) GetMissingRecords() uint64 {
-	if x != nil && x.MissingRecords != nil {
-		return *x.MissingRecords
-	}
-	return 0
-}
-
-func (x *PromoteLinkResponse) GetMissingMs() uint64 {
-	if x != nil {
-		return x.MissingMs
-	}
-	return 0
-}
-
-func (x *PromoteLinkResponse) GetExistingGroups() []string {
-	if x != nil {
-		return x.ExistingGroups
-	}
-	return nil
-}
-
-func (x *PromoteLinkResponse) GetOriginAnswers() bool {
-	if x != nil {
-		return x.OriginAnswers
-	}
-	return false
-}
-
-func (x *PromoteLinkResponse) GetUnconfirmed() bool {
-	if x != nil {
-		return x.Unconfirmed
-	}
-	return false
-}
-
-func (x *PromoteLinkResponse) GetQueuesWithoutWebhook() []string {
-	if x != nil {
-		return x.QueuesWithoutWebhook
-	}
-	return nil
-}
-
-func (x *PromoteLinkResponse) GetSplitGroups() []string {
-	if x != nil {
-		return x.SplitGroups
-	}
-	return nil
-}
-
-func (x *PromoteLinkResponse) GetAborted() []*AbortedRecords {
-	if x != nil {
-		return x.Aborted
-	}
-	return nil
-}
-
-func (x *PromoteLinkResponse) GetWarnings() []string {
-	if x != nil {
-		return x.Warnings
-	}
-	return nil
-}
-
-// Records of transactions that a forced move aborts. The origin may have committed them.
-type AbortedRecords struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the topic.
-	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The partition.
-	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The offset of the first record. Absent if the partition does not respond.
-	FirstOffset   *uint64 `protobuf:"varint,3,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AbortedRecords) Reset() {
-	*x = AbortedRecords{}
-	mi := &file_quipu_v1_link_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AbortedRecords) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AbortedRecords) ProtoMessage() {}
-
-func (x *AbortedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AbortedRecords.ProtoReflect.Descriptor instead.
-func (*AbortedRecords) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *AbortedRecords) GetTopic() string {
-	if x != nil {
-		return x.Topic
-	}
-	return ""
-}
-
-func (x *AbortedRecords) GetPartition() uint32 {
-	if x != nil {
-		return x.Partition
-	}
-	return 0
-}
-
-func (x *AbortedRecords) GetFirstOffset() uint64 {
-	if x != nil && x.FirstOffset != nil {
-		return *x.FirstOffset
-	}
-	return 0
-}
-
 // Request of DeleteLink.
 type DeleteLinkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the link. With `forget`, it can also be the id of a cluster without a link.
+	// The name of the link.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Declares the origin permanently lost. This cluster stops retaining records for the origin and
-	// checking whether it has taken over topics. Rejected while the origin is reachable.
-	Forget        bool `protobuf:"varint,2,opt,name=forget,proto3" json:"forget,omitempty"`
+	// Makes the link's mirror topics writable for good. Their offsets continue after a skip.
+	Detach        bool `protobuf:"varint,2,opt,name=detach,proto3" json:"detach,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteLinkRequest) Reset() {
 	*x = DeleteLinkRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[11]
+	mi := &file_quipu_v1_link_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1166,7 +740,7 @@ func (x *DeleteLinkRequest) String() string {
 func (*DeleteLinkRequest) ProtoMessage() {}
 
 func (x *DeleteLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[11]
+	mi := &file_quipu_v1_link_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,7 +753,7 @@ func (x *DeleteLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteLinkRequest.ProtoReflect.Descriptor instead.
 func (*DeleteLinkRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeleteLinkRequest) GetName() string {
@@ -1189,9 +763,9 @@ func (x *DeleteLinkRequest) GetName() string {
 	return ""
 }
 
-func (x *DeleteLinkRequest) GetForget() bool {
+func (x *DeleteLinkRequest) GetDetach() bool {
 	if x != nil {
-		return x.Forget
+		return x.Detach
 	}
 	return false
 }
@@ -1203,16 +777,14 @@ type DeleteLinkResponse struct {
 	// until the consumer group named in `group` is deleted there.
 	OriginError *ErrorDetail `protobuf:"bytes,1,opt,name=origin_error,json=originError,proto3" json:"origin_error,omitempty"`
 	// The name of the group in the origin.
-	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The id of the origin.
-	ClusterId     string `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteLinkResponse) Reset() {
 	*x = DeleteLinkResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[12]
+	mi := &file_quipu_v1_link_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1224,7 +796,7 @@ func (x *DeleteLinkResponse) String() string {
 func (*DeleteLinkResponse) ProtoMessage() {}
 
 func (x *DeleteLinkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[12]
+	mi := &file_quipu_v1_link_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1237,7 +809,7 @@ func (x *DeleteLinkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteLinkResponse.ProtoReflect.Descriptor instead.
 func (*DeleteLinkResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteLinkResponse) GetOriginError() *ErrorDetail {
@@ -1250,13 +822,6 @@ func (x *DeleteLinkResponse) GetOriginError() *ErrorDetail {
 func (x *DeleteLinkResponse) GetGroup() string {
 	if x != nil {
 		return x.Group
-	}
-	return ""
-}
-
-func (x *DeleteLinkResponse) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
 	}
 	return ""
 }
@@ -1284,7 +849,7 @@ type MirroredPartition struct {
 	ReceivedBytes uint64 `protobuf:"varint,8,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
 	// The last error. Absent while copying is working.
 	Error *ErrorDetail `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
-	// The token of the hand-over whose seal has reached the copy. Empty if there is none.
+	// On a standby, the token of the switchover whose seal has arrived. Empty if there is none.
 	Seal string `protobuf:"bytes,10,opt,name=seal,proto3" json:"seal,omitempty"`
 	// The number of records that were never copied, because the origin deleted them first.
 	MissedRecords uint64 `protobuf:"varint,11,opt,name=missed_records,json=missedRecords,proto3" json:"missed_records,omitempty"`
@@ -1292,20 +857,18 @@ type MirroredPartition struct {
 	MissedOffset uint64 `protobuf:"varint,12,opt,name=missed_offset,json=missedOffset,proto3" json:"missed_offset,omitempty"`
 	// The time at which missed records were last detected, in milliseconds since the Unix epoch.
 	MissedTimeMs int64 `protobuf:"varint,13,opt,name=missed_time_ms,json=missedTimeMs,proto3" json:"missed_time_ms,omitempty"`
-	// Records that a consumer group of the origin has not read, and that this cluster has deleted.
-	// The group would skip them if the topic moved. Absent if there are none.
-	Skipped *SkippedRecords `protobuf:"bytes,14,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// In the DIVERGED state, the first offset at which records may exist only in this cluster.
 	DivergedOffset *uint64 `protobuf:"varint,15,opt,name=diverged_offset,json=divergedOffset,proto3,oneof" json:"diverged_offset,omitempty"`
-	// True if an earlier size limit of the copy has deleted records that the present one would keep.
-	Truncated     bool `protobuf:"varint,16,opt,name=truncated,proto3" json:"truncated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The version of the topic's role in which the origin has confirmed that its log continues this
+	// one. 0 until then.
+	ConfirmedVersion uint64 `protobuf:"varint,16,opt,name=confirmed_version,json=confirmedVersion,proto3" json:"confirmed_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *MirroredPartition) Reset() {
 	*x = MirroredPartition{}
-	mi := &file_quipu_v1_link_proto_msgTypes[13]
+	mi := &file_quipu_v1_link_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1317,7 +880,7 @@ func (x *MirroredPartition) String() string {
 func (*MirroredPartition) ProtoMessage() {}
 
 func (x *MirroredPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[13]
+	mi := &file_quipu_v1_link_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1330,7 +893,7 @@ func (x *MirroredPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirroredPartition.ProtoReflect.Descriptor instead.
 func (*MirroredPartition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *MirroredPartition) GetTopic() string {
@@ -1424,13 +987,6 @@ func (x *MirroredPartition) GetMissedTimeMs() int64 {
 	return 0
 }
 
-func (x *MirroredPartition) GetSkipped() *SkippedRecords {
-	if x != nil {
-		return x.Skipped
-	}
-	return nil
-}
-
 func (x *MirroredPartition) GetDivergedOffset() uint64 {
 	if x != nil && x.DivergedOffset != nil {
 		return *x.DivergedOffset
@@ -1438,137 +994,9 @@ func (x *MirroredPartition) GetDivergedOffset() uint64 {
 	return 0
 }
 
-func (x *MirroredPartition) GetTruncated() bool {
+func (x *MirroredPartition) GetConfirmedVersion() uint64 {
 	if x != nil {
-		return x.Truncated
-	}
-	return false
-}
-
-// Records that a consumer group would skip.
-type SkippedRecords struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the group.
-	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The offset of the first record.
-	FirstOffset uint64 `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
-	// The offset after the last record.
-	EndOffset     uint64 `protobuf:"varint,3,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SkippedRecords) Reset() {
-	*x = SkippedRecords{}
-	mi := &file_quipu_v1_link_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SkippedRecords) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SkippedRecords) ProtoMessage() {}
-
-func (x *SkippedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SkippedRecords.ProtoReflect.Descriptor instead.
-func (*SkippedRecords) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *SkippedRecords) GetGroup() string {
-	if x != nil {
-		return x.Group
-	}
-	return ""
-}
-
-func (x *SkippedRecords) GetFirstOffset() uint64 {
-	if x != nil {
-		return x.FirstOffset
-	}
-	return 0
-}
-
-func (x *SkippedRecords) GetEndOffset() uint64 {
-	if x != nil {
-		return x.EndOffset
-	}
-	return 0
-}
-
-// The progress of a consumer group of the origin, as of the last copied entry.
-type OriginGroup struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the group.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The name. Empty if the origin does not respond.
-	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The number of copied records that the group has not read.
-	LagRecords    uint64 `protobuf:"varint,3,opt,name=lag_records,json=lagRecords,proto3" json:"lag_records,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *OriginGroup) Reset() {
-	*x = OriginGroup{}
-	mi := &file_quipu_v1_link_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *OriginGroup) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*OriginGroup) ProtoMessage() {}
-
-func (x *OriginGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use OriginGroup.ProtoReflect.Descriptor instead.
-func (*OriginGroup) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *OriginGroup) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *OriginGroup) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *OriginGroup) GetLagRecords() uint64 {
-	if x != nil {
-		return x.LagRecords
+		return x.ConfirmedVersion
 	}
 	return 0
 }
@@ -1586,7 +1014,7 @@ type DescribeLinkRequest struct {
 
 func (x *DescribeLinkRequest) Reset() {
 	*x = DescribeLinkRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[16]
+	mi := &file_quipu_v1_link_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1026,7 @@ func (x *DescribeLinkRequest) String() string {
 func (*DescribeLinkRequest) ProtoMessage() {}
 
 func (x *DescribeLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[16]
+	mi := &file_quipu_v1_link_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1039,7 @@ func (x *DescribeLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeLinkRequest.ProtoReflect.Descriptor instead.
 func (*DescribeLinkRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DescribeLinkRequest) GetName() string {
@@ -1636,8 +1064,6 @@ type DescribeLinkResponse struct {
 	// The partitions of this page, by topic and number. Partitions without a leader in this cluster
 	// are omitted.
 	Partitions []*MirroredPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The groups of the origin with committed offsets, by name. They follow the last partition.
-	Groups []*OriginGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Up to 1,000 matching topics that are not copied, because this cluster has a topic of the same
 	// name. Absent if the origin does not respond.
 	ExistingTopics []string `protobuf:"bytes,4,rep,name=existing_topics,json=existingTopics,proto3" json:"existing_topics,omitempty"`
@@ -1646,17 +1072,14 @@ type DescribeLinkResponse struct {
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Topics of the origin that match neither the copied nor the excluded topics.
-	OtherTopics []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
-	// Set if a copied queue depends on a topic that the link does not copy, so that a forced move
-	// would lose messages.
-	SelectionError *ErrorDetail `protobuf:"bytes,8,opt,name=selection_error,json=selectionError,proto3" json:"selection_error,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	OtherTopics   []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeLinkResponse) Reset() {
 	*x = DescribeLinkResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[17]
+	mi := &file_quipu_v1_link_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1091,7 @@ func (x *DescribeLinkResponse) String() string {
 func (*DescribeLinkResponse) ProtoMessage() {}
 
 func (x *DescribeLinkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[17]
+	mi := &file_quipu_v1_link_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1104,7 @@ func (x *DescribeLinkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeLinkResponse.ProtoReflect.Descriptor instead.
 func (*DescribeLinkResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DescribeLinkResponse) GetLink() *Link {
@@ -1694,13 +1117,6 @@ func (x *DescribeLinkResponse) GetLink() *Link {
 func (x *DescribeLinkResponse) GetPartitions() []*MirroredPartition {
 	if x != nil {
 		return x.Partitions
-	}
-	return nil
-}
-
-func (x *DescribeLinkResponse) GetGroups() []*OriginGroup {
-	if x != nil {
-		return x.Groups
 	}
 	return nil
 }
@@ -1733,32 +1149,20 @@ func (x *DescribeLinkResponse) GetOtherTopics() []string {
 	return nil
 }
 
-func (x *DescribeLinkResponse) GetSelectionError() *ErrorDetail {
-	if x != nil {
-		return x.SelectionError
-	}
-	return nil
-}
-
 // Request of DescribeOrigin.
 type DescribeOriginRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The `next_page_token` of the previous response. Empty for the first page.
 	PageToken string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// The id of the requesting cluster, if it shares topics with this one.
-	ClusterId string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The client addresses of its nodes. This cluster uses them to find out whether it still owns its
-	// topics.
-	Addresses []string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	// Includes the URLs and secrets of webhooks in the definitions of queues.
-	WithWebhooks  bool `protobuf:"varint,4,opt,name=with_webhooks,json=withWebhooks,proto3" json:"with_webhooks,omitempty"`
+	// The id of the requesting cluster.
+	ClusterId     string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeOriginRequest) Reset() {
 	*x = DescribeOriginRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[18]
+	mi := &file_quipu_v1_link_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +1174,7 @@ func (x *DescribeOriginRequest) String() string {
 func (*DescribeOriginRequest) ProtoMessage() {}
 
 func (x *DescribeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[18]
+	mi := &file_quipu_v1_link_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +1187,7 @@ func (x *DescribeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeOriginRequest.ProtoReflect.Descriptor instead.
 func (*DescribeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DescribeOriginRequest) GetPageToken() string {
@@ -1800,44 +1204,19 @@ func (x *DescribeOriginRequest) GetClusterId() string {
 	return ""
 }
 
-func (x *DescribeOriginRequest) GetAddresses() []string {
-	if x != nil {
-		return x.Addresses
-	}
-	return nil
-}
-
-func (x *DescribeOriginRequest) GetWithWebhooks() bool {
-	if x != nil {
-		return x.WithWebhooks
-	}
-	return false
-}
-
 // A topic of an origin.
 type OriginTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The id.
+	// The id in this cluster, which names the topic's logs.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// The number of partitions.
 	PartitionCount uint32 `protobuf:"varint,3,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The complete configuration.
 	Config map[string]string `protobuf:"bytes,4,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The role.
-	Role TopicRole `protobuf:"varint,5,opt,name=role,proto3,enum=quipu.v1.TopicRole" json:"role,omitempty"`
-	// Increases with each change of the role.
-	RoleVersion uint64 `protobuf:"varint,6,opt,name=role_version,json=roleVersion,proto3" json:"role_version,omitempty"`
-	// The number of owners that the topic has had across all clusters. If two clusters claim the
-	// topic, the higher number wins, and the higher cluster id breaks a tie.
-	OwnerEpoch uint64 `protobuf:"varint,7,opt,name=owner_epoch,json=ownerEpoch,proto3" json:"owner_epoch,omitempty"`
-	// The id that the topic shares with its copies.
+	// The id by which clients know the topic. It is the same in a primary and its standby.
 	RootId string `protobuf:"bytes,8,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
-	// The cluster that owns the topic. Empty if it is this one.
-	OwnerClusterId string `protobuf:"bytes,9,opt,name=owner_cluster_id,json=ownerClusterId,proto3" json:"owner_cluster_id,omitempty"`
-	// The id of the topic in the owning cluster. Empty if this cluster is the owner.
-	OwnerTopicId string `protobuf:"bytes,10,opt,name=owner_topic_id,json=ownerTopicId,proto3" json:"owner_topic_id,omitempty"`
 	// The most recent partition additions, at most 8, oldest first.
 	Additions []*PartitionAddition `protobuf:"bytes,11,rep,name=additions,proto3" json:"additions,omitempty"`
 	// The id of the queue that owns the topic, or empty.
@@ -1848,7 +1227,7 @@ type OriginTopic struct {
 
 func (x *OriginTopic) Reset() {
 	*x = OriginTopic{}
-	mi := &file_quipu_v1_link_proto_msgTypes[19]
+	mi := &file_quipu_v1_link_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1239,7 @@ func (x *OriginTopic) String() string {
 func (*OriginTopic) ProtoMessage() {}
 
 func (x *OriginTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[19]
+	mi := &file_quipu_v1_link_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1252,7 @@ func (x *OriginTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginTopic.ProtoReflect.Descriptor instead.
 func (*OriginTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OriginTopic) GetName() string {
@@ -1904,44 +1283,9 @@ func (x *OriginTopic) GetConfig() map[string]string {
 	return nil
 }
 
-func (x *OriginTopic) GetRole() TopicRole {
-	if x != nil {
-		return x.Role
-	}
-	return TopicRole_TOPIC_ROLE_UNSPECIFIED
-}
-
-func (x *OriginTopic) GetRoleVersion() uint64 {
-	if x != nil {
-		return x.RoleVersion
-	}
-	return 0
-}
-
-func (x *OriginTopic) GetOwnerEpoch() uint64 {
-	if x != nil {
-		return x.OwnerEpoch
-	}
-	return 0
-}
-
 func (x *OriginTopic) GetRootId() string {
 	if x != nil {
 		return x.RootId
-	}
-	return ""
-}
-
-func (x *OriginTopic) GetOwnerClusterId() string {
-	if x != nil {
-		return x.OwnerClusterId
-	}
-	return ""
-}
-
-func (x *OriginTopic) GetOwnerTopicId() string {
-	if x != nil {
-		return x.OwnerTopicId
 	}
 	return ""
 }
@@ -1971,7 +1315,7 @@ type PartitionAddition struct {
 
 func (x *PartitionAddition) Reset() {
 	*x = PartitionAddition{}
-	mi := &file_quipu_v1_link_proto_msgTypes[20]
+	mi := &file_quipu_v1_link_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +1327,7 @@ func (x *PartitionAddition) String() string {
 func (*PartitionAddition) ProtoMessage() {}
 
 func (x *PartitionAddition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[20]
+	mi := &file_quipu_v1_link_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +1340,7 @@ func (x *PartitionAddition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionAddition.ProtoReflect.Descriptor instead.
 func (*PartitionAddition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PartitionAddition) GetLogEnds() []uint64 {
@@ -2006,97 +1350,24 @@ func (x *PartitionAddition) GetLogEnds() []uint64 {
 	return nil
 }
 
-// The name of a consumer group.
-type GroupName struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The name.
-	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The configuration, opaque to other programs.
-	Definition    []byte `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GroupName) Reset() {
-	*x = GroupName{}
-	mi := &file_quipu_v1_link_proto_msgTypes[21]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GroupName) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GroupName) ProtoMessage() {}
-
-func (x *GroupName) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[21]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GroupName.ProtoReflect.Descriptor instead.
-func (*GroupName) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{21}
-}
-
-func (x *GroupName) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *GroupName) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *GroupName) GetDefinition() []byte {
-	if x != nil {
-		return x.Definition
-	}
-	return nil
-}
-
 // Response of DescribeOrigin.
 type DescribeOriginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the cluster.
+	// The id of the cluster, or of its pair.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The topics of this page, by name.
 	Topics []*OriginTopic `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The consumer groups, by name. They follow the last topic.
-	Groups []*GroupName `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The token of the next page. Empty on the last one.
 	NextPageToken string `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The client addresses of the cluster's nodes.
-	Servers []string `protobuf:"bytes,5,rep,name=servers,proto3" json:"servers,omitempty"`
-	// Other clusters that share topics with this one.
-	Partners []*RemoteCluster `protobuf:"bytes,6,rep,name=partners,proto3" json:"partners,omitempty"`
-	// True if the response includes all topics. False if the newest ones may be missing because the
-	// node cannot reach a majority of its cluster.
-	Complete bool `protobuf:"varint,7,opt,name=complete,proto3" json:"complete,omitempty"`
-	// The exchanges and bindings, opaque to other programs. Only on the first page.
-	Topology      []byte `protobuf:"bytes,8,opt,name=topology,proto3" json:"topology,omitempty"`
+	Servers       []string `protobuf:"bytes,5,rep,name=servers,proto3" json:"servers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeOriginResponse) Reset() {
 	*x = DescribeOriginResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[22]
+	mi := &file_quipu_v1_link_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2108,7 +1379,7 @@ func (x *DescribeOriginResponse) String() string {
 func (*DescribeOriginResponse) ProtoMessage() {}
 
 func (x *DescribeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[22]
+	mi := &file_quipu_v1_link_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2121,7 +1392,7 @@ func (x *DescribeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeOriginResponse.ProtoReflect.Descriptor instead.
 func (*DescribeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DescribeOriginResponse) GetClusterId() string {
@@ -2138,13 +1409,6 @@ func (x *DescribeOriginResponse) GetTopics() []*OriginTopic {
 	return nil
 }
 
-func (x *DescribeOriginResponse) GetGroups() []*GroupName {
-	if x != nil {
-		return x.Groups
-	}
-	return nil
-}
-
 func (x *DescribeOriginResponse) GetNextPageToken() string {
 	if x != nil {
 		return x.NextPageToken
@@ -2157,284 +1421,6 @@ func (x *DescribeOriginResponse) GetServers() []string {
 		return x.Servers
 	}
 	return nil
-}
-
-func (x *DescribeOriginResponse) GetPartners() []*RemoteCluster {
-	if x != nil {
-		return x.Partners
-	}
-	return nil
-}
-
-func (x *DescribeOriginResponse) GetComplete() bool {
-	if x != nil {
-		return x.Complete
-	}
-	return false
-}
-
-func (x *DescribeOriginResponse) GetTopology() []byte {
-	if x != nil {
-		return x.Topology
-	}
-	return nil
-}
-
-// Another cluster.
-type RemoteCluster struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id.
-	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The client addresses of its nodes.
-	Addresses     []string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RemoteCluster) Reset() {
-	*x = RemoteCluster{}
-	mi := &file_quipu_v1_link_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RemoteCluster) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RemoteCluster) ProtoMessage() {}
-
-func (x *RemoteCluster) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RemoteCluster.ProtoReflect.Descriptor instead.
-func (*RemoteCluster) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *RemoteCluster) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
-	}
-	return ""
-}
-
-func (x *RemoteCluster) GetAddresses() []string {
-	if x != nil {
-		return x.Addresses
-	}
-	return nil
-}
-
-// A topic that moves to another cluster.
-type MovingTopic struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the topic in this cluster.
-	TopicId string `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// Its id in the other cluster.
-	SuccessorId string `protobuf:"bytes,2,opt,name=successor_id,json=successorId,proto3" json:"successor_id,omitempty"`
-	// The `role_version` of the topic before the hand-over, which ensures that a delayed request has
-	// no effect.
-	RoleVersion uint64 `protobuf:"varint,3,opt,name=role_version,json=roleVersion,proto3" json:"role_version,omitempty"`
-	// The `owner_epoch` of the topic after the hand-over.
-	OwnerEpoch    uint64 `protobuf:"varint,4,opt,name=owner_epoch,json=ownerEpoch,proto3" json:"owner_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MovingTopic) Reset() {
-	*x = MovingTopic{}
-	mi := &file_quipu_v1_link_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MovingTopic) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MovingTopic) ProtoMessage() {}
-
-func (x *MovingTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MovingTopic.ProtoReflect.Descriptor instead.
-func (*MovingTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *MovingTopic) GetTopicId() string {
-	if x != nil {
-		return x.TopicId
-	}
-	return ""
-}
-
-func (x *MovingTopic) GetSuccessorId() string {
-	if x != nil {
-		return x.SuccessorId
-	}
-	return ""
-}
-
-func (x *MovingTopic) GetRoleVersion() uint64 {
-	if x != nil {
-		return x.RoleVersion
-	}
-	return 0
-}
-
-func (x *MovingTopic) GetOwnerEpoch() uint64 {
-	if x != nil {
-		return x.OwnerEpoch
-	}
-	return 0
-}
-
-// Request of HandOver.
-type HandOverRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The step.
-	Step HandOverStep `protobuf:"varint,1,opt,name=step,proto3,enum=quipu.v1.HandOverStep" json:"step,omitempty"`
-	// The topics. REOPEN needs only their ids.
-	Topics []*MovingTopic `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The id of the hand-over, a UUID.
-	Token string `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
-	// The id of the cluster that takes over.
-	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The client addresses of its nodes.
-	Addresses     []string `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *HandOverRequest) Reset() {
-	*x = HandOverRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *HandOverRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*HandOverRequest) ProtoMessage() {}
-
-func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
-func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *HandOverRequest) GetStep() HandOverStep {
-	if x != nil {
-		return x.Step
-	}
-	return HandOverStep_HAND_OVER_STEP_UNSPECIFIED
-}
-
-func (x *HandOverRequest) GetTopics() []*MovingTopic {
-	if x != nil {
-		return x.Topics
-	}
-	return nil
-}
-
-func (x *HandOverRequest) GetToken() string {
-	if x != nil {
-		return x.Token
-	}
-	return ""
-}
-
-func (x *HandOverRequest) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
-	}
-	return ""
-}
-
-func (x *HandOverRequest) GetAddresses() []string {
-	if x != nil {
-		return x.Addresses
-	}
-	return nil
-}
-
-// Response of HandOver.
-type HandOverResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// False if the role of a topic has changed, so that the step has no effect.
-	Accepted      bool `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *HandOverResponse) Reset() {
-	*x = HandOverResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[26]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *HandOverResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*HandOverResponse) ProtoMessage() {}
-
-func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[26]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
-func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{26}
-}
-
-func (x *HandOverResponse) GetAccepted() bool {
-	if x != nil {
-		return x.Accepted
-	}
-	return false
 }
 
 // Request of KeepRecords.
@@ -2455,7 +1441,7 @@ type KeepRecordsRequest struct {
 
 func (x *KeepRecordsRequest) Reset() {
 	*x = KeepRecordsRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[27]
+	mi := &file_quipu_v1_link_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2467,7 +1453,7 @@ func (x *KeepRecordsRequest) String() string {
 func (*KeepRecordsRequest) ProtoMessage() {}
 
 func (x *KeepRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[27]
+	mi := &file_quipu_v1_link_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2480,7 +1466,7 @@ func (x *KeepRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepRecordsRequest.ProtoReflect.Descriptor instead.
 func (*KeepRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *KeepRecordsRequest) GetClusterId() string {
@@ -2520,7 +1506,7 @@ type KeepRecordsResponse struct {
 
 func (x *KeepRecordsResponse) Reset() {
 	*x = KeepRecordsResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[28]
+	mi := &file_quipu_v1_link_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +1518,7 @@ func (x *KeepRecordsResponse) String() string {
 func (*KeepRecordsResponse) ProtoMessage() {}
 
 func (x *KeepRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[28]
+	mi := &file_quipu_v1_link_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +1531,7 @@ func (x *KeepRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepRecordsResponse.ProtoReflect.Descriptor instead.
 func (*KeepRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{18}
 }
 
 // The progress of a copied partition.
@@ -2566,7 +1552,7 @@ type CopyProgress struct {
 
 func (x *CopyProgress) Reset() {
 	*x = CopyProgress{}
-	mi := &file_quipu_v1_link_proto_msgTypes[29]
+	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +1564,7 @@ func (x *CopyProgress) String() string {
 func (*CopyProgress) ProtoMessage() {}
 
 func (x *CopyProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[29]
+	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +1577,7 @@ func (x *CopyProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyProgress.ProtoReflect.Descriptor instead.
 func (*CopyProgress) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CopyProgress) GetTopicId() string {
@@ -2637,7 +1623,7 @@ type ReportCopiesRequest struct {
 
 func (x *ReportCopiesRequest) Reset() {
 	*x = ReportCopiesRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[30]
+	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +1635,7 @@ func (x *ReportCopiesRequest) String() string {
 func (*ReportCopiesRequest) ProtoMessage() {}
 
 func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[30]
+	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +1648,7 @@ func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ReportCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReportCopiesRequest) GetClusterId() string {
@@ -2701,7 +1687,7 @@ type CopyLag struct {
 
 func (x *CopyLag) Reset() {
 	*x = CopyLag{}
-	mi := &file_quipu_v1_link_proto_msgTypes[31]
+	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +1699,7 @@ func (x *CopyLag) String() string {
 func (*CopyLag) ProtoMessage() {}
 
 func (x *CopyLag) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[31]
+	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +1712,7 @@ func (x *CopyLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyLag.ProtoReflect.Descriptor instead.
 func (*CopyLag) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CopyLag) GetHighWatermark() uint64 {
@@ -2761,7 +1747,7 @@ type ReportCopiesResponse struct {
 
 func (x *ReportCopiesResponse) Reset() {
 	*x = ReportCopiesResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[32]
+	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2773,7 +1759,7 @@ func (x *ReportCopiesResponse) String() string {
 func (*ReportCopiesResponse) ProtoMessage() {}
 
 func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[32]
+	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2786,7 +1772,7 @@ func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ReportCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReportCopiesResponse) GetLags() []*CopyLag {
@@ -2821,7 +1807,7 @@ type PullRequest struct {
 
 func (x *PullRequest) Reset() {
 	*x = PullRequest{}
-	mi := &file_quipu_v1_link_proto_msgTypes[33]
+	mi := &file_quipu_v1_link_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2833,7 +1819,7 @@ func (x *PullRequest) String() string {
 func (*PullRequest) ProtoMessage() {}
 
 func (x *PullRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[33]
+	mi := &file_quipu_v1_link_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2846,7 +1832,7 @@ func (x *PullRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullRequest.ProtoReflect.Descriptor instead.
 func (*PullRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PullRequest) GetTopic() string {
@@ -2898,15 +1884,18 @@ type LogEnd struct {
 	Offset uint64 `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
 	// Identifies the last record batch, opaque to other programs. Empty if it was deleted.
 	LastBatch []byte `protobuf:"bytes,2,opt,name=last_batch,json=lastBatch,proto3" json:"last_batch,omitempty"`
-	// The id of the receiver's log.
-	LogId         string `protobuf:"bytes,3,opt,name=log_id,json=logId,proto3" json:"log_id,omitempty"`
+	// The id of the log from which the receiver has its records: its own, or one that it has copied.
+	LogId string `protobuf:"bytes,3,opt,name=log_id,json=logId,proto3" json:"log_id,omitempty"`
+	// True if the receiver knows the outcomes of all transactions with these records. It then
+	// continues directly before the next record.
+	IsSettled     bool `protobuf:"varint,4,opt,name=is_settled,json=isSettled,proto3" json:"is_settled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LogEnd) Reset() {
 	*x = LogEnd{}
-	mi := &file_quipu_v1_link_proto_msgTypes[34]
+	mi := &file_quipu_v1_link_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2918,7 +1907,7 @@ func (x *LogEnd) String() string {
 func (*LogEnd) ProtoMessage() {}
 
 func (x *LogEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[34]
+	mi := &file_quipu_v1_link_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2931,7 +1920,7 @@ func (x *LogEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEnd.ProtoReflect.Descriptor instead.
 func (*LogEnd) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LogEnd) GetOffset() uint64 {
@@ -2953,6 +1942,13 @@ func (x *LogEnd) GetLogId() string {
 		return x.LogId
 	}
 	return ""
+}
+
+func (x *LogEnd) GetIsSettled() bool {
+	if x != nil {
+		return x.IsSettled
+	}
+	return false
 }
 
 // The position and state before the next entry. It is sent in the first response for a new copy,
@@ -2977,7 +1973,7 @@ type PullStart struct {
 
 func (x *PullStart) Reset() {
 	*x = PullStart{}
-	mi := &file_quipu_v1_link_proto_msgTypes[35]
+	mi := &file_quipu_v1_link_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2989,7 +1985,7 @@ func (x *PullStart) String() string {
 func (*PullStart) ProtoMessage() {}
 
 func (x *PullStart) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[35]
+	mi := &file_quipu_v1_link_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3002,7 +1998,7 @@ func (x *PullStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullStart.ProtoReflect.Descriptor instead.
 func (*PullStart) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PullStart) GetPosition() []byte {
@@ -3046,7 +2042,7 @@ type PullEntry struct {
 
 func (x *PullEntry) Reset() {
 	*x = PullEntry{}
-	mi := &file_quipu_v1_link_proto_msgTypes[36]
+	mi := &file_quipu_v1_link_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3058,7 +2054,7 @@ func (x *PullEntry) String() string {
 func (*PullEntry) ProtoMessage() {}
 
 func (x *PullEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[36]
+	mi := &file_quipu_v1_link_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3071,7 +2067,7 @@ func (x *PullEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullEntry.ProtoReflect.Descriptor instead.
 func (*PullEntry) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PullEntry) GetHeader() []byte {
@@ -3105,7 +2101,7 @@ type PullResponse struct {
 
 func (x *PullResponse) Reset() {
 	*x = PullResponse{}
-	mi := &file_quipu_v1_link_proto_msgTypes[37]
+	mi := &file_quipu_v1_link_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3117,7 +2113,7 @@ func (x *PullResponse) String() string {
 func (*PullResponse) ProtoMessage() {}
 
 func (x *PullResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_link_proto_msgTypes[37]
+	mi := &file_quipu_v1_link_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3130,7 +2126,7 @@ func (x *PullResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullResponse.ProtoReflect.Descriptor instead.
 func (*PullResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_link_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_link_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PullResponse) GetStart() *PullStart {
@@ -3165,7 +2161,7 @@ var File_quipu_v1_link_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_link_proto_rawDesc = "" +
 	"\n" +
-	"\x13quipu/v1/link.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\"\x97\x02\n" +
+	"\x13quipu/v1/link.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\"\xf0\x01\n" +
 	"\x04Link\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x11origin_cluster_id\x18\x02 \x01(\tR\x0foriginClusterId\x12\x18\n" +
@@ -3175,8 +2171,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06paused\x18\x06 \x01(\bR\x06paused\x12\x16\n" +
 	"\x06rename\x18\a \x01(\tR\x06rename\x12\x1d\n" +
 	"\n" +
-	"rate_bytes\x18\b \x01(\x04R\trateBytes\x12%\n" +
-	"\x0edeleted_topics\x18\t \x03(\tR\rdeletedTopics\"\xb3\x02\n" +
+	"rate_bytes\x18\b \x01(\x04R\trateBytes\"\x8e\x02\n" +
 	"\x11CreateLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aservers\x18\x02 \x03(\tR\aservers\x12\x16\n" +
@@ -3186,8 +2181,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06rename\x18\x06 \x01(\tR\x06rename\x12\x1d\n" +
 	"\n" +
 	"rate_bytes\x18\a \x01(\x04R\trateBytes\x12.\n" +
-	"\x06access\x18\b \x01(\v2\x16.quipu.v1.OriginAccessR\x06access\x12#\n" +
-	"\rwith_webhooks\x18\t \x01(\bR\fwithWebhooks\":\n" +
+	"\x06access\x18\b \x01(\v2\x16.quipu.v1.OriginAccessR\x06access\":\n" +
 	"\fOriginAccess\x12\x0e\n" +
 	"\x02ca\x18\x01 \x01(\tR\x02ca\x12\x1a\n" +
 	"\x05token\x18\x02 \x01(\tB\x04\xa0\xb7\x18\x01R\x05token\"\xab\x01\n" +
@@ -3202,7 +2196,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\"a\n" +
 	"\x11ListLinksResponse\x12$\n" +
 	"\x05links\x18\x01 \x03(\v2\x0e.quipu.v1.LinkR\x05links\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdf\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc0\x02\n" +
 	"\x10AlterLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aservers\x18\x02 \x03(\tR\aservers\x12\x16\n" +
@@ -3211,46 +2205,18 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x15clear_excluded_topics\x18\x05 \x01(\bR\x13clearExcludedTopics\x12\x1b\n" +
 	"\x06paused\x18\x06 \x01(\bH\x00R\x06paused\x88\x01\x01\x12\"\n" +
 	"\n" +
-	"rate_bytes\x18\a \x01(\x04H\x01R\trateBytes\x88\x01\x01\x12\x1d\n" +
-	"\n" +
-	"copy_again\x18\b \x03(\tR\tcopyAgain\x12.\n" +
+	"rate_bytes\x18\a \x01(\x04H\x01R\trateBytes\x88\x01\x01\x12.\n" +
 	"\x06access\x18\t \x01(\v2\x16.quipu.v1.OriginAccessR\x06accessB\t\n" +
 	"\a_pausedB\r\n" +
 	"\v_rate_bytes\"7\n" +
 	"\x11AlterLinkResponse\x12\"\n" +
-	"\x04link\x18\x01 \x01(\v2\x0e.quipu.v1.LinkR\x04link\"{\n" +
-	"\x12PromoteLinkRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xa9\x03\n" +
-	"\x13PromoteLinkResponse\x12\x16\n" +
-	"\x06topics\x18\x01 \x03(\tR\x06topics\x12,\n" +
-	"\x0fmissing_records\x18\x02 \x01(\x04H\x00R\x0emissingRecords\x88\x01\x01\x12\x1d\n" +
-	"\n" +
-	"missing_ms\x18\x03 \x01(\x04R\tmissingMs\x12'\n" +
-	"\x0fexisting_groups\x18\x04 \x03(\tR\x0eexistingGroups\x12%\n" +
-	"\x0eorigin_answers\x18\x05 \x01(\bR\roriginAnswers\x12 \n" +
-	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x124\n" +
-	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhook\x12!\n" +
-	"\fsplit_groups\x18\b \x03(\tR\vsplitGroups\x122\n" +
-	"\aaborted\x18\t \x03(\v2\x18.quipu.v1.AbortedRecordsR\aaborted\x12\x1a\n" +
-	"\bwarnings\x18\n" +
-	" \x03(\tR\bwarningsB\x12\n" +
-	"\x10_missing_records\"}\n" +
-	"\x0eAbortedRecords\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
-	"\tpartition\x18\x02 \x01(\rR\tpartition\x12&\n" +
-	"\ffirst_offset\x18\x03 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01B\x0f\n" +
-	"\r_first_offset\"?\n" +
+	"\x04link\x18\x01 \x01(\v2\x0e.quipu.v1.LinkR\x04link\"?\n" +
 	"\x11DeleteLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06forget\x18\x02 \x01(\bR\x06forget\"\x83\x01\n" +
+	"\x06detach\x18\x02 \x01(\bR\x06detach\"d\n" +
 	"\x12DeleteLinkResponse\x128\n" +
 	"\forigin_error\x18\x01 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\x8d\x05\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xe8\x04\n" +
 	"\x11MirroredPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12+\n" +
@@ -3266,99 +2232,48 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	" \x01(\tR\x04seal\x12%\n" +
 	"\x0emissed_records\x18\v \x01(\x04R\rmissedRecords\x12#\n" +
 	"\rmissed_offset\x18\f \x01(\x04R\fmissedOffset\x12$\n" +
-	"\x0emissed_time_ms\x18\r \x01(\x03R\fmissedTimeMs\x122\n" +
-	"\askipped\x18\x0e \x01(\v2\x18.quipu.v1.SkippedRecordsR\askipped\x12,\n" +
-	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01\x12\x1c\n" +
-	"\ttruncated\x18\x10 \x01(\bR\ttruncatedB\x12\n" +
+	"\x0emissed_time_ms\x18\r \x01(\x03R\fmissedTimeMs\x12,\n" +
+	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01\x12+\n" +
+	"\x11confirmed_version\x18\x10 \x01(\x04R\x10confirmedVersionB\x12\n" +
 	"\x10_last_contact_msB\x12\n" +
-	"\x10_diverged_offset\"h\n" +
-	"\x0eSkippedRecords\x12\x14\n" +
-	"\x05group\x18\x01 \x01(\tR\x05group\x12!\n" +
-	"\ffirst_offset\x18\x02 \x01(\x04R\vfirstOffset\x12\x1d\n" +
-	"\n" +
-	"end_offset\x18\x03 \x01(\x04R\tendOffset\"R\n" +
-	"\vOriginGroup\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n" +
-	"\vlag_records\x18\x03 \x01(\x04R\n" +
-	"lagRecords\"H\n" +
+	"\x10_diverged_offset\"H\n" +
 	"\x13DescribeLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"\x94\x03\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\xa5\x02\n" +
 	"\x14DescribeLinkResponse\x12\"\n" +
 	"\x04link\x18\x01 \x01(\v2\x0e.quipu.v1.LinkR\x04link\x12;\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2\x1b.quipu.v1.MirroredPartitionR\n" +
-	"partitions\x12-\n" +
-	"\x06groups\x18\x03 \x03(\v2\x15.quipu.v1.OriginGroupR\x06groups\x12'\n" +
+	"partitions\x12'\n" +
 	"\x0fexisting_topics\x18\x04 \x03(\tR\x0eexistingTopics\x128\n" +
 	"\forigin_error\x18\x05 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12&\n" +
 	"\x0fnext_page_token\x18\x06 \x01(\tR\rnextPageToken\x12!\n" +
-	"\fother_topics\x18\a \x03(\tR\votherTopics\x12>\n" +
-	"\x0fselection_error\x18\b \x01(\v2\x15.quipu.v1.ErrorDetailR\x0eselectionError\"\x98\x01\n" +
+	"\fother_topics\x18\a \x03(\tR\votherTopics\"U\n" +
 	"\x15DescribeOriginRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x03 \x03(\tR\taddresses\x12#\n" +
-	"\rwith_webhooks\x18\x04 \x01(\bR\fwithWebhooks\"\xfc\x03\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xbf\x02\n" +
 	"\vOriginTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
 	"\x0fpartition_count\x18\x03 \x01(\rR\x0epartitionCount\x129\n" +
-	"\x06config\x18\x04 \x03(\v2!.quipu.v1.OriginTopic.ConfigEntryR\x06config\x12'\n" +
-	"\x04role\x18\x05 \x01(\x0e2\x13.quipu.v1.TopicRoleR\x04role\x12!\n" +
-	"\frole_version\x18\x06 \x01(\x04R\vroleVersion\x12\x1f\n" +
-	"\vowner_epoch\x18\a \x01(\x04R\n" +
-	"ownerEpoch\x12\x17\n" +
-	"\aroot_id\x18\b \x01(\tR\x06rootId\x12(\n" +
-	"\x10owner_cluster_id\x18\t \x01(\tR\x0eownerClusterId\x12$\n" +
-	"\x0eowner_topic_id\x18\n" +
-	" \x01(\tR\fownerTopicId\x129\n" +
+	"\x06config\x18\x04 \x03(\v2!.quipu.v1.OriginTopic.ConfigEntryR\x06config\x12\x17\n" +
+	"\aroot_id\x18\b \x01(\tR\x06rootId\x129\n" +
 	"\tadditions\x18\v \x03(\v2\x1b.quipu.v1.PartitionAdditionR\tadditions\x12\x19\n" +
 	"\bqueue_id\x18\f \x01(\tR\aqueueId\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\".\n" +
 	"\x11PartitionAddition\x12\x19\n" +
-	"\blog_ends\x18\x01 \x03(\x04R\alogEnds\"O\n" +
-	"\tGroupName\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1e\n" +
-	"\n" +
-	"definition\x18\x03 \x01(\fR\n" +
-	"definition\"\xc2\x02\n" +
+	"\blog_ends\x18\x01 \x03(\x04R\alogEnds\"\xa8\x01\n" +
 	"\x16DescribeOriginResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12-\n" +
-	"\x06topics\x18\x02 \x03(\v2\x15.quipu.v1.OriginTopicR\x06topics\x12+\n" +
-	"\x06groups\x18\x03 \x03(\v2\x13.quipu.v1.GroupNameR\x06groups\x12&\n" +
+	"\x06topics\x18\x02 \x03(\v2\x15.quipu.v1.OriginTopicR\x06topics\x12&\n" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x12\x18\n" +
-	"\aservers\x18\x05 \x03(\tR\aservers\x123\n" +
-	"\bpartners\x18\x06 \x03(\v2\x17.quipu.v1.RemoteClusterR\bpartners\x12\x1a\n" +
-	"\bcomplete\x18\a \x01(\bR\bcomplete\x12\x1a\n" +
-	"\btopology\x18\b \x01(\fR\btopology\"L\n" +
-	"\rRemoteCluster\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x02 \x03(\tR\taddresses\"\x8f\x01\n" +
-	"\vMovingTopic\x12\x19\n" +
-	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12!\n" +
-	"\fsuccessor_id\x18\x02 \x01(\tR\vsuccessorId\x12!\n" +
-	"\frole_version\x18\x03 \x01(\x04R\vroleVersion\x12\x1f\n" +
-	"\vowner_epoch\x18\x04 \x01(\x04R\n" +
-	"ownerEpoch\"\xbf\x01\n" +
-	"\x0fHandOverRequest\x12*\n" +
-	"\x04step\x18\x01 \x01(\x0e2\x16.quipu.v1.HandOverStepR\x04step\x12-\n" +
-	"\x06topics\x18\x02 \x03(\v2\x15.quipu.v1.MovingTopicR\x06topics\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\tR\x05token\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x05 \x03(\tR\taddresses\".\n" +
-	"\x10HandOverResponse\x12\x1a\n" +
-	"\baccepted\x18\x01 \x01(\bR\baccepted\"\x8e\x01\n" +
+	"\aservers\x18\x05 \x03(\tR\aservers\"\x8e\x01\n" +
 	"\x12KeepRecordsRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x16\n" +
@@ -3390,12 +2305,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\fR\x05after\x12\"\n" +
 	"\x03end\x18\x05 \x01(\v2\x10.quipu.v1.LogEndR\x03end\x12%\n" +
-	"\x0edeleted_before\x18\x06 \x01(\x04R\rdeletedBefore\"V\n" +
+	"\x0edeleted_before\x18\x06 \x01(\x04R\rdeletedBefore\"u\n" +
 	"\x06LogEnd\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12\x1d\n" +
 	"\n" +
 	"last_batch\x18\x02 \x01(\fR\tlastBatch\x12\x15\n" +
-	"\x06log_id\x18\x03 \x01(\tR\x05logId\"\x88\x01\n" +
+	"\x06log_id\x18\x03 \x01(\tR\x05logId\x12\x1d\n" +
+	"\n" +
+	"is_settled\x18\x04 \x01(\bR\tisSettled\"\x88\x01\n" +
 	"\tPullStart\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\fR\bposition\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\fR\x05state\x12\x1f\n" +
@@ -3409,7 +2326,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\v2\x13.quipu.v1.PullStartR\x05start\x12-\n" +
 	"\aentries\x18\x02 \x03(\v2\x13.quipu.v1.PullEntryR\aentries\x12%\n" +
 	"\x0ehigh_watermark\x18\x03 \x01(\x04R\rhighWatermark\x12\x17\n" +
-	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xde\x02\n" +
+	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xbf\x02\n" +
 	"\vMirrorState\x12\x1c\n" +
 	"\x18MIRROR_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11MIRROR_STATE_LIVE\x10\x01\x12\x18\n" +
@@ -3422,31 +2339,17 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x19MIRROR_STATE_INCOMPATIBLE\x10\b\x12\x18\n" +
 	"\x14MIRROR_STATE_DAMAGED\x10\t\x12\x19\n" +
 	"\x15MIRROR_STATE_DIVERGED\x10\n" +
-	"\x12\x1d\n" +
-	"\x19MIRROR_STATE_ORIGIN_MOVED\x10\v*\x7f\n" +
-	"\tTopicRole\x12\x1a\n" +
-	"\x16TOPIC_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10TOPIC_ROLE_OWNER\x10\x01\x12\x15\n" +
-	"\x11TOPIC_ROLE_SEALED\x10\x02\x12\x14\n" +
-	"\x10TOPIC_ROLE_MOVED\x10\x03\x12\x13\n" +
-	"\x0fTOPIC_ROLE_COPY\x10\x04*\x7f\n" +
-	"\fHandOverStep\x12\x1e\n" +
-	"\x1aHAND_OVER_STEP_UNSPECIFIED\x10\x00\x12\x17\n" +
-	"\x13HAND_OVER_STEP_SEAL\x10\x01\x12\x1b\n" +
-	"\x17HAND_OVER_STEP_COMPLETE\x10\x02\x12\x19\n" +
-	"\x15HAND_OVER_STEP_REOPEN\x10\x032\xff\x03\n" +
+	"2\xab\x03\n" +
 	"\vLinkService\x12O\n" +
 	"\n" +
 	"CreateLink\x12\x1b.quipu.v1.CreateLinkRequest\x1a\x1c.quipu.v1.CreateLinkResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\tListLinks\x12\x1a.quipu.v1.ListLinksRequest\x1a\x1b.quipu.v1.ListLinksResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
 	"\fDescribeLink\x12\x1d.quipu.v1.DescribeLinkRequest\x1a\x1e.quipu.v1.DescribeLinkResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12O\n" +
-	"\tAlterLink\x12\x1a.quipu.v1.AlterLinkRequest\x1a\x1b.quipu.v1.AlterLinkResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
-	"\vPromoteLink\x12\x1c.quipu.v1.PromoteLinkRequest\x1a\x1d.quipu.v1.PromoteLinkResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
+	"\tAlterLink\x12\x1a.quipu.v1.AlterLinkRequest\x1a\x1b.quipu.v1.AlterLinkResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12O\n" +
 	"\n" +
-	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xe5\x04\n" +
-	"\rOriginService\x12\x83\x01\n" +
-	"\x0eDescribeOrigin\x12\x1f.quipu.v1.DescribeOriginRequest\x1a .quipu.v1.DescribeOriginResponse\".\x9a\xb7\x18'\"\x16cluster_id(cluster_id):\rwith_webhooks\x90\x02\x02\x12}\n" +
-	"\bHandOver\x12\x19.quipu.v1.HandOverRequest\x1a\x1a.quipu.v1.HandOverResponse\":\x9a\xb7\x183\x1a\x19topic_id(topics.topic_id)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12z\n" +
+	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xd6\x03\n" +
+	"\rOriginService\x12t\n" +
+	"\x0eDescribeOrigin\x12\x1f.quipu.v1.DescribeOriginRequest\x1a .quipu.v1.DescribeOriginResponse\"\x1f\x9a\xb7\x18\x18\"\x16cluster_id(cluster_id)\x90\x02\x01\x12z\n" +
 	"\vKeepRecords\x12\x1c.quipu.v1.KeepRecordsRequest\x1a\x1d.quipu.v1.KeepRecordsResponse\".\x9a\xb7\x18'\n" +
 	"\rnames(topics)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12\x89\x01\n" +
 	"\fReportCopies\x12\x1d.quipu.v1.ReportCopiesRequest\x1a\x1e.quipu.v1.ReportCopiesResponse\":\x9a\xb7\x183\n" +
@@ -3467,110 +2370,85 @@ func file_quipu_v1_link_proto_rawDescGZIP() []byte {
 	return file_quipu_v1_link_proto_rawDescData
 }
 
-var file_quipu_v1_link_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_link_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_quipu_v1_link_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_quipu_v1_link_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_quipu_v1_link_proto_goTypes = []any{
 	(MirrorState)(0),               // 0: quipu.v1.MirrorState
-	(TopicRole)(0),                 // 1: quipu.v1.TopicRole
-	(HandOverStep)(0),              // 2: quipu.v1.HandOverStep
-	(*Link)(nil),                   // 3: quipu.v1.Link
-	(*CreateLinkRequest)(nil),      // 4: quipu.v1.CreateLinkRequest
-	(*OriginAccess)(nil),           // 5: quipu.v1.OriginAccess
-	(*CreateLinkResponse)(nil),     // 6: quipu.v1.CreateLinkResponse
-	(*ListLinksRequest)(nil),       // 7: quipu.v1.ListLinksRequest
-	(*ListLinksResponse)(nil),      // 8: quipu.v1.ListLinksResponse
-	(*AlterLinkRequest)(nil),       // 9: quipu.v1.AlterLinkRequest
-	(*AlterLinkResponse)(nil),      // 10: quipu.v1.AlterLinkResponse
-	(*PromoteLinkRequest)(nil),     // 11: quipu.v1.PromoteLinkRequest
-	(*PromoteLinkResponse)(nil),    // 12: quipu.v1.PromoteLinkResponse
-	(*AbortedRecords)(nil),         // 13: quipu.v1.AbortedRecords
-	(*DeleteLinkRequest)(nil),      // 14: quipu.v1.DeleteLinkRequest
-	(*DeleteLinkResponse)(nil),     // 15: quipu.v1.DeleteLinkResponse
-	(*MirroredPartition)(nil),      // 16: quipu.v1.MirroredPartition
-	(*SkippedRecords)(nil),         // 17: quipu.v1.SkippedRecords
-	(*OriginGroup)(nil),            // 18: quipu.v1.OriginGroup
-	(*DescribeLinkRequest)(nil),    // 19: quipu.v1.DescribeLinkRequest
-	(*DescribeLinkResponse)(nil),   // 20: quipu.v1.DescribeLinkResponse
-	(*DescribeOriginRequest)(nil),  // 21: quipu.v1.DescribeOriginRequest
-	(*OriginTopic)(nil),            // 22: quipu.v1.OriginTopic
-	(*PartitionAddition)(nil),      // 23: quipu.v1.PartitionAddition
-	(*GroupName)(nil),              // 24: quipu.v1.GroupName
-	(*DescribeOriginResponse)(nil), // 25: quipu.v1.DescribeOriginResponse
-	(*RemoteCluster)(nil),          // 26: quipu.v1.RemoteCluster
-	(*MovingTopic)(nil),            // 27: quipu.v1.MovingTopic
-	(*HandOverRequest)(nil),        // 28: quipu.v1.HandOverRequest
-	(*HandOverResponse)(nil),       // 29: quipu.v1.HandOverResponse
-	(*KeepRecordsRequest)(nil),     // 30: quipu.v1.KeepRecordsRequest
-	(*KeepRecordsResponse)(nil),    // 31: quipu.v1.KeepRecordsResponse
-	(*CopyProgress)(nil),           // 32: quipu.v1.CopyProgress
-	(*ReportCopiesRequest)(nil),    // 33: quipu.v1.ReportCopiesRequest
-	(*CopyLag)(nil),                // 34: quipu.v1.CopyLag
-	(*ReportCopiesResponse)(nil),   // 35: quipu.v1.ReportCopiesResponse
-	(*PullRequest)(nil),            // 36: quipu.v1.PullRequest
-	(*LogEnd)(nil),                 // 37: quipu.v1.LogEnd
-	(*PullStart)(nil),              // 38: quipu.v1.PullStart
-	(*PullEntry)(nil),              // 39: quipu.v1.PullEntry
-	(*PullResponse)(nil),           // 40: quipu.v1.PullResponse
-	nil,                            // 41: quipu.v1.OriginTopic.ConfigEntry
-	(*ErrorDetail)(nil),            // 42: quipu.v1.ErrorDetail
+	(*Link)(nil),                   // 1: quipu.v1.Link
+	(*CreateLinkRequest)(nil),      // 2: quipu.v1.CreateLinkRequest
+	(*OriginAccess)(nil),           // 3: quipu.v1.OriginAccess
+	(*CreateLinkResponse)(nil),     // 4: quipu.v1.CreateLinkResponse
+	(*ListLinksRequest)(nil),       // 5: quipu.v1.ListLinksRequest
+	(*ListLinksResponse)(nil),      // 6: quipu.v1.ListLinksResponse
+	(*AlterLinkRequest)(nil),       // 7: quipu.v1.AlterLinkRequest
+	(*AlterLinkResponse)(nil),      // 8: quipu.v1.AlterLinkResponse
+	(*DeleteLinkRequest)(nil),      // 9: quipu.v1.DeleteLinkRequest
+	(*DeleteLinkResponse)(nil),     // 10: quipu.v1.DeleteLinkResponse
+	(*MirroredPartition)(nil),      // 11: quipu.v1.MirroredPartition
+	(*DescribeLinkRequest)(nil),    // 12: quipu.v1.DescribeLinkRequest
+	(*DescribeLinkResponse)(nil),   // 13: quipu.v1.DescribeLinkResponse
+	(*DescribeOriginRequest)(nil),  // 14: quipu.v1.DescribeOriginRequest
+	(*OriginTopic)(nil),            // 15: quipu.v1.OriginTopic
+	(*PartitionAddition)(nil),      // 16: quipu.v1.PartitionAddition
+	(*DescribeOriginResponse)(nil), // 17: quipu.v1.DescribeOriginResponse
+	(*KeepRecordsRequest)(nil),     // 18: quipu.v1.KeepRecordsRequest
+	(*KeepRecordsResponse)(nil),    // 19: quipu.v1.KeepRecordsResponse
+	(*CopyProgress)(nil),           // 20: quipu.v1.CopyProgress
+	(*ReportCopiesRequest)(nil),    // 21: quipu.v1.ReportCopiesRequest
+	(*CopyLag)(nil),                // 22: quipu.v1.CopyLag
+	(*ReportCopiesResponse)(nil),   // 23: quipu.v1.ReportCopiesResponse
+	(*PullRequest)(nil),            // 24: quipu.v1.PullRequest
+	(*LogEnd)(nil),                 // 25: quipu.v1.LogEnd
+	(*PullStart)(nil),              // 26: quipu.v1.PullStart
+	(*PullEntry)(nil),              // 27: quipu.v1.PullEntry
+	(*PullResponse)(nil),           // 28: quipu.v1.PullResponse
+	nil,                            // 29: quipu.v1.OriginTopic.ConfigEntry
+	(*ErrorDetail)(nil),            // 30: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_link_proto_depIdxs = []int32{
-	5,  // 0: quipu.v1.CreateLinkRequest.access:type_name -> quipu.v1.OriginAccess
-	3,  // 1: quipu.v1.CreateLinkResponse.link:type_name -> quipu.v1.Link
-	3,  // 2: quipu.v1.ListLinksResponse.links:type_name -> quipu.v1.Link
-	5,  // 3: quipu.v1.AlterLinkRequest.access:type_name -> quipu.v1.OriginAccess
-	3,  // 4: quipu.v1.AlterLinkResponse.link:type_name -> quipu.v1.Link
-	13, // 5: quipu.v1.PromoteLinkResponse.aborted:type_name -> quipu.v1.AbortedRecords
-	42, // 6: quipu.v1.DeleteLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	0,  // 7: quipu.v1.MirroredPartition.state:type_name -> quipu.v1.MirrorState
-	42, // 8: quipu.v1.MirroredPartition.error:type_name -> quipu.v1.ErrorDetail
-	17, // 9: quipu.v1.MirroredPartition.skipped:type_name -> quipu.v1.SkippedRecords
-	3,  // 10: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
-	16, // 11: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
-	18, // 12: quipu.v1.DescribeLinkResponse.groups:type_name -> quipu.v1.OriginGroup
-	42, // 13: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	42, // 14: quipu.v1.DescribeLinkResponse.selection_error:type_name -> quipu.v1.ErrorDetail
-	41, // 15: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
-	1,  // 16: quipu.v1.OriginTopic.role:type_name -> quipu.v1.TopicRole
-	23, // 17: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
-	22, // 18: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
-	24, // 19: quipu.v1.DescribeOriginResponse.groups:type_name -> quipu.v1.GroupName
-	26, // 20: quipu.v1.DescribeOriginResponse.partners:type_name -> quipu.v1.RemoteCluster
-	2,  // 21: quipu.v1.HandOverRequest.step:type_name -> quipu.v1.HandOverStep
-	27, // 22: quipu.v1.HandOverRequest.topics:type_name -> quipu.v1.MovingTopic
-	32, // 23: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
-	42, // 24: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
-	34, // 25: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
-	37, // 26: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
-	38, // 27: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
-	39, // 28: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
-	4,  // 29: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
-	7,  // 30: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
-	19, // 31: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
-	9,  // 32: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
-	11, // 33: quipu.v1.LinkService.PromoteLink:input_type -> quipu.v1.PromoteLinkRequest
-	14, // 34: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
-	21, // 35: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
-	28, // 36: quipu.v1.OriginService.HandOver:input_type -> quipu.v1.HandOverRequest
-	30, // 37: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
-	33, // 38: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
-	36, // 39: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
-	6,  // 40: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
-	8,  // 41: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
-	20, // 42: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
-	10, // 43: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
-	12, // 44: quipu.v1.LinkService.PromoteLink:output_type -> quipu.v1.PromoteLinkResponse
-	15, // 45: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
-	25, // 46: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
-	29, // 47: quipu.v1.OriginService.HandOver:output_type -> quipu.v1.HandOverResponse
-	31, // 48: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
-	35, // 49: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
-	40, // 50: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
-	40, // [40:51] is the sub-list for method output_type
-	29, // [29:40] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	3,  // 0: quipu.v1.CreateLinkRequest.access:type_name -> quipu.v1.OriginAccess
+	1,  // 1: quipu.v1.CreateLinkResponse.link:type_name -> quipu.v1.Link
+	1,  // 2: quipu.v1.ListLinksResponse.links:type_name -> quipu.v1.Link
+	3,  // 3: quipu.v1.AlterLinkRequest.access:type_name -> quipu.v1.OriginAccess
+	1,  // 4: quipu.v1.AlterLinkResponse.link:type_name -> quipu.v1.Link
+	30, // 5: quipu.v1.DeleteLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
+	0,  // 6: quipu.v1.MirroredPartition.state:type_name -> quipu.v1.MirrorState
+	30, // 7: quipu.v1.MirroredPartition.error:type_name -> quipu.v1.ErrorDetail
+	1,  // 8: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
+	11, // 9: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
+	30, // 10: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
+	29, // 11: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
+	16, // 12: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
+	15, // 13: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
+	20, // 14: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
+	30, // 15: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
+	22, // 16: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
+	25, // 17: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
+	26, // 18: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
+	27, // 19: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
+	2,  // 20: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
+	5,  // 21: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
+	12, // 22: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
+	7,  // 23: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
+	9,  // 24: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
+	14, // 25: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
+	18, // 26: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
+	21, // 27: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
+	24, // 28: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
+	4,  // 29: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
+	6,  // 30: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
+	13, // 31: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
+	8,  // 32: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
+	10, // 33: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
+	17, // 34: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
+	19, // 35: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
+	23, // 36: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
+	28, // 37: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
+	29, // [29:38] is the sub-list for method output_type
+	20, // [20:29] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_link_proto_init() }
@@ -3581,17 +2459,15 @@ func file_quipu_v1_link_proto_init() {
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_link_proto_msgTypes[6].OneofWrappers = []any{}
-	file_quipu_v1_link_proto_msgTypes[9].OneofWrappers = []any{}
 	file_quipu_v1_link_proto_msgTypes[10].OneofWrappers = []any{}
-	file_quipu_v1_link_proto_msgTypes[13].OneofWrappers = []any{}
-	file_quipu_v1_link_proto_msgTypes[29].OneofWrappers = []any{}
+	file_quipu_v1_link_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_link_proto_rawDesc), len(file_quipu_v1_link_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   39,
+			NumEnums:      1,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -25,7 +25,6 @@ const (
 	LinkService_ListLinks_FullMethodName    = "/quipu.v1.LinkService/ListLinks"
 	LinkService_DescribeLink_FullMethodName = "/quipu.v1.LinkService/DescribeLink"
 	LinkService_AlterLink_FullMethodName    = "/quipu.v1.LinkService/AlterLink"
-	LinkService_PromoteLink_FullMethodName  = "/quipu.v1.LinkService/PromoteLink"
 	LinkService_DeleteLink_FullMethodName   = "/quipu.v1.LinkService/DeleteLink"
 )
 
@@ -44,11 +43,7 @@ type LinkServiceClient interface {
 	DescribeLink(ctx context.Context, in *DescribeLinkRequest, opts ...grpc.CallOption) (*DescribeLinkResponse, error)
 	// Changes a link.
 	AlterLink(ctx context.Context, in *AlterLinkRequest, opts ...grpc.CallOption) (*AlterLinkResponse, error)
-	// Moves copied topics to this cluster. The origin first stops accepting records and the copies
-	// catch up, so no records are lost. Producers and consumer groups then continue in this cluster.
-	PromoteLink(ctx context.Context, in *PromoteLinkRequest, opts ...grpc.CallOption) (*PromoteLinkResponse, error)
-	// Deletes a link. Its topics remain as read-only copies, and a new link to the same cluster
-	// resumes copying them.
+	// Deletes a link that has no mirror topics, or turns them into ordinary topics.
 	DeleteLink(ctx context.Context, in *DeleteLinkRequest, opts ...grpc.CallOption) (*DeleteLinkResponse, error)
 }
 
@@ -100,16 +95,6 @@ func (c *linkServiceClient) AlterLink(ctx context.Context, in *AlterLinkRequest,
 	return out, nil
 }
 
-func (c *linkServiceClient) PromoteLink(ctx context.Context, in *PromoteLinkRequest, opts ...grpc.CallOption) (*PromoteLinkResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PromoteLinkResponse)
-	err := c.cc.Invoke(ctx, LinkService_PromoteLink_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *linkServiceClient) DeleteLink(ctx context.Context, in *DeleteLinkRequest, opts ...grpc.CallOption) (*DeleteLinkResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteLinkResponse)
@@ -135,11 +120,7 @@ type LinkServiceServer interface {
 	DescribeLink(context.Context, *DescribeLinkRequest) (*DescribeLinkResponse, error)
 	// Changes a link.
 	AlterLink(context.Context, *AlterLinkRequest) (*AlterLinkResponse, error)
-	// Moves copied topics to this cluster. The origin first stops accepting records and the copies
-	// catch up, so no records are lost. Producers and consumer groups then continue in this cluster.
-	PromoteLink(context.Context, *PromoteLinkRequest) (*PromoteLinkResponse, error)
-	// Deletes a link. Its topics remain as read-only copies, and a new link to the same cluster
-	// resumes copying them.
+	// Deletes a link that has no mirror topics, or turns them into ordinary topics.
 	DeleteLink(context.Context, *DeleteLinkRequest) (*DeleteLinkResponse, error)
 	mustEmbedUnimplementedLinkServiceServer()
 }
@@ -162,9 +143,6 @@ func (UnimplementedLinkServiceServer) DescribeLink(context.Context, *DescribeLin
 }
 func (UnimplementedLinkServiceServer) AlterLink(context.Context, *AlterLinkRequest) (*AlterLinkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AlterLink not implemented")
-}
-func (UnimplementedLinkServiceServer) PromoteLink(context.Context, *PromoteLinkRequest) (*PromoteLinkResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PromoteLink not implemented")
 }
 func (UnimplementedLinkServiceServer) DeleteLink(context.Context, *DeleteLinkRequest) (*DeleteLinkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteLink not implemented")
@@ -262,24 +240,6 @@ func _LinkService_AlterLink_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
-func _LinkService_PromoteLink_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PromoteLinkRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(LinkServiceServer).PromoteLink(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: LinkService_PromoteLink_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(LinkServiceServer).PromoteLink(ctx, req.(*PromoteLinkRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _LinkService_DeleteLink_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteLinkRequest)
 	if err := dec(in); err != nil {
@@ -322,10 +282,6 @@ var LinkService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _LinkService_AlterLink_Handler,
 		},
 		{
-			MethodName: "PromoteLink",
-			Handler:    _LinkService_PromoteLink_Handler,
-		},
-		{
 			MethodName: "DeleteLink",
 			Handler:    _LinkService_DeleteLink_Handler,
 		},
@@ -336,7 +292,6 @@ var LinkService_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	OriginService_DescribeOrigin_FullMethodName = "/quipu.v1.OriginService/DescribeOrigin"
-	OriginService_HandOver_FullMethodName       = "/quipu.v1.OriginService/HandOver"
 	OriginService_KeepRecords_FullMethodName    = "/quipu.v1.OriginService/KeepRecords"
 	OriginService_ReportCopies_FullMethodName   = "/quipu.v1.OriginService/ReportCopies"
 	OriginService_Pull_FullMethodName           = "/quipu.v1.OriginService/Pull"
@@ -349,10 +304,8 @@ const (
 // Serves the links of other clusters. Any node accepts any call, except that only the leader of a
 // partition serves Pull.
 type OriginServiceClient interface {
-	// Lists the topics and consumer groups of this cluster.
+	// Lists the topics of this cluster that a link can copy.
 	DescribeOrigin(ctx context.Context, in *DescribeOriginRequest, opts ...grpc.CallOption) (*DescribeOriginResponse, error)
-	// Hands over topics to another cluster in two steps, or reopens them.
-	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
 	// Retains the records of topics with `retention=consumed` until another cluster has copied them
 	// and all its groups have read them. That cluster is represented by a group with the mode
 	// GROUP_MODE_LINK.
@@ -375,16 +328,6 @@ func (c *originServiceClient) DescribeOrigin(ctx context.Context, in *DescribeOr
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DescribeOriginResponse)
 	err := c.cc.Invoke(ctx, OriginService_DescribeOrigin_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *originServiceClient) HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HandOverResponse)
-	err := c.cc.Invoke(ctx, OriginService_HandOver_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -437,10 +380,8 @@ type OriginService_PullClient = grpc.ServerStreamingClient[PullResponse]
 // Serves the links of other clusters. Any node accepts any call, except that only the leader of a
 // partition serves Pull.
 type OriginServiceServer interface {
-	// Lists the topics and consumer groups of this cluster.
+	// Lists the topics of this cluster that a link can copy.
 	DescribeOrigin(context.Context, *DescribeOriginRequest) (*DescribeOriginResponse, error)
-	// Hands over topics to another cluster in two steps, or reopens them.
-	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
 	// Retains the records of topics with `retention=consumed` until another cluster has copied them
 	// and all its groups have read them. That cluster is represented by a group with the mode
 	// GROUP_MODE_LINK.
@@ -461,9 +402,6 @@ type UnimplementedOriginServiceServer struct{}
 
 func (UnimplementedOriginServiceServer) DescribeOrigin(context.Context, *DescribeOriginRequest) (*DescribeOriginResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DescribeOrigin not implemented")
-}
-func (UnimplementedOriginServiceServer) HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method HandOver not implemented")
 }
 func (UnimplementedOriginServiceServer) KeepRecords(context.Context, *KeepRecordsRequest) (*KeepRecordsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method KeepRecords not implemented")
@@ -509,24 +447,6 @@ func _OriginService_DescribeOrigin_Handler(srv interface{}, ctx context.Context,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(OriginServiceServer).DescribeOrigin(ctx, req.(*DescribeOriginRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _OriginService_HandOver_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HandOverRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(OriginServiceServer).HandOver(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: OriginService_HandOver_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OriginServiceServer).HandOver(ctx, req.(*HandOverRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -588,10 +508,6 @@ var OriginService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DescribeOrigin",
 			Handler:    _OriginService_DescribeOrigin_Handler,
-		},
-		{
-			MethodName: "HandOver",
-			Handler:    _OriginService_HandOver_Handler,
 		},
 		{
 			MethodName: "KeepRecords",

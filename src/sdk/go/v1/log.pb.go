@@ -1399,9 +1399,6 @@ type ConsumeJoin struct {
 	CreditBytes uint32 `protobuf:"varint,8,opt,name=credit_bytes,json=creditBytes,proto3" json:"credit_bytes,omitempty"`
 	// See ConsumeAssign.stored_batches. Requires `credit_bytes`.
 	StoredBatches bool `protobuf:"varint,11,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	// The `group_id` from the TOPIC_MOVED error that redirected the client to this cluster. The
-	// stream ends with UNKNOWN_GROUP if this cluster has not taken over the group. Optional.
-	GroupId string `protobuf:"bytes,10,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The topics or patterns that this member reads. Empty means all topics of the group. Any that
 	// the group does not yet read are added to it, so members can differ during a rolling deployment.
 	Topics []string `protobuf:"bytes,12,rep,name=topics,proto3" json:"topics,omitempty"`
@@ -1504,13 +1501,6 @@ func (x *ConsumeJoin) GetStoredBatches() bool {
 		return x.StoredBatches
 	}
 	return false
-}
-
-func (x *ConsumeJoin) GetGroupId() string {
-	if x != nil {
-		return x.GroupId
-	}
-	return ""
 }
 
 func (x *ConsumeJoin) GetTopics() []string {
@@ -2852,7 +2842,7 @@ type ConsumeGap struct {
 	FromOffset uint64 `protobuf:"varint,2,opt,name=from_offset,json=fromOffset,proto3" json:"from_offset,omitempty"`
 	// The offset at which reading continues.
 	ToOffset uint64 `protobuf:"varint,3,opt,name=to_offset,json=toOffset,proto3" json:"to_offset,omitempty"`
-	// True if the partition has skipped these offsets after a recovery, a forced move or a restore.
+	// True if the partition has skipped these offsets after a recovery, a failover or a restore.
 	// Records previously stored at these offsets may have been lost. False if the records were
 	// deleted.
 	IsSkip        bool `protobuf:"varint,4,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
@@ -3647,12 +3637,14 @@ type InitProducerResponse struct {
 	ProducerEpoch uint32 `protobuf:"varint,3,opt,name=producer_epoch,json=producerEpoch,proto3" json:"producer_epoch,omitempty"`
 	// The first sequence number to use.
 	NextSequence uint32 `protobuf:"varint,4,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
-	// For a known producer id, the next sequence number that was expected in the previous epoch.
-	// Batches of that epoch at or after this number are not stored. If the epoch increased by more
-	// than one, an earlier call already fenced that epoch.
+	// For a known producer id, the next sequence number that was expected in `fenced_epoch`. Batches
+	// of that epoch at or after this number are not stored.
 	FencedEndSequence *uint32 `protobuf:"varint,5,opt,name=fenced_end_sequence,json=fencedEndSequence,proto3,oneof" json:"fenced_end_sequence,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The epoch that this call has fenced. If that is not the caller's, an earlier call has fenced
+	// the caller's epoch.
+	FencedEpoch   uint32 `protobuf:"varint,6,opt,name=fenced_epoch,json=fencedEpoch,proto3" json:"fenced_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *InitProducerResponse) Reset() {
@@ -3716,6 +3708,13 @@ func (x *InitProducerResponse) GetNextSequence() uint32 {
 func (x *InitProducerResponse) GetFencedEndSequence() uint32 {
 	if x != nil && x.FencedEndSequence != nil {
 		return *x.FencedEndSequence
+	}
+	return 0
+}
+
+func (x *InitProducerResponse) GetFencedEpoch() uint32 {
+	if x != nil {
+		return x.FencedEpoch
 	}
 	return 0
 }
@@ -3818,7 +3817,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
-	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xc7\x03\n" +
+	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xac\x03\n" +
 	"\vConsumeJoin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x1f\n" +
@@ -3829,9 +3828,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tpositions\x18\x06 \x03(\v2\x18.quipu.v1.ResumePositionR\tpositions\x122\n" +
 	"\x15processing_timeout_ms\x18\a \x01(\rR\x13processingTimeoutMs\x12!\n" +
 	"\fcredit_bytes\x18\b \x01(\rR\vcreditBytes\x12%\n" +
-	"\x0estored_batches\x18\v \x01(\bR\rstoredBatches\x12\x19\n" +
-	"\bgroup_id\x18\n" +
-	" \x01(\tR\agroupId\x12\x16\n" +
+	"\x0estored_batches\x18\v \x01(\bR\rstoredBatches\x12\x16\n" +
 	"\x06topics\x18\f \x03(\tR\x06topics\x12*\n" +
 	"\x05start\x18\r \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12\x1e\n" +
 	"\n" +
@@ -3996,14 +3993,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vproducer_id\x18\x04 \x01(\x04R\n" +
-	"producerId\"\xeb\x01\n" +
+	"producerId\"\x8e\x02\n" +
 	"\x14InitProducerResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1f\n" +
 	"\vproducer_id\x18\x02 \x01(\x04R\n" +
 	"producerId\x12%\n" +
 	"\x0eproducer_epoch\x18\x03 \x01(\rR\rproducerEpoch\x12#\n" +
 	"\rnext_sequence\x18\x04 \x01(\rR\fnextSequence\x123\n" +
-	"\x13fenced_end_sequence\x18\x05 \x01(\rH\x00R\x11fencedEndSequence\x88\x01\x01B\x16\n" +
+	"\x13fenced_end_sequence\x18\x05 \x01(\rH\x00R\x11fencedEndSequence\x88\x01\x01\x12!\n" +
+	"\ffenced_epoch\x18\x06 \x01(\rR\vfencedEpochB\x16\n" +
 	"\x14_fenced_end_sequence*B\n" +
 	"\x04Acks\x12\x14\n" +
 	"\x10ACKS_UNSPECIFIED\x10\x00\x12\x0f\n" +

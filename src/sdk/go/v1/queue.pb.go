@@ -41,9 +41,6 @@ type ReceiveRequest struct {
 	CallId uint64 `protobuf:"varint,5,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
 	// The same as `repetition = 1`. A client that sets `repetition` does not need this field.
 	IsRepeated bool `protobuf:"varint,6,opt,name=is_repeated,json=isRepeated,proto3" json:"is_repeated,omitempty"`
-	// The expected id of the queue. A worker sets it when failing over to another cluster, which may
-	// have a different queue of the same name. By default, any id is accepted.
-	GroupId string `protobuf:"bytes,7,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The number of earlier calls with the same `call_id`: 0 for the first call, and 1 for its first
 	// retry. If a node executes an earlier call late, this number prevents that call from taking the
 	// records back.
@@ -125,13 +122,6 @@ func (x *ReceiveRequest) GetIsRepeated() bool {
 		return x.IsRepeated
 	}
 	return false
-}
-
-func (x *ReceiveRequest) GetGroupId() string {
-	if x != nil {
-		return x.GroupId
-	}
-	return ""
 }
 
 func (x *ReceiveRequest) GetRepetition() uint32 {
@@ -262,8 +252,6 @@ type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records. Empty if the wait ended without one.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// The id of the queue.
-	GroupId string `protobuf:"bytes,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// Set if a wait of one second or more returned no records and the queue is full. The call itself
 	// succeeded. Keep calling as usual, because redeliveries and delayed records still arrive.
 	QueueFull     *ErrorDetail `protobuf:"bytes,21,opt,name=queue_full,json=queueFull,proto3" json:"queue_full,omitempty"`
@@ -306,13 +294,6 @@ func (x *ReceiveResponse) GetDeliveries() []*Delivery {
 		return x.Deliveries
 	}
 	return nil
-}
-
-func (x *ReceiveResponse) GetGroupId() string {
-	if x != nil {
-		return x.GroupId
-	}
-	return ""
 }
 
 func (x *ReceiveResponse) GetQueueFull() *ErrorDetail {
@@ -1548,7 +1529,7 @@ var File_quipu_v1_queue_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\n" +
-	"\x14quipu/v1/queue.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xa4\x02\n" +
+	"\x14quipu/v1/queue.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\x89\x02\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1f\n" +
 	"\vmax_records\x18\x02 \x01(\rR\n" +
@@ -1557,8 +1538,7 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\await_ms\x18\x04 \x01(\rH\x00R\x06waitMs\x88\x01\x01\x12\x17\n" +
 	"\acall_id\x18\x05 \x01(\x04R\x06callId\x12\x1f\n" +
 	"\vis_repeated\x18\x06 \x01(\bR\n" +
-	"isRepeated\x12\x19\n" +
-	"\bgroup_id\x18\a \x01(\tR\agroupId\x12\x1e\n" +
+	"isRepeated\x12\x1e\n" +
 	"\n" +
 	"repetition\x18\b \x01(\rR\n" +
 	"repetition\x12!\n" +
@@ -1573,12 +1553,11 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\tpartition\x18\x05 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x04R\x06offset\x12$\n" +
 	"\x0eappend_time_ms\x18\a \x01(\x03R\fappendTimeMs\x12 \n" +
-	"\vredelivered\x18\b \x01(\bR\vredelivered\"\x96\x01\n" +
+	"\vredelivered\x18\b \x01(\bR\vredelivered\"{\n" +
 	"\x0fReceiveResponse\x122\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x12.quipu.v1.DeliveryR\n" +
-	"deliveries\x12\x19\n" +
-	"\bgroup_id\x18\x02 \x01(\tR\agroupId\x124\n" +
+	"deliveries\x124\n" +
 	"\n" +
 	"queue_full\x18\x15 \x01(\v2\x15.quipu.v1.ErrorDetailR\tqueueFull\"(\n" +
 	"\n" +

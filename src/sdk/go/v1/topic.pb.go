@@ -282,8 +282,8 @@ type Topic struct {
 	Config map[string]string `protobuf:"bytes,3,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The partitions, sorted by index.
 	Partitions []*Partition `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The cluster that accepts writes to the topic. Absent if it is this one.
-	Owner         *TopicOwner `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
+	// The name of the link that fills this mirror topic. Empty for any other topic.
+	Link          string `protobuf:"bytes,5,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -346,66 +346,11 @@ func (x *Topic) GetPartitions() []*Partition {
 	return nil
 }
 
-func (x *Topic) GetOwner() *TopicOwner {
+func (x *Topic) GetLink() string {
 	if x != nil {
-		return x.Owner
-	}
-	return nil
-}
-
-// Another cluster that accepts writes to a topic. See links.
-type TopicOwner struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the cluster.
-	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The client addresses of its nodes. Empty if this cluster has forgotten the owner.
-	Addresses     []string `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TopicOwner) Reset() {
-	*x = TopicOwner{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TopicOwner) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TopicOwner) ProtoMessage() {}
-
-func (x *TopicOwner) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TopicOwner.ProtoReflect.Descriptor instead.
-func (*TopicOwner) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *TopicOwner) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
+		return x.Link
 	}
 	return ""
-}
-
-func (x *TopicOwner) GetAddresses() []string {
-	if x != nil {
-		return x.Addresses
-	}
-	return nil
 }
 
 // A partition of a topic.
@@ -444,7 +389,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[4]
+	mi := &file_quipu_v1_topic_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -456,7 +401,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[4]
+	mi := &file_quipu_v1_topic_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -469,7 +414,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{4}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Partition) GetIndex() uint32 {
@@ -569,7 +514,7 @@ type UnavailableReplica struct {
 
 func (x *UnavailableReplica) Reset() {
 	*x = UnavailableReplica{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[5]
+	mi := &file_quipu_v1_topic_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +526,7 @@ func (x *UnavailableReplica) String() string {
 func (*UnavailableReplica) ProtoMessage() {}
 
 func (x *UnavailableReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[5]
+	mi := &file_quipu_v1_topic_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +539,7 @@ func (x *UnavailableReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnavailableReplica.ProtoReflect.Descriptor instead.
 func (*UnavailableReplica) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{5}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *UnavailableReplica) GetNodeId() uint64 {
@@ -624,7 +569,7 @@ type DescribeTopicRequest struct {
 
 func (x *DescribeTopicRequest) Reset() {
 	*x = DescribeTopicRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[6]
+	mi := &file_quipu_v1_topic_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +581,7 @@ func (x *DescribeTopicRequest) String() string {
 func (*DescribeTopicRequest) ProtoMessage() {}
 
 func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[6]
+	mi := &file_quipu_v1_topic_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +594,7 @@ func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicRequest.ProtoReflect.Descriptor instead.
 func (*DescribeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{6}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DescribeTopicRequest) GetName() string {
@@ -677,7 +622,7 @@ type DescribeTopicResponse struct {
 
 func (x *DescribeTopicResponse) Reset() {
 	*x = DescribeTopicResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[7]
+	mi := &file_quipu_v1_topic_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -689,7 +634,7 @@ func (x *DescribeTopicResponse) String() string {
 func (*DescribeTopicResponse) ProtoMessage() {}
 
 func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[7]
+	mi := &file_quipu_v1_topic_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -702,7 +647,7 @@ func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DescribeTopicResponse) GetTopic() *Topic {
@@ -728,7 +673,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[8]
+	mi := &file_quipu_v1_topic_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -740,7 +685,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[8]
+	mi := &file_quipu_v1_topic_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -753,7 +698,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListTopicsRequest) GetPrefix() string {
@@ -788,8 +733,8 @@ type TopicSummary struct {
 	PartitionCount uint32 `protobuf:"varint,3,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The number of replicas of each partition.
 	ReplicationFactor uint32 `protobuf:"varint,4,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
-	// The cluster that accepts writes to the topic. Absent if it is this one.
-	Owner *TopicOwner `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
+	// The name of the link that fills this mirror topic. Empty for any other topic.
+	Link string `protobuf:"bytes,5,opt,name=link,proto3" json:"link,omitempty"`
 	// The total size of the topic's logs, counting one replica per partition, as of a few seconds
 	// ago. Absent if unknown.
 	SizeBytes *uint64 `protobuf:"varint,6,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
@@ -801,7 +746,7 @@ type TopicSummary struct {
 
 func (x *TopicSummary) Reset() {
 	*x = TopicSummary{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[9]
+	mi := &file_quipu_v1_topic_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -813,7 +758,7 @@ func (x *TopicSummary) String() string {
 func (*TopicSummary) ProtoMessage() {}
 
 func (x *TopicSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[9]
+	mi := &file_quipu_v1_topic_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -826,7 +771,7 @@ func (x *TopicSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicSummary.ProtoReflect.Descriptor instead.
 func (*TopicSummary) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TopicSummary) GetName() string {
@@ -857,11 +802,11 @@ func (x *TopicSummary) GetReplicationFactor() uint32 {
 	return 0
 }
 
-func (x *TopicSummary) GetOwner() *TopicOwner {
+func (x *TopicSummary) GetLink() string {
 	if x != nil {
-		return x.Owner
+		return x.Link
 	}
-	return nil
+	return ""
 }
 
 func (x *TopicSummary) GetSizeBytes() uint64 {
@@ -891,7 +836,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[10]
+	mi := &file_quipu_v1_topic_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -903,7 +848,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[10]
+	mi := &file_quipu_v1_topic_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -916,7 +861,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*TopicSummary {
@@ -948,7 +893,7 @@ type AlterTopicRequest struct {
 
 func (x *AlterTopicRequest) Reset() {
 	*x = AlterTopicRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[11]
+	mi := &file_quipu_v1_topic_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -960,7 +905,7 @@ func (x *AlterTopicRequest) String() string {
 func (*AlterTopicRequest) ProtoMessage() {}
 
 func (x *AlterTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[11]
+	mi := &file_quipu_v1_topic_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -973,7 +918,7 @@ func (x *AlterTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterTopicRequest.ProtoReflect.Descriptor instead.
 func (*AlterTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AlterTopicRequest) GetName() string {
@@ -1008,7 +953,7 @@ type AlterTopicResponse struct {
 
 func (x *AlterTopicResponse) Reset() {
 	*x = AlterTopicResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[12]
+	mi := &file_quipu_v1_topic_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1020,7 +965,7 @@ func (x *AlterTopicResponse) String() string {
 func (*AlterTopicResponse) ProtoMessage() {}
 
 func (x *AlterTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[12]
+	mi := &file_quipu_v1_topic_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1033,7 +978,7 @@ func (x *AlterTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterTopicResponse.ProtoReflect.Descriptor instead.
 func (*AlterTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AlterTopicResponse) GetTopic() *Topic {
@@ -1056,7 +1001,7 @@ type AddPartitionsRequest struct {
 
 func (x *AddPartitionsRequest) Reset() {
 	*x = AddPartitionsRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[13]
+	mi := &file_quipu_v1_topic_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1068,7 +1013,7 @@ func (x *AddPartitionsRequest) String() string {
 func (*AddPartitionsRequest) ProtoMessage() {}
 
 func (x *AddPartitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[13]
+	mi := &file_quipu_v1_topic_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1081,7 +1026,7 @@ func (x *AddPartitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddPartitionsRequest.ProtoReflect.Descriptor instead.
 func (*AddPartitionsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AddPartitionsRequest) GetName() string {
@@ -1109,7 +1054,7 @@ type AddPartitionsResponse struct {
 
 func (x *AddPartitionsResponse) Reset() {
 	*x = AddPartitionsResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[14]
+	mi := &file_quipu_v1_topic_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1066,7 @@ func (x *AddPartitionsResponse) String() string {
 func (*AddPartitionsResponse) ProtoMessage() {}
 
 func (x *AddPartitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[14]
+	mi := &file_quipu_v1_topic_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1079,7 @@ func (x *AddPartitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddPartitionsResponse.ProtoReflect.Descriptor instead.
 func (*AddPartitionsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AddPartitionsResponse) GetTopic() *Topic {
@@ -1157,7 +1102,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[15]
+	mi := &file_quipu_v1_topic_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1169,7 +1114,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[15]
+	mi := &file_quipu_v1_topic_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1182,7 +1127,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1210,7 +1155,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[16]
+	mi := &file_quipu_v1_topic_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1167,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[16]
+	mi := &file_quipu_v1_topic_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1180,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteTopicResponse) GetId() string {
@@ -1262,7 +1207,7 @@ type DeleteRecordsRequest struct {
 
 func (x *DeleteRecordsRequest) Reset() {
 	*x = DeleteRecordsRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[17]
+	mi := &file_quipu_v1_topic_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1219,7 @@ func (x *DeleteRecordsRequest) String() string {
 func (*DeleteRecordsRequest) ProtoMessage() {}
 
 func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[17]
+	mi := &file_quipu_v1_topic_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1232,7 @@ func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteRecordsRequest) GetName() string {
@@ -1329,7 +1274,7 @@ type DeleteRecordsResponse struct {
 
 func (x *DeleteRecordsResponse) Reset() {
 	*x = DeleteRecordsResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[18]
+	mi := &file_quipu_v1_topic_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1341,7 +1286,7 @@ func (x *DeleteRecordsResponse) String() string {
 func (*DeleteRecordsResponse) ProtoMessage() {}
 
 func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[18]
+	mi := &file_quipu_v1_topic_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1354,7 +1299,7 @@ func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteRecordsResponse) GetLogStartOffset() uint64 {
@@ -1375,7 +1320,7 @@ type DeleteAllRecordsRequest struct {
 
 func (x *DeleteAllRecordsRequest) Reset() {
 	*x = DeleteAllRecordsRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[19]
+	mi := &file_quipu_v1_topic_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1332,7 @@ func (x *DeleteAllRecordsRequest) String() string {
 func (*DeleteAllRecordsRequest) ProtoMessage() {}
 
 func (x *DeleteAllRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[19]
+	mi := &file_quipu_v1_topic_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1345,7 @@ func (x *DeleteAllRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteAllRecordsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteAllRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteAllRecordsRequest) GetName() string {
@@ -1421,7 +1366,7 @@ type DeleteAllRecordsResponse struct {
 
 func (x *DeleteAllRecordsResponse) Reset() {
 	*x = DeleteAllRecordsResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[20]
+	mi := &file_quipu_v1_topic_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1433,7 +1378,7 @@ func (x *DeleteAllRecordsResponse) String() string {
 func (*DeleteAllRecordsResponse) ProtoMessage() {}
 
 func (x *DeleteAllRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[20]
+	mi := &file_quipu_v1_topic_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1446,7 +1391,7 @@ func (x *DeleteAllRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteAllRecordsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteAllRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteAllRecordsResponse) GetRecords() uint64 {
@@ -1469,7 +1414,7 @@ type DescribeCopyRequest struct {
 
 func (x *DescribeCopyRequest) Reset() {
 	*x = DescribeCopyRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[21]
+	mi := &file_quipu_v1_topic_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1426,7 @@ func (x *DescribeCopyRequest) String() string {
 func (*DescribeCopyRequest) ProtoMessage() {}
 
 func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[21]
+	mi := &file_quipu_v1_topic_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1439,7 @@ func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCopyRequest.ProtoReflect.Descriptor instead.
 func (*DescribeCopyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DescribeCopyRequest) GetTopic() string {
@@ -1522,7 +1467,7 @@ type DescribeCopyResponse struct {
 
 func (x *DescribeCopyResponse) Reset() {
 	*x = DescribeCopyResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[22]
+	mi := &file_quipu_v1_topic_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1479,7 @@ func (x *DescribeCopyResponse) String() string {
 func (*DescribeCopyResponse) ProtoMessage() {}
 
 func (x *DescribeCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[22]
+	mi := &file_quipu_v1_topic_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1492,7 @@ func (x *DescribeCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCopyResponse.ProtoReflect.Descriptor instead.
 func (*DescribeCopyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DescribeCopyResponse) GetCopy() *PartitionCopy {
@@ -1596,7 +1541,7 @@ type PartitionCopy struct {
 
 func (x *PartitionCopy) Reset() {
 	*x = PartitionCopy{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[23]
+	mi := &file_quipu_v1_topic_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1608,7 +1553,7 @@ func (x *PartitionCopy) String() string {
 func (*PartitionCopy) ProtoMessage() {}
 
 func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[23]
+	mi := &file_quipu_v1_topic_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1621,7 +1566,7 @@ func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionCopy.ProtoReflect.Descriptor instead.
 func (*PartitionCopy) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PartitionCopy) GetNode() uint64 {
@@ -1735,7 +1680,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[24]
+	mi := &file_quipu_v1_topic_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1692,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[24]
+	mi := &file_quipu_v1_topic_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1705,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -1815,7 +1760,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quipu_v1_topic_proto_msgTypes[25]
+	mi := &file_quipu_v1_topic_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1772,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_topic_proto_msgTypes[25]
+	mi := &file_quipu_v1_topic_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +1785,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RecoverPartitionResponse) GetCopies() []*PartitionCopy {
@@ -1886,23 +1831,18 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
 	"\x13CreateTopicResponse\x12%\n" +
-	"\x05topic\x18\x01 \x01(\v2\x0f.quipu.v1.TopicR\x05topic\"\xfc\x01\n" +
+	"\x05topic\x18\x01 \x01(\v2\x0f.quipu.v1.TopicR\x05topic\"\xe4\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x123\n" +
 	"\x06config\x18\x03 \x03(\v2\x1b.quipu.v1.Topic.ConfigEntryR\x06config\x123\n" +
 	"\n" +
 	"partitions\x18\x04 \x03(\v2\x13.quipu.v1.PartitionR\n" +
-	"partitions\x12*\n" +
-	"\x05owner\x18\x05 \x01(\v2\x14.quipu.v1.TopicOwnerR\x05owner\x1a9\n" +
+	"partitions\x12\x12\n" +
+	"\x04link\x18\x05 \x01(\tR\x04link\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"I\n" +
-	"\n" +
-	"TopicOwner\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x02 \x03(\tR\taddresses\"\xbb\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbb\x04\n" +
 	"\tPartition\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x1b\n" +
 	"\tleader_id\x18\x02 \x01(\x04R\bleaderId\x12!\n" +
@@ -1934,13 +1874,13 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\xb3\x02\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x9b\x02\n" +
 	"\fTopicSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
 	"\x0fpartition_count\x18\x03 \x01(\rR\x0epartitionCount\x12-\n" +
-	"\x12replication_factor\x18\x04 \x01(\rR\x11replicationFactor\x12*\n" +
-	"\x05owner\x18\x05 \x01(\v2\x14.quipu.v1.TopicOwnerR\x05owner\x12\"\n" +
+	"\x12replication_factor\x18\x04 \x01(\rR\x11replicationFactor\x12\x12\n" +
+	"\x04link\x18\x05 \x01(\tR\x04link\x12\"\n" +
 	"\n" +
 	"size_bytes\x18\x06 \x01(\x04H\x00R\tsizeBytes\x88\x01\x01\x121\n" +
 	"\x12all_replicas_bytes\x18\a \x01(\x04H\x01R\x10allReplicasBytes\x88\x01\x01B\r\n" +
@@ -2057,85 +1997,82 @@ func file_quipu_v1_topic_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_topic_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quipu_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_quipu_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_quipu_v1_topic_proto_goTypes = []any{
 	(UnavailableReason)(0),           // 0: quipu.v1.UnavailableReason
 	(CopyState)(0),                   // 1: quipu.v1.CopyState
 	(*CreateTopicRequest)(nil),       // 2: quipu.v1.CreateTopicRequest
 	(*CreateTopicResponse)(nil),      // 3: quipu.v1.CreateTopicResponse
 	(*Topic)(nil),                    // 4: quipu.v1.Topic
-	(*TopicOwner)(nil),               // 5: quipu.v1.TopicOwner
-	(*Partition)(nil),                // 6: quipu.v1.Partition
-	(*UnavailableReplica)(nil),       // 7: quipu.v1.UnavailableReplica
-	(*DescribeTopicRequest)(nil),     // 8: quipu.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),    // 9: quipu.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),        // 10: quipu.v1.ListTopicsRequest
-	(*TopicSummary)(nil),             // 11: quipu.v1.TopicSummary
-	(*ListTopicsResponse)(nil),       // 12: quipu.v1.ListTopicsResponse
-	(*AlterTopicRequest)(nil),        // 13: quipu.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),       // 14: quipu.v1.AlterTopicResponse
-	(*AddPartitionsRequest)(nil),     // 15: quipu.v1.AddPartitionsRequest
-	(*AddPartitionsResponse)(nil),    // 16: quipu.v1.AddPartitionsResponse
-	(*DeleteTopicRequest)(nil),       // 17: quipu.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),      // 18: quipu.v1.DeleteTopicResponse
-	(*DeleteRecordsRequest)(nil),     // 19: quipu.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),    // 20: quipu.v1.DeleteRecordsResponse
-	(*DeleteAllRecordsRequest)(nil),  // 21: quipu.v1.DeleteAllRecordsRequest
-	(*DeleteAllRecordsResponse)(nil), // 22: quipu.v1.DeleteAllRecordsResponse
-	(*DescribeCopyRequest)(nil),      // 23: quipu.v1.DescribeCopyRequest
-	(*DescribeCopyResponse)(nil),     // 24: quipu.v1.DescribeCopyResponse
-	(*PartitionCopy)(nil),            // 25: quipu.v1.PartitionCopy
-	(*RecoverPartitionRequest)(nil),  // 26: quipu.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil), // 27: quipu.v1.RecoverPartitionResponse
-	nil,                              // 28: quipu.v1.CreateTopicRequest.ConfigEntry
-	nil,                              // 29: quipu.v1.Topic.ConfigEntry
-	nil,                              // 30: quipu.v1.AlterTopicRequest.SetEntry
-	(*OffsetRange)(nil),              // 31: quipu.v1.OffsetRange
+	(*Partition)(nil),                // 5: quipu.v1.Partition
+	(*UnavailableReplica)(nil),       // 6: quipu.v1.UnavailableReplica
+	(*DescribeTopicRequest)(nil),     // 7: quipu.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),    // 8: quipu.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),        // 9: quipu.v1.ListTopicsRequest
+	(*TopicSummary)(nil),             // 10: quipu.v1.TopicSummary
+	(*ListTopicsResponse)(nil),       // 11: quipu.v1.ListTopicsResponse
+	(*AlterTopicRequest)(nil),        // 12: quipu.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),       // 13: quipu.v1.AlterTopicResponse
+	(*AddPartitionsRequest)(nil),     // 14: quipu.v1.AddPartitionsRequest
+	(*AddPartitionsResponse)(nil),    // 15: quipu.v1.AddPartitionsResponse
+	(*DeleteTopicRequest)(nil),       // 16: quipu.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),      // 17: quipu.v1.DeleteTopicResponse
+	(*DeleteRecordsRequest)(nil),     // 18: quipu.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),    // 19: quipu.v1.DeleteRecordsResponse
+	(*DeleteAllRecordsRequest)(nil),  // 20: quipu.v1.DeleteAllRecordsRequest
+	(*DeleteAllRecordsResponse)(nil), // 21: quipu.v1.DeleteAllRecordsResponse
+	(*DescribeCopyRequest)(nil),      // 22: quipu.v1.DescribeCopyRequest
+	(*DescribeCopyResponse)(nil),     // 23: quipu.v1.DescribeCopyResponse
+	(*PartitionCopy)(nil),            // 24: quipu.v1.PartitionCopy
+	(*RecoverPartitionRequest)(nil),  // 25: quipu.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil), // 26: quipu.v1.RecoverPartitionResponse
+	nil,                              // 27: quipu.v1.CreateTopicRequest.ConfigEntry
+	nil,                              // 28: quipu.v1.Topic.ConfigEntry
+	nil,                              // 29: quipu.v1.AlterTopicRequest.SetEntry
+	(*OffsetRange)(nil),              // 30: quipu.v1.OffsetRange
 }
 var file_quipu_v1_topic_proto_depIdxs = []int32{
-	28, // 0: quipu.v1.CreateTopicRequest.config:type_name -> quipu.v1.CreateTopicRequest.ConfigEntry
+	27, // 0: quipu.v1.CreateTopicRequest.config:type_name -> quipu.v1.CreateTopicRequest.ConfigEntry
 	4,  // 1: quipu.v1.CreateTopicResponse.topic:type_name -> quipu.v1.Topic
-	29, // 2: quipu.v1.Topic.config:type_name -> quipu.v1.Topic.ConfigEntry
-	6,  // 3: quipu.v1.Topic.partitions:type_name -> quipu.v1.Partition
-	5,  // 4: quipu.v1.Topic.owner:type_name -> quipu.v1.TopicOwner
-	7,  // 5: quipu.v1.Partition.unavailable_replicas:type_name -> quipu.v1.UnavailableReplica
-	31, // 6: quipu.v1.Partition.skips:type_name -> quipu.v1.OffsetRange
-	0,  // 7: quipu.v1.UnavailableReplica.reason:type_name -> quipu.v1.UnavailableReason
-	4,  // 8: quipu.v1.DescribeTopicResponse.topic:type_name -> quipu.v1.Topic
-	5,  // 9: quipu.v1.TopicSummary.owner:type_name -> quipu.v1.TopicOwner
-	11, // 10: quipu.v1.ListTopicsResponse.topics:type_name -> quipu.v1.TopicSummary
-	30, // 11: quipu.v1.AlterTopicRequest.set:type_name -> quipu.v1.AlterTopicRequest.SetEntry
-	4,  // 12: quipu.v1.AlterTopicResponse.topic:type_name -> quipu.v1.Topic
-	4,  // 13: quipu.v1.AddPartitionsResponse.topic:type_name -> quipu.v1.Topic
-	25, // 14: quipu.v1.DescribeCopyResponse.copy:type_name -> quipu.v1.PartitionCopy
-	1,  // 15: quipu.v1.PartitionCopy.state:type_name -> quipu.v1.CopyState
-	31, // 16: quipu.v1.PartitionCopy.missing:type_name -> quipu.v1.OffsetRange
-	25, // 17: quipu.v1.RecoverPartitionResponse.copies:type_name -> quipu.v1.PartitionCopy
-	2,  // 18: quipu.v1.TopicService.CreateTopic:input_type -> quipu.v1.CreateTopicRequest
-	8,  // 19: quipu.v1.TopicService.DescribeTopic:input_type -> quipu.v1.DescribeTopicRequest
-	10, // 20: quipu.v1.TopicService.ListTopics:input_type -> quipu.v1.ListTopicsRequest
-	13, // 21: quipu.v1.TopicService.AlterTopic:input_type -> quipu.v1.AlterTopicRequest
-	15, // 22: quipu.v1.TopicService.AddPartitions:input_type -> quipu.v1.AddPartitionsRequest
-	17, // 23: quipu.v1.TopicService.DeleteTopic:input_type -> quipu.v1.DeleteTopicRequest
-	19, // 24: quipu.v1.TopicService.DeleteRecords:input_type -> quipu.v1.DeleteRecordsRequest
-	21, // 25: quipu.v1.TopicService.DeleteAllRecords:input_type -> quipu.v1.DeleteAllRecordsRequest
-	23, // 26: quipu.v1.TopicService.DescribeCopy:input_type -> quipu.v1.DescribeCopyRequest
-	26, // 27: quipu.v1.TopicService.RecoverPartition:input_type -> quipu.v1.RecoverPartitionRequest
-	3,  // 28: quipu.v1.TopicService.CreateTopic:output_type -> quipu.v1.CreateTopicResponse
-	9,  // 29: quipu.v1.TopicService.DescribeTopic:output_type -> quipu.v1.DescribeTopicResponse
-	12, // 30: quipu.v1.TopicService.ListTopics:output_type -> quipu.v1.ListTopicsResponse
-	14, // 31: quipu.v1.TopicService.AlterTopic:output_type -> quipu.v1.AlterTopicResponse
-	16, // 32: quipu.v1.TopicService.AddPartitions:output_type -> quipu.v1.AddPartitionsResponse
-	18, // 33: quipu.v1.TopicService.DeleteTopic:output_type -> quipu.v1.DeleteTopicResponse
-	20, // 34: quipu.v1.TopicService.DeleteRecords:output_type -> quipu.v1.DeleteRecordsResponse
-	22, // 35: quipu.v1.TopicService.DeleteAllRecords:output_type -> quipu.v1.DeleteAllRecordsResponse
-	24, // 36: quipu.v1.TopicService.DescribeCopy:output_type -> quipu.v1.DescribeCopyResponse
-	27, // 37: quipu.v1.TopicService.RecoverPartition:output_type -> quipu.v1.RecoverPartitionResponse
-	28, // [28:38] is the sub-list for method output_type
-	18, // [18:28] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	28, // 2: quipu.v1.Topic.config:type_name -> quipu.v1.Topic.ConfigEntry
+	5,  // 3: quipu.v1.Topic.partitions:type_name -> quipu.v1.Partition
+	6,  // 4: quipu.v1.Partition.unavailable_replicas:type_name -> quipu.v1.UnavailableReplica
+	30, // 5: quipu.v1.Partition.skips:type_name -> quipu.v1.OffsetRange
+	0,  // 6: quipu.v1.UnavailableReplica.reason:type_name -> quipu.v1.UnavailableReason
+	4,  // 7: quipu.v1.DescribeTopicResponse.topic:type_name -> quipu.v1.Topic
+	10, // 8: quipu.v1.ListTopicsResponse.topics:type_name -> quipu.v1.TopicSummary
+	29, // 9: quipu.v1.AlterTopicRequest.set:type_name -> quipu.v1.AlterTopicRequest.SetEntry
+	4,  // 10: quipu.v1.AlterTopicResponse.topic:type_name -> quipu.v1.Topic
+	4,  // 11: quipu.v1.AddPartitionsResponse.topic:type_name -> quipu.v1.Topic
+	24, // 12: quipu.v1.DescribeCopyResponse.copy:type_name -> quipu.v1.PartitionCopy
+	1,  // 13: quipu.v1.PartitionCopy.state:type_name -> quipu.v1.CopyState
+	30, // 14: quipu.v1.PartitionCopy.missing:type_name -> quipu.v1.OffsetRange
+	24, // 15: quipu.v1.RecoverPartitionResponse.copies:type_name -> quipu.v1.PartitionCopy
+	2,  // 16: quipu.v1.TopicService.CreateTopic:input_type -> quipu.v1.CreateTopicRequest
+	7,  // 17: quipu.v1.TopicService.DescribeTopic:input_type -> quipu.v1.DescribeTopicRequest
+	9,  // 18: quipu.v1.TopicService.ListTopics:input_type -> quipu.v1.ListTopicsRequest
+	12, // 19: quipu.v1.TopicService.AlterTopic:input_type -> quipu.v1.AlterTopicRequest
+	14, // 20: quipu.v1.TopicService.AddPartitions:input_type -> quipu.v1.AddPartitionsRequest
+	16, // 21: quipu.v1.TopicService.DeleteTopic:input_type -> quipu.v1.DeleteTopicRequest
+	18, // 22: quipu.v1.TopicService.DeleteRecords:input_type -> quipu.v1.DeleteRecordsRequest
+	20, // 23: quipu.v1.TopicService.DeleteAllRecords:input_type -> quipu.v1.DeleteAllRecordsRequest
+	22, // 24: quipu.v1.TopicService.DescribeCopy:input_type -> quipu.v1.DescribeCopyRequest
+	25, // 25: quipu.v1.TopicService.RecoverPartition:input_type -> quipu.v1.RecoverPartitionRequest
+	3,  // 26: quipu.v1.TopicService.CreateTopic:output_type -> quipu.v1.CreateTopicResponse
+	8,  // 27: quipu.v1.TopicService.DescribeTopic:output_type -> quipu.v1.DescribeTopicResponse
+	11, // 28: quipu.v1.TopicService.ListTopics:output_type -> quipu.v1.ListTopicsResponse
+	13, // 29: quipu.v1.TopicService.AlterTopic:output_type -> quipu.v1.AlterTopicResponse
+	15, // 30: quipu.v1.TopicService.AddPartitions:output_type -> quipu.v1.AddPartitionsResponse
+	17, // 31: quipu.v1.TopicService.DeleteTopic:output_type -> quipu.v1.DeleteTopicResponse
+	19, // 32: quipu.v1.TopicService.DeleteRecords:output_type -> quipu.v1.DeleteRecordsResponse
+	21, // 33: quipu.v1.TopicService.DeleteAllRecords:output_type -> quipu.v1.DeleteAllRecordsResponse
+	23, // 34: quipu.v1.TopicService.DescribeCopy:output_type -> quipu.v1.DescribeCopyResponse
+	26, // 35: quipu.v1.TopicService.RecoverPartition:output_type -> quipu.v1.RecoverPartitionResponse
+	26, // [26:36] is the sub-list for method output_type
+	16, // [16:26] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_topic_proto_init() }
@@ -2145,16 +2082,16 @@ func file_quipu_v1_topic_proto_init() {
 	}
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_record_proto_init()
-	file_quipu_v1_topic_proto_msgTypes[4].OneofWrappers = []any{}
-	file_quipu_v1_topic_proto_msgTypes[9].OneofWrappers = []any{}
-	file_quipu_v1_topic_proto_msgTypes[23].OneofWrappers = []any{}
+	file_quipu_v1_topic_proto_msgTypes[3].OneofWrappers = []any{}
+	file_quipu_v1_topic_proto_msgTypes[8].OneofWrappers = []any{}
+	file_quipu_v1_topic_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_topic_proto_rawDesc), len(file_quipu_v1_topic_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   29,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

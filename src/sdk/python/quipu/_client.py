@@ -35,7 +35,8 @@ def connect(
 
     Args:
         servers: The addresses of some nodes, as a list or separated by commas. By default
-            QUIPU_SERVER, or "127.0.0.1:7401". The client discovers the other nodes.
+            QUIPU_SERVER, or "127.0.0.1:7401". The client discovers the other nodes. With addresses
+            of a primary and of its standby, it follows each takeover.
         ca: The cluster's `ca.crt` file, or "system" for public CAs. By default QUIPU_CA. Setting a
             CA, a token or a certificate enables TLS.
         token: A token, a file with a token, or a function that returns a token. The file is read,

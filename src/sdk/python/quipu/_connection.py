@@ -41,6 +41,7 @@ from .v1 import (
     link_pb2,
     log_pb2,
     queue_pb2,
+    standby_pb2,
     topic_pb2,
     transaction_pb2,
     user_pb2,
@@ -58,6 +59,8 @@ _ATTEMPT_TIMEOUT = 15.0
 # The time for which other nodes are preferred to a node that did not answer.
 _AVOID_FOR = 15.0
 _DISCOVERY_TIMEOUT = 3.0
+# The time for which a search for a node that serves waits for an answer.
+_SEARCH_TIMEOUT = 0.5
 _ADDRESS = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\])(?::(\d{1,5}))?")
 _OPTIONS = [
     ("grpc.max_receive_message_length", _ACCEPTED_BYTES),
@@ -77,7 +80,7 @@ _OPTIONS = [
 ]
 _FILES = (
     *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
-    *(queue_pb2, topic_pb2, transaction_pb2, user_pb2),
+    *(queue_pb2, standby_pb2, topic_pb2, transaction_pb2, user_pb2),
 )
 _METHODS = {
     method.input_type.full_name: method
@@ -128,6 +131,9 @@ class Connection:
         random.SystemRandom().shuffle(self._nodes)
         self._current = self._nodes[0]
         self.configured_count = len(self._nodes)
+        # True after a failure that may concern a whole cluster.
+        self._needs_search = False
+        self._searching = threading.Lock()
 
     def discover_nodes(self) -> None:
         """Adds the other nodes of the cluster, for the time when the present node fails."""
@@ -213,9 +219,42 @@ class Connection:
 
     def attempt(self, request: Message, timeout: float = math.inf) -> Any:
         """Makes the call of a request once."""
-        return self._send(self._current, request, timeout)
+        return self._send(self._choose_node(), request, timeout)
 
-    def _send(self, node: _Node, request: Message, timeout: float) -> Any:
+    def _choose_node(self) -> _Node:
+        self.check_open()
+        with self._searching:
+            if self._needs_search:
+                self._search()
+            return self._current
+
+    def _search(self) -> None:
+        """Asks all nodes at once, and continues with the first one that serves applications.
+
+        Trying them in turn would take seconds for each node of a cluster that has gone silent.
+        """
+        answers: queue.SimpleQueue[tuple[_Node, QuipuError | None]] = queue.SimpleQueue()
+
+        def ask(node: _Node) -> None:
+            try:
+                self._send(node, cluster_pb2.GetTopologyRequest(), _SEARCH_TIMEOUT, is_probe=True)
+                answers.put((node, None))
+            except QuipuError as error:
+                answers.put((node, error))
+
+        nodes = list(self._nodes)
+        for node in nodes:
+            threading.Thread(target=ask, args=(node,), daemon=True).start()
+        for _ in nodes:
+            node, error = answers.get()
+            # Unlike a silent node, a standby refuses at once, and says why.
+            if error is None or error.reason == "NOT_PRIMARY":
+                self._current = node
+            if error is None:
+                break
+        self._needs_search = False
+
+    def _send(self, node: _Node, request: Message, timeout: float, is_probe: bool = False) -> Any:
         self.check_open()
         method = _method_of(request)
         path = f"/{method.containing_service.full_name}/{method.name}"
@@ -227,6 +266,8 @@ class Connection:
             send = node.channel.unary_unary(path, type(request).SerializeToString, parse)
             return send(request, timeout=timeout, metadata=self._metadata())
         except grpc.RpcError as status:
+            if is_probe:
+                raise from_status(status, node.address) from None
             raise self.note_failure(node, status) from None
         except ValueError:
             self.check_open()  # Another thread has closed the channel.
@@ -234,9 +275,8 @@ class Connection:
 
     def open_stream(self, first: ConsumeRequest) -> Stream:
         """Begins a Consume call."""
-        self.check_open()
         try:
-            return Stream(self, self._current, first, self._metadata())
+            return Stream(self, self._choose_node(), first, self._metadata())
         except ValueError:
             self.check_open()  # Another thread has closed the channel.
             raise
@@ -250,6 +290,7 @@ class Connection:
         if error.reason in ("", "NODE_DRAINING"):
             node.avoid_until = now + _AVOID_FOR
         if node is self._current:
+            self._needs_search = len(self._nodes) > 1 and error.reason in ("", "NOT_PRIMARY")
             after = self._nodes.index(node) + 1
             following = self._nodes[after:] + self._nodes[:after]
             self._current = min(following, key=lambda other: max(other.avoid_until, now))

@@ -326,10 +326,10 @@ class Sender:
                 if error.reason == "UNKNOWN_TOPIC_ID":
                     self._move_to_new_topic(batch)
                     continue
-                if error.reason != "UNKNOWN_PRODUCER_ID":
+                if error.reason not in ("UNKNOWN_PRODUCER_ID", "OUT_OF_ORDER_SEQUENCE"):
                     raise
-                # The partition has forgotten an idle producer. It would know the producer if an
-                # earlier attempt had stored this batch.
+                # The partition has forgotten an idle producer, or lacks its last batches after a
+                # failover. It would know this batch if an earlier attempt had stored it.
                 state.needs_fence = True
                 continue
             state.sequence.base_sequence = (state.sequence.base_sequence + len(records)) % 2**31

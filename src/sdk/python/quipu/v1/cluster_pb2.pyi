@@ -101,7 +101,7 @@ class DescribeClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "metadata_leader_id", "metadata_voter_ids", "responding_node_id", "nodes", "topic_count", "partition_count", "offline_partitions", "reassigning_partitions", "under_replicated_partitions", "retention_delay_ms", "upgrade")
+    __slots__ = ("cluster_id", "metadata_leader_id", "metadata_voter_ids", "responding_node_id", "nodes", "topic_count", "partition_count", "offline_partitions", "reassigning_partitions", "under_replicated_partitions", "retention_delay_ms", "upgrade", "is_standby")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     METADATA_LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     METADATA_VOTER_IDS_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,7 @@ class DescribeClusterResponse(_message.Message):
     UNDER_REPLICATED_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     RETENTION_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    IS_STANDBY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     metadata_leader_id: int
     metadata_voter_ids: _containers.RepeatedScalarFieldContainer[int]
@@ -126,7 +127,8 @@ class DescribeClusterResponse(_message.Message):
     under_replicated_partitions: int
     retention_delay_ms: int
     upgrade: Upgrade
-    def __init__(self, cluster_id: _Optional[str] = ..., metadata_leader_id: _Optional[int] = ..., metadata_voter_ids: _Optional[_Iterable[int]] = ..., responding_node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ..., offline_partitions: _Optional[int] = ..., reassigning_partitions: _Optional[int] = ..., under_replicated_partitions: _Optional[int] = ..., retention_delay_ms: _Optional[int] = ..., upgrade: _Optional[_Union[Upgrade, _Mapping]] = ...) -> None: ...
+    is_standby: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., metadata_leader_id: _Optional[int] = ..., metadata_voter_ids: _Optional[_Iterable[int]] = ..., responding_node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ..., offline_partitions: _Optional[int] = ..., reassigning_partitions: _Optional[int] = ..., under_replicated_partitions: _Optional[int] = ..., retention_delay_ms: _Optional[int] = ..., upgrade: _Optional[_Union[Upgrade, _Mapping]] = ..., is_standby: bool = ...) -> None: ...
 
 class DescribeNodeRequest(_message.Message):
     __slots__ = ()
@@ -375,30 +377,28 @@ class PartitionLeader(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., leader_id: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., replicas: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TopicTopology(_message.Message):
-    __slots__ = ("name", "id", "partitions", "root_id")
+    __slots__ = ("name", "id", "partitions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    ROOT_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionLeader]
-    root_id: str
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionLeader, _Mapping]]] = ..., root_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionLeader, _Mapping]]] = ...) -> None: ...
 
 class GetTopologyResponse(_message.Message):
-    __slots__ = ("nodes", "topics", "next_page_token", "partners", "cluster_id")
+    __slots__ = ("nodes", "topics", "next_page_token", "cluster_id", "epoch")
     NODES_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    PARTNERS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[Node]
     topics: _containers.RepeatedCompositeFieldContainer[TopicTopology]
     next_page_token: str
-    partners: _containers.RepeatedScalarFieldContainer[str]
     cluster_id: str
-    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[TopicTopology, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., partners: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    epoch: int
+    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[TopicTopology, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class DrainNodeRequest(_message.Message):
     __slots__ = ("node_id",)

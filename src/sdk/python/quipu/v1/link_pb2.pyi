@@ -21,22 +21,6 @@ class MirrorState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MIRROR_STATE_INCOMPATIBLE: _ClassVar[MirrorState]
     MIRROR_STATE_DAMAGED: _ClassVar[MirrorState]
     MIRROR_STATE_DIVERGED: _ClassVar[MirrorState]
-    MIRROR_STATE_ORIGIN_MOVED: _ClassVar[MirrorState]
-
-class TopicRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    TOPIC_ROLE_UNSPECIFIED: _ClassVar[TopicRole]
-    TOPIC_ROLE_OWNER: _ClassVar[TopicRole]
-    TOPIC_ROLE_SEALED: _ClassVar[TopicRole]
-    TOPIC_ROLE_MOVED: _ClassVar[TopicRole]
-    TOPIC_ROLE_COPY: _ClassVar[TopicRole]
-
-class HandOverStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    HAND_OVER_STEP_UNSPECIFIED: _ClassVar[HandOverStep]
-    HAND_OVER_STEP_SEAL: _ClassVar[HandOverStep]
-    HAND_OVER_STEP_COMPLETE: _ClassVar[HandOverStep]
-    HAND_OVER_STEP_REOPEN: _ClassVar[HandOverStep]
 MIRROR_STATE_UNSPECIFIED: MirrorState
 MIRROR_STATE_LIVE: MirrorState
 MIRROR_STATE_COPYING: MirrorState
@@ -48,19 +32,9 @@ MIRROR_STATE_ORIGIN_DELETED: MirrorState
 MIRROR_STATE_INCOMPATIBLE: MirrorState
 MIRROR_STATE_DAMAGED: MirrorState
 MIRROR_STATE_DIVERGED: MirrorState
-MIRROR_STATE_ORIGIN_MOVED: MirrorState
-TOPIC_ROLE_UNSPECIFIED: TopicRole
-TOPIC_ROLE_OWNER: TopicRole
-TOPIC_ROLE_SEALED: TopicRole
-TOPIC_ROLE_MOVED: TopicRole
-TOPIC_ROLE_COPY: TopicRole
-HAND_OVER_STEP_UNSPECIFIED: HandOverStep
-HAND_OVER_STEP_SEAL: HandOverStep
-HAND_OVER_STEP_COMPLETE: HandOverStep
-HAND_OVER_STEP_REOPEN: HandOverStep
 
 class Link(_message.Message):
-    __slots__ = ("name", "origin_cluster_id", "servers", "topics", "excluded_topics", "paused", "rename", "rate_bytes", "deleted_topics")
+    __slots__ = ("name", "origin_cluster_id", "servers", "topics", "excluded_topics", "paused", "rename", "rate_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
@@ -69,7 +43,6 @@ class Link(_message.Message):
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     RENAME_FIELD_NUMBER: _ClassVar[int]
     RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    DELETED_TOPICS_FIELD_NUMBER: _ClassVar[int]
     name: str
     origin_cluster_id: str
     servers: _containers.RepeatedScalarFieldContainer[str]
@@ -78,11 +51,10 @@ class Link(_message.Message):
     paused: bool
     rename: str
     rate_bytes: int
-    deleted_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., deleted_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ...) -> None: ...
 
 class CreateLinkRequest(_message.Message):
-    __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access", "with_webhooks")
+    __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -91,7 +63,6 @@ class CreateLinkRequest(_message.Message):
     RENAME_FIELD_NUMBER: _ClassVar[int]
     RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
-    WITH_WEBHOOKS_FIELD_NUMBER: _ClassVar[int]
     name: str
     servers: _containers.RepeatedScalarFieldContainer[str]
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -100,8 +71,7 @@ class CreateLinkRequest(_message.Message):
     rename: str
     rate_bytes: int
     access: OriginAccess
-    with_webhooks: bool
-    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ..., with_webhooks: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
 
 class OriginAccess(_message.Message):
     __slots__ = ("ca", "token")
@@ -138,7 +108,7 @@ class ListLinksResponse(_message.Message):
     def __init__(self, links: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AlterLinkRequest(_message.Message):
-    __slots__ = ("name", "servers", "topics", "excluded_topics", "clear_excluded_topics", "paused", "rate_bytes", "copy_again", "access")
+    __slots__ = ("name", "servers", "topics", "excluded_topics", "clear_excluded_topics", "paused", "rate_bytes", "access")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -146,7 +116,6 @@ class AlterLinkRequest(_message.Message):
     CLEAR_EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    COPY_AGAIN_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     name: str
     servers: _containers.RepeatedScalarFieldContainer[str]
@@ -155,9 +124,8 @@ class AlterLinkRequest(_message.Message):
     clear_excluded_topics: bool
     paused: bool
     rate_bytes: int
-    copy_again: _containers.RepeatedScalarFieldContainer[str]
     access: OriginAccess
-    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., clear_excluded_topics: bool = ..., paused: bool = ..., rate_bytes: _Optional[int] = ..., copy_again: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., clear_excluded_topics: bool = ..., paused: bool = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
 
 class AlterLinkResponse(_message.Message):
     __slots__ = ("link",)
@@ -165,72 +133,24 @@ class AlterLinkResponse(_message.Message):
     link: Link
     def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ...) -> None: ...
 
-class PromoteLinkRequest(_message.Message):
-    __slots__ = ("name", "topics", "force", "validate_only")
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    TOPICS_FIELD_NUMBER: _ClassVar[int]
-    FORCE_FIELD_NUMBER: _ClassVar[int]
-    VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
-    name: str
-    topics: _containers.RepeatedScalarFieldContainer[str]
-    force: bool
-    validate_only: bool
-    def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
-
-class PromoteLinkResponse(_message.Message):
-    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook", "split_groups", "aborted", "warnings")
-    TOPICS_FIELD_NUMBER: _ClassVar[int]
-    MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
-    MISSING_MS_FIELD_NUMBER: _ClassVar[int]
-    EXISTING_GROUPS_FIELD_NUMBER: _ClassVar[int]
-    ORIGIN_ANSWERS_FIELD_NUMBER: _ClassVar[int]
-    UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
-    QUEUES_WITHOUT_WEBHOOK_FIELD_NUMBER: _ClassVar[int]
-    SPLIT_GROUPS_FIELD_NUMBER: _ClassVar[int]
-    ABORTED_FIELD_NUMBER: _ClassVar[int]
-    WARNINGS_FIELD_NUMBER: _ClassVar[int]
-    topics: _containers.RepeatedScalarFieldContainer[str]
-    missing_records: int
-    missing_ms: int
-    existing_groups: _containers.RepeatedScalarFieldContainer[str]
-    origin_answers: bool
-    unconfirmed: bool
-    queues_without_webhook: _containers.RepeatedScalarFieldContainer[str]
-    split_groups: _containers.RepeatedScalarFieldContainer[str]
-    aborted: _containers.RepeatedCompositeFieldContainer[AbortedRecords]
-    warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ..., split_groups: _Optional[_Iterable[str]] = ..., aborted: _Optional[_Iterable[_Union[AbortedRecords, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class AbortedRecords(_message.Message):
-    __slots__ = ("topic", "partition", "first_offset")
-    TOPIC_FIELD_NUMBER: _ClassVar[int]
-    PARTITION_FIELD_NUMBER: _ClassVar[int]
-    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    topic: str
-    partition: int
-    first_offset: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ...) -> None: ...
-
 class DeleteLinkRequest(_message.Message):
-    __slots__ = ("name", "forget")
+    __slots__ = ("name", "detach")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    FORGET_FIELD_NUMBER: _ClassVar[int]
+    DETACH_FIELD_NUMBER: _ClassVar[int]
     name: str
-    forget: bool
-    def __init__(self, name: _Optional[str] = ..., forget: bool = ...) -> None: ...
+    detach: bool
+    def __init__(self, name: _Optional[str] = ..., detach: bool = ...) -> None: ...
 
 class DeleteLinkResponse(_message.Message):
-    __slots__ = ("origin_error", "group", "cluster_id")
+    __slots__ = ("origin_error", "group")
     ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
-    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     origin_error: _error_pb2.ErrorDetail
     group: str
-    cluster_id: str
-    def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ...) -> None: ...
 
 class MirroredPartition(_message.Message):
-    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped", "diverged_offset", "truncated")
+    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "diverged_offset", "confirmed_version")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -244,9 +164,8 @@ class MirroredPartition(_message.Message):
     MISSED_RECORDS_FIELD_NUMBER: _ClassVar[int]
     MISSED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     MISSED_TIME_MS_FIELD_NUMBER: _ClassVar[int]
-    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_VERSION_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     state: MirrorState
@@ -260,30 +179,9 @@ class MirroredPartition(_message.Message):
     missed_records: int
     missed_offset: int
     missed_time_ms: int
-    skipped: SkippedRecords
     diverged_offset: int
-    truncated: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ..., diverged_offset: _Optional[int] = ..., truncated: bool = ...) -> None: ...
-
-class SkippedRecords(_message.Message):
-    __slots__ = ("group", "first_offset", "end_offset")
-    GROUP_FIELD_NUMBER: _ClassVar[int]
-    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    group: str
-    first_offset: int
-    end_offset: int
-    def __init__(self, group: _Optional[str] = ..., first_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
-
-class OriginGroup(_message.Message):
-    __slots__ = ("id", "name", "lag_records")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
-    id: str
-    name: str
-    lag_records: int
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., lag_records: _Optional[int] = ...) -> None: ...
+    confirmed_version: int
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., diverged_offset: _Optional[int] = ..., confirmed_version: _Optional[int] = ...) -> None: ...
 
 class DescribeLinkRequest(_message.Message):
     __slots__ = ("name", "page_token")
@@ -294,39 +192,31 @@ class DescribeLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class DescribeLinkResponse(_message.Message):
-    __slots__ = ("link", "partitions", "groups", "existing_topics", "origin_error", "next_page_token", "other_topics", "selection_error")
+    __slots__ = ("link", "partitions", "existing_topics", "origin_error", "next_page_token", "other_topics")
     LINK_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    GROUPS_FIELD_NUMBER: _ClassVar[int]
     EXISTING_TOPICS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     OTHER_TOPICS_FIELD_NUMBER: _ClassVar[int]
-    SELECTION_ERROR_FIELD_NUMBER: _ClassVar[int]
     link: Link
     partitions: _containers.RepeatedCompositeFieldContainer[MirroredPartition]
-    groups: _containers.RepeatedCompositeFieldContainer[OriginGroup]
     existing_topics: _containers.RepeatedScalarFieldContainer[str]
     origin_error: _error_pb2.ErrorDetail
     next_page_token: str
     other_topics: _containers.RepeatedScalarFieldContainer[str]
-    selection_error: _error_pb2.ErrorDetail
-    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[OriginGroup, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ..., selection_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeOriginRequest(_message.Message):
-    __slots__ = ("page_token", "cluster_id", "addresses", "with_webhooks")
+    __slots__ = ("page_token", "cluster_id")
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    WITH_WEBHOOKS_FIELD_NUMBER: _ClassVar[int]
     page_token: str
     cluster_id: str
-    addresses: _containers.RepeatedScalarFieldContainer[str]
-    with_webhooks: bool
-    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., with_webhooks: bool = ...) -> None: ...
+    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class OriginTopic(_message.Message):
-    __slots__ = ("name", "id", "partition_count", "config", "role", "role_version", "owner_epoch", "root_id", "owner_cluster_id", "owner_topic_id", "additions", "queue_id")
+    __slots__ = ("name", "id", "partition_count", "config", "root_id", "additions", "queue_id")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -338,27 +228,17 @@ class OriginTopic(_message.Message):
     ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
-    ROLE_FIELD_NUMBER: _ClassVar[int]
-    ROLE_VERSION_FIELD_NUMBER: _ClassVar[int]
-    OWNER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROOT_ID_FIELD_NUMBER: _ClassVar[int]
-    OWNER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    OWNER_TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ADDITIONS_FIELD_NUMBER: _ClassVar[int]
     QUEUE_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     partition_count: int
     config: _containers.ScalarMap[str, str]
-    role: TopicRole
-    role_version: int
-    owner_epoch: int
     root_id: str
-    owner_cluster_id: str
-    owner_topic_id: str
     additions: _containers.RepeatedCompositeFieldContainer[PartitionAddition]
     queue_id: str
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., role: _Optional[_Union[TopicRole, str]] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ..., root_id: _Optional[str] = ..., owner_cluster_id: _Optional[str] = ..., owner_topic_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ..., queue_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., root_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ..., queue_id: _Optional[str] = ...) -> None: ...
 
 class PartitionAddition(_message.Message):
     __slots__ = ("log_ends",)
@@ -366,75 +246,17 @@ class PartitionAddition(_message.Message):
     log_ends: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, log_ends: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class GroupName(_message.Message):
-    __slots__ = ("id", "name", "definition")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    DEFINITION_FIELD_NUMBER: _ClassVar[int]
-    id: str
-    name: str
-    definition: bytes
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., definition: _Optional[bytes] = ...) -> None: ...
-
 class DescribeOriginResponse(_message.Message):
-    __slots__ = ("cluster_id", "topics", "groups", "next_page_token", "servers", "partners", "complete", "topology")
+    __slots__ = ("cluster_id", "topics", "next_page_token", "servers")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
-    GROUPS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
-    PARTNERS_FIELD_NUMBER: _ClassVar[int]
-    COMPLETE_FIELD_NUMBER: _ClassVar[int]
-    TOPOLOGY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     topics: _containers.RepeatedCompositeFieldContainer[OriginTopic]
-    groups: _containers.RepeatedCompositeFieldContainer[GroupName]
     next_page_token: str
     servers: _containers.RepeatedScalarFieldContainer[str]
-    partners: _containers.RepeatedCompositeFieldContainer[RemoteCluster]
-    complete: bool
-    topology: bytes
-    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[OriginTopic, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[GroupName, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., partners: _Optional[_Iterable[_Union[RemoteCluster, _Mapping]]] = ..., complete: bool = ..., topology: _Optional[bytes] = ...) -> None: ...
-
-class RemoteCluster(_message.Message):
-    __slots__ = ("cluster_id", "addresses")
-    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    cluster_id: str
-    addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class MovingTopic(_message.Message):
-    __slots__ = ("topic_id", "successor_id", "role_version", "owner_epoch")
-    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
-    SUCCESSOR_ID_FIELD_NUMBER: _ClassVar[int]
-    ROLE_VERSION_FIELD_NUMBER: _ClassVar[int]
-    OWNER_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    topic_id: str
-    successor_id: str
-    role_version: int
-    owner_epoch: int
-    def __init__(self, topic_id: _Optional[str] = ..., successor_id: _Optional[str] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ...) -> None: ...
-
-class HandOverRequest(_message.Message):
-    __slots__ = ("step", "topics", "token", "cluster_id", "addresses")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    TOPICS_FIELD_NUMBER: _ClassVar[int]
-    TOKEN_FIELD_NUMBER: _ClassVar[int]
-    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    step: HandOverStep
-    topics: _containers.RepeatedCompositeFieldContainer[MovingTopic]
-    token: str
-    cluster_id: str
-    addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, step: _Optional[_Union[HandOverStep, str]] = ..., topics: _Optional[_Iterable[_Union[MovingTopic, _Mapping]]] = ..., token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class HandOverResponse(_message.Message):
-    __slots__ = ("accepted",)
-    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
-    accepted: bool
-    def __init__(self, accepted: bool = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[OriginTopic, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class KeepRecordsRequest(_message.Message):
     __slots__ = ("cluster_id", "topics", "excluded_topics", "renamed")
@@ -507,14 +329,16 @@ class PullRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., after: _Optional[bytes] = ..., end: _Optional[_Union[LogEnd, _Mapping]] = ..., deleted_before: _Optional[int] = ...) -> None: ...
 
 class LogEnd(_message.Message):
-    __slots__ = ("offset", "last_batch", "log_id")
+    __slots__ = ("offset", "last_batch", "log_id", "is_settled")
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     LOG_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_SETTLED_FIELD_NUMBER: _ClassVar[int]
     offset: int
     last_batch: bytes
     log_id: str
-    def __init__(self, offset: _Optional[int] = ..., last_batch: _Optional[bytes] = ..., log_id: _Optional[str] = ...) -> None: ...
+    is_settled: bool
+    def __init__(self, offset: _Optional[int] = ..., last_batch: _Optional[bytes] = ..., log_id: _Optional[str] = ..., is_settled: bool = ...) -> None: ...
 
 class PullStart(_message.Message):
     __slots__ = ("position", "state", "is_complete", "log_start_offset")

@@ -55,11 +55,6 @@ class LinkServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_link__pb2.AlterLinkRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_link__pb2.AlterLinkResponse.FromString,
                 _registered_method=True)
-        self.PromoteLink = channel.unary_unary(
-                '/quipu.v1.LinkService/PromoteLink',
-                request_serializer=quipu_dot_v1_dot_link__pb2.PromoteLinkRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_link__pb2.PromoteLinkResponse.FromString,
-                _registered_method=True)
         self.DeleteLink = channel.unary_unary(
                 '/quipu.v1.LinkService/DeleteLink',
                 request_serializer=quipu_dot_v1_dot_link__pb2.DeleteLinkRequest.SerializeToString,
@@ -100,17 +95,8 @@ class LinkServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PromoteLink(self, request, context):
-        """Moves copied topics to this cluster. The origin first stops accepting records and the copies
-        catch up, so no records are lost. Producers and consumer groups then continue in this cluster.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def DeleteLink(self, request, context):
-        """Deletes a link. Its topics remain as read-only copies, and a new link to the same cluster
-        resumes copying them.
+        """Deletes a link that has no mirror topics, or turns them into ordinary topics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -138,11 +124,6 @@ def add_LinkServiceServicer_to_server(servicer, server):
                     servicer.AlterLink,
                     request_deserializer=quipu_dot_v1_dot_link__pb2.AlterLinkRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_link__pb2.AlterLinkResponse.SerializeToString,
-            ),
-            'PromoteLink': grpc.unary_unary_rpc_method_handler(
-                    servicer.PromoteLink,
-                    request_deserializer=quipu_dot_v1_dot_link__pb2.PromoteLinkRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_link__pb2.PromoteLinkResponse.SerializeToString,
             ),
             'DeleteLink': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteLink,
@@ -270,33 +251,6 @@ class LinkService(object):
             _registered_method=True)
 
     @staticmethod
-    def PromoteLink(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quipu.v1.LinkService/PromoteLink',
-            quipu_dot_v1_dot_link__pb2.PromoteLinkRequest.SerializeToString,
-            quipu_dot_v1_dot_link__pb2.PromoteLinkResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def DeleteLink(request,
             target,
             options=(),
@@ -340,11 +294,6 @@ class OriginServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_link__pb2.DescribeOriginRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_link__pb2.DescribeOriginResponse.FromString,
                 _registered_method=True)
-        self.HandOver = channel.unary_unary(
-                '/quipu.v1.OriginService/HandOver',
-                request_serializer=quipu_dot_v1_dot_link__pb2.HandOverRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_link__pb2.HandOverResponse.FromString,
-                _registered_method=True)
         self.KeepRecords = channel.unary_unary(
                 '/quipu.v1.OriginService/KeepRecords',
                 request_serializer=quipu_dot_v1_dot_link__pb2.KeepRecordsRequest.SerializeToString,
@@ -368,14 +317,7 @@ class OriginServiceServicer(object):
     """
 
     def DescribeOrigin(self, request, context):
-        """Lists the topics and consumer groups of this cluster.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def HandOver(self, request, context):
-        """Hands over topics to another cluster in two steps, or reopens them.
+        """Lists the topics of this cluster that a link can copy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -411,11 +353,6 @@ def add_OriginServiceServicer_to_server(servicer, server):
                     servicer.DescribeOrigin,
                     request_deserializer=quipu_dot_v1_dot_link__pb2.DescribeOriginRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_link__pb2.DescribeOriginResponse.SerializeToString,
-            ),
-            'HandOver': grpc.unary_unary_rpc_method_handler(
-                    servicer.HandOver,
-                    request_deserializer=quipu_dot_v1_dot_link__pb2.HandOverRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_link__pb2.HandOverResponse.SerializeToString,
             ),
             'KeepRecords': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepRecords,
@@ -462,33 +399,6 @@ class OriginService(object):
             '/quipu.v1.OriginService/DescribeOrigin',
             quipu_dot_v1_dot_link__pb2.DescribeOriginRequest.SerializeToString,
             quipu_dot_v1_dot_link__pb2.DescribeOriginResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def HandOver(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quipu.v1.OriginService/HandOver',
-            quipu_dot_v1_dot_link__pb2.HandOverRequest.SerializeToString,
-            quipu_dot_v1_dot_link__pb2.HandOverResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -230,7 +230,7 @@ class PartitionStart(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class ConsumeJoin(_message.Message):
-    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "group_id", "topics", "start", "decompress")
+    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "topics", "start", "decompress")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -240,7 +240,6 @@ class ConsumeJoin(_message.Message):
     PROCESSING_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
-    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
@@ -253,11 +252,10 @@ class ConsumeJoin(_message.Message):
     processing_timeout_ms: int
     credit_bytes: int
     stored_batches: bool
-    group_id: str
     topics: _containers.RepeatedScalarFieldContainer[str]
     start: OffsetSpec
     decompress: bool
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., group_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ...) -> None: ...
 
 class ResumePosition(_message.Message):
     __slots__ = ("topic_id", "partition", "generation", "next_offset")
@@ -566,15 +564,17 @@ class InitProducerRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., producer_id: _Optional[int] = ...) -> None: ...
 
 class InitProducerResponse(_message.Message):
-    __slots__ = ("topic_id", "producer_id", "producer_epoch", "next_sequence", "fenced_end_sequence")
+    __slots__ = ("topic_id", "producer_id", "producer_epoch", "next_sequence", "fenced_end_sequence", "fenced_epoch")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     NEXT_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     FENCED_END_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    FENCED_EPOCH_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     producer_id: int
     producer_epoch: int
     next_sequence: int
     fenced_end_sequence: int
-    def __init__(self, topic_id: _Optional[str] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., next_sequence: _Optional[int] = ..., fenced_end_sequence: _Optional[int] = ...) -> None: ...
+    fenced_epoch: int
+    def __init__(self, topic_id: _Optional[str] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., next_sequence: _Optional[int] = ..., fenced_end_sequence: _Optional[int] = ..., fenced_epoch: _Optional[int] = ...) -> None: ...

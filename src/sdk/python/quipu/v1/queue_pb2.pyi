@@ -9,14 +9,13 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReceiveRequest(_message.Message):
-    __slots__ = ("group", "max_records", "lease_ms", "wait_ms", "call_id", "is_repeated", "group_id", "repetition", "dead_letters")
+    __slots__ = ("group", "max_records", "lease_ms", "wait_ms", "call_id", "is_repeated", "repetition", "dead_letters")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MAX_RECORDS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     CALL_ID_FIELD_NUMBER: _ClassVar[int]
     IS_REPEATED_FIELD_NUMBER: _ClassVar[int]
-    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     REPETITION_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
     group: str
@@ -25,10 +24,9 @@ class ReceiveRequest(_message.Message):
     wait_ms: int
     call_id: int
     is_repeated: bool
-    group_id: str
     repetition: int
     dead_letters: bool
-    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: bool = ..., group_id: _Optional[str] = ..., repetition: _Optional[int] = ..., dead_letters: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: bool = ..., repetition: _Optional[int] = ..., dead_letters: bool = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "record", "attempt", "topic", "partition", "offset", "append_time_ms", "redelivered")
@@ -51,14 +49,12 @@ class Delivery(_message.Message):
     def __init__(self, receipt: _Optional[str] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., attempt: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., redelivered: bool = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
-    __slots__ = ("deliveries", "group_id", "queue_full")
+    __slots__ = ("deliveries", "queue_full")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
-    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FULL_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
-    group_id: str
     queue_full: _error_pb2.ErrorDetail
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., group_id: _Optional[str] = ..., queue_full: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., queue_full: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
 
 class AckRequest(_message.Message):
     __slots__ = ("receipts",)

@@ -60,7 +60,7 @@ class CreateTopicResponse(_message.Message):
     def __init__(self, topic: _Optional[_Union[Topic, _Mapping]] = ...) -> None: ...
 
 class Topic(_message.Message):
-    __slots__ = ("name", "id", "config", "partitions", "owner")
+    __slots__ = ("name", "id", "config", "partitions", "link")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -72,21 +72,13 @@ class Topic(_message.Message):
     ID_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    OWNER_FIELD_NUMBER: _ClassVar[int]
+    LINK_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     config: _containers.ScalarMap[str, str]
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
-    owner: TopicOwner
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., config: _Optional[_Mapping[str, str]] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., owner: _Optional[_Union[TopicOwner, _Mapping]] = ...) -> None: ...
-
-class TopicOwner(_message.Message):
-    __slots__ = ("cluster_id", "addresses")
-    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    cluster_id: str
-    addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    link: str
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., config: _Optional[_Mapping[str, str]] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., link: _Optional[str] = ...) -> None: ...
 
 class Partition(_message.Message):
     __slots__ = ("index", "leader_id", "leader_epoch", "replicas", "target_replicas", "log_start_offset", "high_watermark", "log_id", "unavailable_replicas", "size_bytes", "all_replicas_bytes", "skips")
@@ -149,22 +141,22 @@ class ListTopicsRequest(_message.Message):
     def __init__(self, prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class TopicSummary(_message.Message):
-    __slots__ = ("name", "id", "partition_count", "replication_factor", "owner", "size_bytes", "all_replicas_bytes")
+    __slots__ = ("name", "id", "partition_count", "replication_factor", "link", "size_bytes", "all_replicas_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
-    OWNER_FIELD_NUMBER: _ClassVar[int]
+    LINK_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ALL_REPLICAS_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     partition_count: int
     replication_factor: int
-    owner: TopicOwner
+    link: str
     size_bytes: int
     all_replicas_bytes: int
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., replication_factor: _Optional[int] = ..., owner: _Optional[_Union[TopicOwner, _Mapping]] = ..., size_bytes: _Optional[int] = ..., all_replicas_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., replication_factor: _Optional[int] = ..., link: _Optional[str] = ..., size_bytes: _Optional[int] = ..., all_replicas_bytes: _Optional[int] = ...) -> None: ...
 
 class ListTopicsResponse(_message.Message):
     __slots__ = ("topics", "next_page_token")
