@@ -1,7 +1,10 @@
 // Calls of the HTTP API.
 
-const authorization = () =>
-  localStorage.token ? { authorization: `Bearer ${localStorage.token}` } : {}
+// An operator may look at a standby, although applications must not read from it.
+const headers = () => ({
+  'quipu-read-standby': 'on',
+  ...localStorage.token && { authorization: `Bearer ${localStorage.token}` },
+})
 
 // Returns the response, or throws its error. The error has the code of the API, for example
 // `not_found`.
@@ -16,7 +19,7 @@ async function check(response) {
 export async function call(method, request = {}) {
   const response = await fetch(`/quipu.v1.${method}`, {
     method: 'POST',
-    headers: { 'content-type': 'application/json', ...authorization() },
+    headers: { 'content-type': 'application/json', ...headers() },
     body: JSON.stringify(request),
   })
   return (await check(response)).json()
@@ -42,7 +45,7 @@ const topicPath = (topic, parameters) =>
 // Stores a record. `parameters` is a list of pairs, because headers can be repeated.
 export async function produce(topic, parameters, value) {
   const response = await fetch(topicPath(topic, parameters),
-    { method: 'POST', headers: authorization(), body: value })
+    { method: 'POST', headers: headers(), body: value })
   return (await check(response)).json()
 }
 
@@ -50,7 +53,7 @@ export async function produce(topic, parameters, value) {
 // arrive together.
 export async function* readLines(topic, parameters, signal) {
   const response = await check(
-    await fetch(topicPath(topic, parameters), { headers: authorization(), signal }))
+    await fetch(topicPath(topic, parameters), { headers: headers(), signal }))
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   for (let incomplete = ''; ;) {
     const { value, done } = await reader.read()

@@ -10,6 +10,7 @@ import { group, groups, queues } from './groups.js'
 import { links } from './links.js'
 import { measure } from './metrics.js'
 import { page } from './page.js'
+import { standby } from './standby.js'
 import { count } from './text.js'
 import { topic } from './topic.js'
 import { topics } from './topics.js'
@@ -19,7 +20,7 @@ import { users } from './users.js'
 const REFRESH_MS = 2000
 const SCREENS = {
   cluster, topics, topic, trace, groups, group, queues, queue: group, exchanges, exchange, clients,
-  links, users,
+  standby, links, users,
 }
 // The screens of each link in the navigation.
 const SECTIONS = {
@@ -29,6 +30,7 @@ const SECTIONS = {
   queues: ['queues', 'queue'],
   exchanges: ['exchanges', 'exchange'],
   clients: ['clients'],
+  standby: ['standby'],
   links: ['links'],
   users: ['users'],
 }
@@ -89,10 +91,14 @@ function show(content) {
       href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
     }, name[0].toUpperCase() + name.slice(1), badge(name)))),
     // The fields of one screen must not keep what was typed on another one.
-    h('main', { 'data-key': location.hash }, [content].flat(Infinity).filter(Boolean))))
+    h('main', { 'data-key': location.hash },
+      [standbyNote(screen), content].flat(Infinity).filter(Boolean))))
 }
 
-const logo = () => h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' },
+const standbyNote = screen => page.cluster?.is_standby && screen !== 'standby' &&
+  h('div.note', {}, 'This cluster is a standby. It shows what it has copied, and refuses changes.')
+
+const logo =  () => h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' },
   h('path', { d: 'M1 3c4 2 10 2 14 0M4 4.5V14M8 5v7M12 4.5V13' }))
 
 // Returns what the navigation says about a section.

@@ -1,7 +1,7 @@
 // The screen of links: topics of other clusters that this one copies.
 
 import { call, callPages } from './calls.js'
-import { ask, button, h, link as linkTo, report, table, terminal } from './elements.js'
+import { button, h, link as linkTo, report, table, terminal } from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { count, duration, size, some, sum } from './text.js'
@@ -29,8 +29,7 @@ export async function links() {
   const title = h('h1', {}, 'Links',
     h('small', {}, 'topics of other clusters that this one copies'))
   if (links.length === 0) return [title,
-    h('p', {}, 'None. A link copies topics with their offsets and groups, ' +
-      'so that this cluster can take over.'),
+    h('p', {}, 'None. A link keeps read-only mirrors of topics, with the same offsets.'),
     terminal("quipu link create hq --from hq-1:7401 --topics '*'")]
   const all = await Promise.all(
     links.map(({ name }) => callPages('LinkService/DescribeLink', { name })))
@@ -52,13 +51,14 @@ export async function links() {
     describe(picked)]
 }
 
-const lag = parts => behind(parts) > 0
-  ? `${some(behind(parts), 'record')}, ` +
-    duration(Math.max(0, ...parts.map(({ lag_ms }) => lag_ms)))
-  : 'none'
+// While the other cluster is silent, only the time grows.
+function lag(parts) {
+  const ms = Math.max(0, ...parts.map(({ lag_ms }) => lag_ms))
+  if (behind(parts) > 0) return `${some(behind(parts), 'record')}, ${duration(ms)}`
+  return ms < LIVE_LAG_MS ? 'none' : `up to ${duration(ms)}`
+}
 
-function describe({ link: { name, paused }, partitions, groups, other_topics, ...status }) {
-  const error = status.origin_error ?? status.selection_error
+function describe({ link: { name, paused }, partitions, other_topics, origin_error: error }) {
   const pause = () =>
     call('LinkService/AlterLink', { name, paused: !paused }).then(page.draw, report)
   const row = ([topic, parts]) => ({ cells: [
@@ -71,42 +71,12 @@ function describe({ link: { name, paused }, partitions, groups, other_topics, ..
   ] })
   return [
     error && h('div.note.bad', {}, error.message),
-    h('div.row', {},
-      partitions.length > 0 && button(`Move the topics of ${name} here…`, () => move(name), 'go'),
-      button(paused ? 'Resume' : 'Pause', pause)),
+    h('div.row', {}, button(paused ? 'Resume' : 'Pause', pause)),
     table([['Topic'], ['State'], ['Partitions', 'n x'], ['Records', 'n'], ['Lag', 'n'],
       ['Last answer', 'n']],
       [...Map.groupBy(partitions, ({ topic }) => topic)].map(row),
       'The link copies no topic at the moment.'),
-    groups.length > 0 && table(
-      [['Group in the other cluster'], ['Lag there', 'n'], ['After a move', 'w']],
-      groups.map(({ name, lag_records }) => ({
-        cells: [name, count(lag_records), h('span.dim', {}, 'continues here at its offsets')],
-      }))),
     other_topics.length > 0 && h('p.dim', {}, `Not copied: ${other_topics.join(', ')}`),
     terminal(`quipu link status ${name}`),
   ]
 }
-
-const move = name => ask({
-  title: `Move the topics of ${name} here?`,
-  action: 'Move',
-  preview: async () => {
-    const { topics, missing_records, split_groups } =
-      await call('LinkService/PromoteLink', { name, validate_only: true })
-    const missing = Number(missing_records ?? 0)
-    const state = missing > 0
-      ? `${some(missing, 'record')} will be copied first, so nothing is lost`
-      : 'all records are here'
-    const split = split_groups?.length
-      ? ` These groups may also keep running in the other cluster: ${split_groups.join(', ')}.`
-      : ''
-    return [
-      `${topics.join(', ')}: ${state}. Producers and groups continue in this cluster.${split}`,
-      `Move ${some(topics.length, 'topic')}`]
-  },
-  run: async () => {
-    await call('LinkService/PromoteLink', { name })
-    page.draw()
-  },
-})

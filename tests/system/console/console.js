@@ -11,7 +11,8 @@ const bucket = fs.mkdtempSync('bucket-')
 const PHONE = { width: 390, height: 800 }
 const DESKTOP = { width: 1280, height: 800 }
 const SCREENS = ['cluster', 'topics', 'topic/orders', 'topic/orders/partitions', 'groups',
-  'group/billing', 'queues', 'queue/emails', 'exchanges', 'links', 'users', 'trace/other/0/0']
+  'group/billing', 'queues', 'queue/emails', 'exchanges', 'standby', 'links', 'users',
+  'trace/other/0/0']
 // Not UTC, so that a time in the wrong zone fails the test.
 const ZONE = { id: 'Asia/Kolkata', aheadMs: 5.5 * 36e5 }
 // The browser reports each response with such a status as an error. Some steps provoke them.
