@@ -154,3 +154,25 @@ tests:
             exp_annotations:
               summary: The background task retention of node a:7601 keeps failing.
               runbook_url: runbooks/QuipuTaskFailing.md
+  - name: a standby that is behind or has stopped raises one alert
+    interval: 1m
+    input_series:
+      - series: quipu_standby_lag_seconds{cluster_name="dr", instance="dr-1:7601"}
+        values: "0x9 90x9 0x20"
+      - series: quipu_standby_stopped{cluster_name="dr", instance="dr-1:7601"}
+        values: "0x29 1x9"
+    alert_rule_test:
+      - alertname: QuipuStandbyNotReady
+        eval_time: 25m
+      - alertname: QuipuStandbyNotReady
+        eval_time: 15m
+        exp_alerts: &standby
+          - exp_labels:
+              severity: critical
+              cluster_name: dr
+            exp_annotations:
+              summary: The pair of cluster dr has no standby that could take over without a loss.
+              runbook_url: runbooks/QuipuStandbyNotReady.md
+      - alertname: QuipuStandbyNotReady
+        eval_time: 35m
+        exp_alerts: *standby

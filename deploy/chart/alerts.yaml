@@ -292,6 +292,25 @@ groups:
         annotations:
           summary: "Members of consumer groups on {{ $labels.instance }} time out repeatedly."
           runbook_url: runbooks/QuipuGroupMembersExpired.md
+      # A silent peer counts as lag, so the alert also fires if only one of the clusters is monitored.
+      - alert: QuipuStandbyNotReady
+        expr: >-
+          max by (cluster_name) (quipu_standby_lag_seconds) > 60 or max by (cluster_name) (quipu_standby_stopped) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The pair of cluster {{ $labels.cluster_name }} has no standby that could take over without a loss."
+          runbook_url: runbooks/QuipuStandbyNotReady.md
+      - alert: QuipuRecordsSetAside
+        expr: >-
+          max by (cluster_name) (quipu_standby_diverged_topics) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Cluster {{ $labels.cluster_name }} has records that never reached the primary."
+          runbook_url: runbooks/QuipuRecordsSetAside.md
       - alert: QuipuLinkStalled
         expr: >-
           sum by (link) (quipu_link_partitions{state="stalled"}) > 0

@@ -67,6 +67,19 @@ external:
   annotations: {}
   loadBalancerSourceRanges: []
 
+# A second cluster in another data center. Both need the same `tls.secret`.
+standby:
+  # The name of this cluster in messages, such as the data center.
+  clusterName: ""
+  # The HOST:PORT of the other cluster's service `NAME-standby`. A cluster that is installed with this value is the standby.
+  peer: ""
+  # The networks of the other cluster and of your load balancer. With these, the chart creates the service `NAME-standby`,
+  # which offers them port 7401, and the health check `/primary` on port 7601.
+  sourceRanges: []
+  # LoadBalancer or NodePort.
+  serviceType: LoadBalancer
+  annotations: {}
+
 monitoring:
   # A PodMonitor and a PrometheusRule for the Prometheus Operator.
   prometheusOperator: false

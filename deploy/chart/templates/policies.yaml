@@ -26,6 +26,9 @@ spec:
     - from:
         - namespaceSelector:
             matchLabels: {{ toJson .Values.networkPolicy.metricsNamespaceLabels }}
+        {{- range .Values.standby.sourceRanges }}
+        - ipBlock: {cidr: {{ quote . }}}
+        {{- end }}
       ports:
         - port: 7601
     - from:

@@ -68,3 +68,29 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{- with .Values.standby }}
+{{- if .sourceRanges }}
+---
+# The address of this cluster for the other one of its pair, and for the load balancer in front of both.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-standby
+  labels: {{- include "quipu.labels" $ | nindent 4 }}
+  annotations: {{ toJson .annotations }}
+spec:
+  type: {{ .serviceType }}
+  {{- if eq .serviceType "LoadBalancer" }}
+  loadBalancerSourceRanges: {{ toJson .sourceRanges }}
+  {{- end }}
+  # The network policy needs the address of the caller.
+  externalTrafficPolicy: Local
+  selector: {{- include "quipu.nodeLabels" $ | nindent 4 }}
+  ports:
+    - name: clients
+      port: 7401
+    - name: health
+      port: 7601
+{{- end }}
+{{- end }}

@@ -16,6 +16,8 @@
   "rejoin" "true"
   "tls.dir" "/etc/quipu/tls"
 }}
+{{- with .Values.standby.clusterName }}{{ $_ := set $settings "cluster_name" . }}{{ end }}
+{{- with .Values.standby.peer }}{{ $_ := set $settings "standby.peer" . }}{{ end }}
 {{- if .Values.serviceAccountTokens.enabled }}
 {{- $settings = merge $settings (dict
   "oidc.issuer" .Values.serviceAccountTokens.issuer
