@@ -16,7 +16,7 @@ use quipu_testing::transactions::{numbered_write, records};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::cluster::Cluster;
-use crate::links::owners;
+use crate::standby::Pair;
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(3).await;
@@ -165,9 +165,9 @@ async fn an_http_position_is_refused_after_its_topic_was_recreated() {
 
 #[apply(simulated)]
 async fn an_http_position_remembers_that_it_covers_lost_records() {
-    let [mut lost, standby] = owners::start().await;
-    lost.node(1).kill();
-    owners::promote(&standby.client(), true).await;
+    let mut pair = Pair::start(1).await;
+    pair.lose(async |_| {}).await;
+    let standby = pair.primary();
     let address = standby.nodes[0].address();
     assert_eq!(post(address, "/topics/orders?key=bob", "10").await.status, 200);
     // Deleting up to a lost offset must not move the log start into the skip.

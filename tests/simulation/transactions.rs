@@ -14,13 +14,12 @@ use quipu::proto::v1::{
     WriteResponse,
 };
 use quipu_testing::stubs::TransactionServiceClient;
-use quipu_testing::tls::{Channel, channel, client_config, origin_access};
+use quipu_testing::tls::{Channel, channel, client_config};
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::links::{self, LINK};
-use quipu_testing::transactions::{numbered_write, records};
+use quipu_testing::transactions::records;
 
 const TOPICS: [&str; 2] = ["orders", "payments"];
 
@@ -186,38 +185,6 @@ async fn a_group_stores_each_result_once_with_its_offsets() {
         tokio::join!(work(25), work(15));
     }
     assert_eq!(setting.values("payments", RECORDS).await, inputs);
-}
-
-/// After a refusal, the client would store the records again in the other cluster.
-#[apply(simulated)]
-async fn a_write_is_known_as_repeated_after_its_topic_has_moved() {
-    let setting = Setting::start(1).await;
-    let first = setting.write(&numbered_write(TOPICS[0], "outbox", 1)).await;
-    let other = Cluster::start(1).await;
-    let client = other.client();
-    let link = api::CreateLinkRequest {
-        name: LINK.into(),
-        servers: setting.cluster.addresses().iter().map(ToString::to_string).collect(),
-        topics: vec![TOPICS[0].into()],
-        access: origin_access(),
-        ..api::CreateLinkRequest::default()
-    };
-    client.create_link(link).await.unwrap();
-    wait_for("the topic", async || client.describe_topic(TOPICS[0]).await.ok()).await;
-    let promotion = api::PromoteLinkRequest { name: LINK.into(), ..Default::default() };
-    links::promote(&client, promotion).await;
-
-    let write = async |number| {
-        setting.writer.clone().write(numbered_write(TOPICS[0], "outbox", number)).await
-    };
-    let repeated = write(1).await.unwrap().into_inner();
-    assert_eq!(repeated, WriteResponse { is_repeated: true, ..first });
-    wait_for("the refusal of the next call", async || {
-        let reason = detail_of(&write(2).await.unwrap_err()).reason();
-        (reason == ErrorReason::TopicMoved).then_some(())
-    })
-    .await;
-    assert_eq!(setting.count(TOPICS[0]).await, 1);
 }
 
 /// An outbox repeats a call after a crash, and several of its processes can run at the same time.

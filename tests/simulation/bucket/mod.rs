@@ -2,7 +2,6 @@
 //! `random::restores_have_the_cluster_of_their_time` adds random changes.
 
 mod faults;
-mod links;
 mod reads;
 mod recoveries;
 mod restores;

@@ -19,12 +19,10 @@ use quipu_testing::queues::{create_group_of, with_own_topic};
 use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
-use super::{
-    Site, content, expect_refusal, of_topic, produce, restore, start_cluster, wait_for_backup,
-};
+use super::{Site, content, expect_refusal, of_topic, produce, restore, wait_for_backup};
+use crate::cluster::Cluster;
 use crate::kafka::connect_to_leader;
-use crate::links::owners::promote;
-use crate::links::{LINK, link_to};
+use crate::standby::Pair;
 
 /// A time in which all nodes notice that a node is lost.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
@@ -238,34 +236,18 @@ async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
 }
 
 #[apply(simulated)]
-async fn the_restore_of_a_copy_reports_the_groups_of_its_origin_as_lost() {
+async fn a_restore_passes_the_skip_that_another_cluster_has_made() {
     let site = Site::start(1).await;
     site.keep_history().await;
-    let origin = start_cluster(1).await;
-    origin.client().create_group(with_own_topic("jobs")).await.unwrap();
-    site.client.create_link(link_to(&origin, &["jobs"])).await.unwrap();
-    sleep(SETTLE_TIME).await;
-    let time_ms = wait_for_backup(&site.client).await;
-    site.client.delete_topic("jobs").await.unwrap();
-    let request = RestoreRequest { topics: vec!["jobs".to_owned()], ..of_topic(time_ms) };
-    expect_refusal(site.client.call(request).await, "group jobs: it belongs to the origin");
-}
-
-#[apply(simulated)]
-async fn a_restore_passes_the_skip_that_another_cluster_has_made() {
-    let mut site = Site::start(1).await;
-    site.keep_history().await;
-    let other = start_cluster(1).await;
-    other.client().create_link(link_to(&site.cluster, &[TOPIC])).await.unwrap();
-    site.client.create_link(link_to(&other, &[TOPIC])).await.unwrap();
+    // Otherwise, the standby would need a bucket, too.
+    site.client.alter_topic(TOPIC, [].into(), vec!["local.retention.bytes".into()]).await.unwrap();
+    let mut pair = Pair::join(site.cluster, Cluster::new(1)).await;
     produce(&site.client, TOPIC, 0..3).await;
     sleep(SETTLE_TIME).await;
     let time_ms = wait_for_backup(&site.client).await;
-    site.cluster.node(1).kill();
-    promote(&other.client(), true).await;
-    site.cluster.start_all().await;
-    promote(&site.client, false).await;
-    site.client.delete_link(LINK).await.unwrap();
+    pair.lose(async |_| {}).await;
+    pair.bring_back().await;
+    pair.switch_over().await;
     site.client.delete_topic(TOPIC).await.unwrap();
     sleep(SETTLE_TIME).await;
     restore(&site.client, of_topic(time_ms)).await;

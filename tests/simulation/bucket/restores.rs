@@ -648,3 +648,43 @@ async fn a_deleted_topic_returns_as_it_was_at_its_deletion() {
         assert_eq!(content(&site.client, TOPIC).await, stored);
     }
 }
+
+#[apply(simulated)]
+async fn the_bucket_of_an_unreleased_build_is_refused_and_left_untouched() {
+    let mut site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..3).await;
+    wait_for_backup(&site.client).await;
+    site.cluster.node(1).kill();
+    let objects = {
+        let mut store = site.store.state();
+        let (owner, _) =
+            store.objects.iter_mut().find(|(path, _)| path.ends_with("owner")).unwrap().1;
+        let mut fields: serde_json::Value = serde_json::from_slice(owner).unwrap();
+        fields["level"] = 2.into();
+        *owner = fields.to_string().into();
+        store.objects.clone()
+    };
+    let cluster = start_cluster(1).await;
+    sleep(Duration::from_secs(30)).await;
+    expect_refusal(cluster.client().call(whole()).await, "quipu topic export");
+    let take = SetBucketRequest { url: URL.to_owned(), ..Default::default() };
+    expect_refusal(cluster.client().call(take).await, "quipu topic export");
+    assert_eq!(site.store.state().objects, objects);
+}
+
+/// After a break-in, the operator restores to the time before it.
+#[apply(simulated)]
+async fn a_restore_names_the_users_that_were_created_after_its_time() {
+    quipu_testing::tls::require();
+    let mut site = Site::start(1).await;
+    sleep(Duration::from_secs(5)).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    quipu_testing::users::create_user(&site.client, "intruder", &[]).await;
+    wait_for_backup(&site.client).await;
+    site.cluster.node(1).kill();
+    sleep(Duration::from_secs(30)).await;
+    let cluster = start_cluster(1).await;
+    let notes = restore(&cluster.client(), RestoreRequest { time_ms, ..whole() }).await.notes;
+    let is_warning = |note: &String| note.contains("created after") && note.contains("intruder");
+    assert!(notes.iter().any(is_warning), "{notes:?}");
+}

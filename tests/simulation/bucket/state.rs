@@ -479,7 +479,7 @@ async fn a_restore_names_the_records_that_a_return_to_disk_snapshots_has_lost() 
 }
 
 #[apply(simulated)]
-async fn a_restore_names_the_priorities_of_a_queue_that_it_would_leave_out() {
+async fn a_restore_of_a_queue_includes_its_priorities() {
     let site = Site::start(1).await;
     let mut client = amqp::connect(&site.cluster, 1).await;
     client.declare(durable("jobs", Table::default().with("x-max-priority", 2))).await.unwrap();
@@ -488,8 +488,7 @@ async fn a_restore_names_the_priorities_of_a_queue_that_it_would_leave_out() {
     client.call(QueueDelete { queue: "jobs".to_owned(), ..Default::default() }).await.unwrap();
 
     let of = |name: &str| RestoreRequest { topics: vec![name.to_owned()], ..of_topic(time_ms) };
-    expect_refusal(site.client.call(of("jobs")).await, "jobs.priority-*");
-    assert_eq!(restore(&site.client, of("jobs*")).await.topics.len(), 3);
+    assert_eq!(restore(&site.client, of("jobs")).await.topics.len(), 3);
 }
 
 #[apply(simulated)]

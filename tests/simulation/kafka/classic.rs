@@ -24,9 +24,10 @@ use tokio::time::{sleep, timeout};
 
 use super::{TOPIC, nine_records, start, store};
 use crate::cluster::Cluster;
+use crate::links::produce;
 use crate::links::progress::{commit, create_queue, log_start};
-use crate::links::{self, owners, produce};
 use crate::node::Node;
+use crate::standby::Pair;
 
 const GROUP: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -425,12 +426,12 @@ async fn no_record_waits_for_a_group_whose_offsets_were_deleted() {
 }
 
 #[apply(simulated)]
-async fn a_group_that_moves_back_does_not_wait_for_its_former_members() {
-    let [home, other] = owners::start().await;
-    home.client().create_link(links::link_to(&other, &["*"])).await.unwrap();
-    Member::new(&home.addresses()).await.join().await;
-    for cluster in [&other, &home] {
-        owners::promote(&cluster.client(), false).await;
+async fn a_group_that_returns_does_not_wait_for_its_former_members() {
+    let mut pair = Pair::start(1).await;
+    Member::new(&pair.primary().addresses()).await.join().await;
+    for _ in 0..2 {
+        pair.switch_over().await;
     }
-    assert_eq!(home.nodes[0].engine().state().groups().named(GROUP).unwrap().members, []);
+    let state = pair.primary().nodes[0].engine().state();
+    assert_eq!(state.groups().named(GROUP).unwrap().members, []);
 }

@@ -26,8 +26,9 @@ use super::classic::Member as ClassicMember;
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::cluster::Cluster;
 use crate::groups::simple::store_batch;
-use crate::links::faults::copy_again;
-use crate::links::{LINK, link_to, owners, wait_for_link};
+use crate::standby::Pair;
+use quipu::kafka::messages::records::MetadataResponse;
+use quipu_testing::kafka::metadata_of;
 
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
@@ -448,81 +449,29 @@ async fn a_reset_has_an_effect_although_the_coordinator_is_killed() {
     assert_eq!((offset, member.commit_offset(0, 3).await), (2, 0));
 }
 
-/// If they continued, the other cluster would repeat what they commit.
+/// Clients follow only if a topic keeps its id, and if the epochs of its leaders rise.
 #[apply(simulated)]
-async fn members_stop_when_their_group_moves_to_another_cluster() {
-    let nodes = owners::start::<2>().await;
-    let [old, new] = nodes.each_ref().map(Cluster::addresses);
+async fn a_group_continues_in_the_new_primary() {
+    let mut pair = Pair::start(1).await;
+    let [old, new] = pair.clusters.each_ref().map(Cluster::addresses);
+    let topic_in = async |nodes: &[SocketAddr]| {
+        let mut client = super::connect_to_leader(nodes).await;
+        let found = client.call(Api::Metadata, 12, &metadata_of(TOPIC)).await;
+        let MetadataResponse { mut topics, .. } = found.unwrap();
+        (client, topics.remove(0))
+    };
     let mut member = Member::new(&old).await;
     member.wait_for_partitions(1).await;
     assert_eq!(member.commit_offset(0, 50).await, 0);
-    owners::promote(&Cluster::client(&nodes[1]), false).await;
-    assert_eq!((member.commit_offset(0, 60).await, member.heartbeat().await), (25, 25));
-    member.epoch = 0;
-    assert_eq!(member.try_heartbeat().await, 14);
-    assert_eq!(ClassicMember::new(&old).await.try_join().await, 25);
+    let (mut connection, before) = topic_in(&old).await;
+    pair.switch_over().await;
+    assert!(connection.ends().await);
+    let (_, after) = topic_in(&new).await;
+    assert_eq!(after.topic_id, before.topic_id);
+    assert!(after.partitions[0].leader_epoch > before.partitions[0].leader_epoch);
     let mut member = ClassicMember::new(&new).await;
     member.join().await;
     assert_eq!((member.committed().await, member.commit(60).await), (50, 0));
-}
-
-#[apply(simulated)]
-async fn a_group_stays_away_from_a_former_owner_that_copies_its_topic_again() {
-    let clusters: [Cluster; 2] = owners::start().await;
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
-    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
-    let mut member = Member::new(&clusters[0].addresses()).await;
-    member.wait_for_partitions(1).await;
-    owners::promote(&copy, false).await;
-    wait_for_link(&origin, "not copied back", |link| link.partitions.len() == 1).await;
-
-    copy_again(&origin, TOPIC).await;
-    wait_for_link(&origin, "not copied again", |link| link.partitions.len() == 1).await;
-    member.epoch = 0;
-    assert_eq!(member.try_heartbeat().await, 14);
-}
-
-/// Moves a group to a second cluster, where a member adds [`TOPIC`] to the group.
-async fn add_topic_after_a_move() -> [Cluster; 2] {
-    let clusters: [Cluster; 2] = owners::start().await;
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
-    origin.create_link(link_to(&clusters[1], &["*"])).await.unwrap();
-    origin.create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
-    let group = CreateGroupRequest {
-        name: GROUP.to_owned(),
-        topics: vec!["returns".to_owned()],
-        start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
-        ..CreateGroupRequest::default()
-    };
-    origin.create_group(group).await.unwrap();
-    wait_for_link(&copy, "not copied", |link| link.partitions.len() == 2).await;
-    owners::promote(&copy, false).await;
-    Member::new(&clusters[1].addresses()).await.wait_for_partitions(1).await;
-    wait_for_link(&origin, "not copied back", |link| link.partitions.len() == 2).await;
-    clusters
-}
-
-/// With `retention=consumed`, the topic would otherwise delete the unread records of the group.
-#[apply(simulated)]
-async fn a_group_moves_back_with_the_topic_that_a_member_has_added() {
-    let clusters = add_topic_after_a_move().await;
-    let origin = clusters[0].client();
-    owners::promote(&origin, false).await;
-    let topics = origin.describe_group(GROUP).await.unwrap().topics;
-    assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
-}
-
-#[apply(simulated)]
-async fn a_group_keeps_its_added_topic_if_the_former_owner_reopens_that_topic() {
-    let [home, mut lost] = add_topic_after_a_move().await;
-    // The link copies the groups every two seconds.
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    lost.node(1).kill();
-    let client = home.client();
-    client.delete_link(LINK).await.unwrap();
-    owners::reopen(&client).await;
-    let topics = client.describe_group(GROUP).await.unwrap().topics;
-    assert!(topics.iter().any(|topic| topic == TOPIC), "{topics:?}");
 }
 
 #[apply(simulated)]

@@ -1,7 +1,7 @@
 //! Kafka's protocol, and consumer groups that Kafka clients share with others.
 
 mod admin;
-mod classic;
+pub mod classic;
 mod consumer;
 mod fields;
 pub mod followers;

@@ -22,21 +22,19 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{
-    CreateGroupRequest, CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode,
-    MaxLength, PromoteLinkRequest, ReceiveRequest, ResumeNodeRequest,
+    CreateGroupRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, MaxLength,
+    ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::http1::get;
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
 use quipu_testing::queues::{self, QUEUE};
-use quipu_testing::tls::origin_access;
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::{sleep, timeout};
 
 use super::classic::Member;
 use super::{LATEST, TOPIC, connect_to_leader, find_offset, find_offset_with, start, values_of};
 use crate::cluster::Cluster;
-use crate::links::{self, LINK};
 use crate::load_balancer;
 
 const ID: &str = "worker";
@@ -761,32 +759,6 @@ async fn a_late_request_of_an_unknown_connection_ends_no_transaction() {
     assert_eq!(read(&nodes, 2).await, ["committed"]);
 }
 
-/// The other cluster cannot learn the outcome of an open transaction.
-#[apply(simulated)]
-async fn a_topic_moves_although_a_client_keeps_a_transaction_open() {
-    let (_cluster, nodes) = start().await;
-    let mut producer = Producer::start(&nodes, 15 * TIMEOUT_MS).await;
-    producer.write("committed").await;
-    assert_eq!(producer.end(true).await, 0);
-    producer.write("open").await;
-
-    let other = Cluster::start(1).await;
-    let client = other.client();
-    let link = CreateLinkRequest {
-        name: LINK.into(),
-        servers: nodes.iter().map(ToString::to_string).collect(),
-        topics: vec![TOPIC.into()],
-        access: origin_access(),
-        ..CreateLinkRequest::default()
-    };
-    client.create_link(link).await.unwrap();
-    wait_for("the topic", async || client.describe_topic(TOPIC).await.ok()).await;
-    links::promote(&client, PromoteLinkRequest { name: LINK.into(), ..Default::default() }).await;
-    links::produce(&client, TOPIC, 1..2).await;
-    let values = links::records(&client, TOPIC, 2).await.into_iter().map(|record| record.value);
-    assert_eq!(values.map(Option::unwrap).collect::<Vec<_>>(), ["committed", "1"]);
-}
-
 #[apply(simulated)]
 async fn a_transaction_cannot_continue_after_a_missing_batch() {
     let (_cluster, nodes) = super::start().await;
@@ -826,20 +798,4 @@ async fn a_fenced_producer_gets_a_code_that_its_version_has() {
             expected
         );
     }
-}
-
-/// The new owner would never get the offset, so the records would be processed twice.
-#[apply(simulated)]
-async fn a_transaction_holds_no_offset_of_a_group_that_has_moved() {
-    const UNKNOWN_MEMBER_ID: i16 = 25;
-    let clusters: [Cluster; 2] = links::owners::start().await;
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
-    let mut producer = Producer::start(&clusters[0].addresses(), TIMEOUT_MS).await;
-    assert_eq!((producer.add_offsets().await, producer.hold(1).await), (0, 0));
-    assert_eq!(producer.end(true).await, 0);
-    links::owners::promote(&copy, false).await;
-    origin.create_link(links::link_to(&clusters[1], &[TOPIC])).await.unwrap();
-    links::produce(&copy, TOPIC, 100..101).await;
-    links::records(&origin, TOPIC, 101).await;
-    assert_eq!((producer.add_offsets().await, producer.hold(2).await), (0, UNKNOWN_MEMBER_ID));
 }

@@ -6,15 +6,16 @@ use std::time::Duration;
 use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
-use quipu::proto::v1::{CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, MirrorState};
+use quipu::proto::v1::{CreateLinkRequest, DescribeLinkResponse, MirrorState};
 use quipu_testing::wait_for;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::kafka::transactions::Producer;
 use crate::links::faults::has_state;
-use crate::links::owners::promote;
 use crate::links::{LINK, link_to, pause, produce, records, wait_for_link};
+use crate::standby::{Pair, operator_of};
+use quipu::proto::v1::SwitchoverRequest;
 
 const TOPIC: &str = "prices";
 const KEYS: u32 = 20;
@@ -41,7 +42,7 @@ impl Clusters {
     }
 
     fn client(&self, cluster: usize) -> Client {
-        self.nodes[cluster].client()
+        operator_of(&self.nodes[cluster])
     }
 
     /// Writes new values for all keys, and then deletes some of them.
@@ -153,7 +154,7 @@ async fn a_copy_has_no_gap_if_all_early_keys_were_deleted() {
 }
 
 #[apply(simulated)]
-async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
+async fn a_copy_gets_all_changes_of_a_compacted_topic() {
     let live = KEYS as usize;
     let mut clusters = Clusters::start().await;
     clusters.write(0, 0..5).await;
@@ -175,23 +176,23 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     copy.alter_link(pause(false)).await.unwrap();
     clusters.expect(1, live).await;
     clusters.expect(0, live - 10 + 1).await;
+}
 
-    // The former owner becomes a copy.
-    clusters.client(0).create_link(link_to(&clusters.nodes[1], &[TOPIC])).await.unwrap();
-    promote(&copy, false).await;
-    let is_copied = |link: &DescribeLinkResponse| {
-        link.partitions.iter().any(|c| c.state() == MirrorState::Live)
-    };
-    wait_for_link(&clusters.client(0), "the former owner does not follow", is_copied).await;
-    clusters.write(1, 0..3).await;
-    clusters.expect(1, live - 3 + 1).await;
-    clusters.expect(0, live - 3 + 1).await;
-
-    // The topic moves back.
-    promote(&clusters.client(0), false).await;
-    clusters.write(0, 3..9).await;
-    clusters.expect(0, live - 6 + 1).await;
-    clusters.expect(1, live - 6 + 1).await;
+#[apply(simulated)]
+async fn both_clusters_of_a_pair_compact_a_topic_while_they_take_turns() {
+    let live = KEYS as usize;
+    let mut clusters = Clusters::start().await;
+    let [primary, _] = clusters.nodes;
+    let mut standby = Cluster::new(1);
+    standby.node(1).config.compaction.delay = Duration::from_millis(500);
+    clusters.nodes = Pair::join(primary, standby).await.clusters;
+    for (primary, deleted) in [(0, 0..5), (1, 0..3), (0, 3..9)] {
+        clusters.client(primary).call(SwitchoverRequest {}).await.unwrap();
+        let records_max = live - deleted.len() + 1;
+        clusters.write(primary, deleted).await;
+        clusters.expect(0, records_max).await;
+        clusters.expect(1, records_max).await;
+    }
 }
 
 /// It would keep keys forever that the origin has deleted meanwhile.
@@ -205,8 +206,7 @@ async fn a_copy_that_was_forgotten_does_not_continue_without_deletions() {
     clusters.expect(1, live).await;
     let name = copy.describe_cluster().await.unwrap().cluster_id;
     clusters.nodes[1].node(1).kill();
-    let forget = DeleteLinkRequest { name, forget: true };
-    clusters.client(0).call(forget).await.unwrap();
+    clusters.client(0).delete_group(&format!("link.{name}"), false).await.unwrap();
     clusters.write(0, 0..10).await;
     clusters.expect(0, live - 10 + 1).await;
     clusters.wait_for_deletion(TOPIC, (2 * ROUND).into()).await;

@@ -1,21 +1,14 @@
 //! Faults of the disks under a link. Each cluster has one node, so no other replica helps.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
-use quipu::client::{
-    Client, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, NewTopic,
-    OffsetSpec, Record,
-};
-use quipu::proto::v1::{
-    AlterLinkRequest, CreateGroupRequest, DescribeLinkResponse, MirrorState, PromoteLinkRequest,
-};
+use quipu::client::{Client, ConsumerConfig, NewTopic, OffsetSpec};
+use quipu::proto::v1::{AlterLinkRequest, DescribeLinkResponse, MirrorState};
 use quipu::storage::fs::Fs as _;
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;
-use crate::links::owners::is_owner;
-use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
+use crate::links::{LINK, link_to, produce, records, wait_for_link};
 use crate::node::Node;
 
 /// Returns a condition: the copies of a topic have this state and end.
@@ -38,15 +31,6 @@ fn damage(node: &Node, log_id: &str) {
         let at = bytes.windows(3).position(|found| found == b"100").unwrap();
         bytes[at..at + 3].fill(0xEE);
     });
-}
-
-/// Deletes the copy of a topic, and lets the link make a new one.
-pub async fn copy_again(client: &Client, topic: &str) {
-    client.delete_topic(topic).await.unwrap();
-    let name = LINK.to_owned();
-    let copy_again = vec![topic.to_owned()];
-    let alter = AlterLinkRequest { name, copy_again, ..AlterLinkRequest::default() };
-    client.alter_link(alter).await.unwrap();
 }
 
 async fn create_topic(client: &Client, topic: &str) {
@@ -136,119 +120,7 @@ async fn a_copy_without_an_intact_replica_is_reported_and_can_be_made_again() {
     })
     .await;
     reading.abort();
-    copy_again(&client, "orders").await;
+    client.delete_topic("orders").await.unwrap();
     wait_for_link(&client, "not copied again", has_state("orders", MirrorState::Live, 200)).await;
     assert_eq!(records(&client, "orders", 200).await.len(), 200);
-}
-
-#[apply(simulated)]
-async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
-    let mut origin = Cluster::start(1).await;
-    let mut first = Cluster::start(1).await;
-    let mut second = Cluster::start(1).await;
-    create_topic(&origin.client(), "orders").await;
-    let clients = [first.client(), second.client()];
-    for client in &clients {
-        copy_topic(client, &origin, "orders").await;
-    }
-    origin.node(1).kill();
-    // A cluster that sees the other owner gives the topic up, so only one of them runs at a time.
-    second.node(1).kill();
-    promote_by_force(&clients[0]).await;
-    produce(&clients[0], "orders", 200..250).await;
-    first.node(1).kill();
-    second.start_all().await;
-    promote_by_force(&clients[1]).await;
-    produce(&clients[1], "orders", 300..400).await;
-    first.start_all().await;
-    for (client, nodes) in clients.iter().zip([&second, &first]) {
-        client.delete_link(LINK).await.unwrap();
-        client.create_link(link_to(nodes, &["*"])).await.unwrap();
-    }
-    let has_copy = async |client: &Client| {
-        wait_for_link(client, "no copy", |link| !link.partitions.is_empty()).await;
-    };
-    let chosen = tokio::select! {
-        () = has_copy(&clients[0]) => 1,
-        () = has_copy(&clients[1]) => 0,
-    };
-    let [own, count] = [[150, 200][1 - chosen], [150, 200][chosen]];
-    let [chosen, other] = [&clients[chosen], &clients[1 - chosen]];
-    wait_for_link(other, "not reported", |link| {
-        link.partitions.iter().any(|copy| copy.diverged_offset == Some(100))
-    })
-    .await;
-    assert!(!is_owner(other, "orders").await);
-    assert_eq!(records(other, "orders", own).await.len(), own);
-    copy_again(other, "orders").await;
-    let end = quipu::skips::SKIP_OFFSETS + count as u64;
-    wait_for_link(other, "not copied again", has_state("orders", MirrorState::Live, end)).await;
-    let originals = records(chosen, "orders", count).await;
-    for (copy, original) in records(other, "orders", count).await.into_iter().zip(originals) {
-        assert_eq!(copy, Record { leader_epoch: copy.leader_epoch, ..original });
-    }
-}
-
-#[apply(simulated)]
-async fn a_group_moves_with_the_last_of_its_topics() {
-    let origin = Cluster::start(1).await;
-    let mirror = Cluster::start(1).await;
-    let client = origin.client();
-    create_topic(&client, "orders").await;
-    create_topic(&client, "payments").await;
-    let group = CreateGroupRequest {
-        name: "billing".to_owned(),
-        topics: vec!["orders".to_owned(), "payments".to_owned()],
-        start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
-        ..CreateGroupRequest::default()
-    };
-    client.create_group(group).await.unwrap();
-    let target = mirror.client();
-    target.create_link(link_to(&origin, &["*"])).await.unwrap();
-    for topic in ["orders", "payments"] {
-        wait_for_link(&target, "not copied", has_state(topic, MirrorState::Live, 100)).await;
-    }
-    let mut member = client.group_consumer(GroupConsumerConfig::new("billing"));
-    let mut values = BTreeSet::new();
-    read_until(&mut member, &mut values, 200).await;
-    let topics = vec!["orders".to_owned()];
-    let split = PromoteLinkRequest { name: LINK.into(), topics, ..PromoteLinkRequest::default() };
-    let refused = target.promote_link(split.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("also reads payments"), "{refused}");
-    let dry_run = PromoteLinkRequest { force: true, validate_only: true, ..split.clone() };
-    let announced = format!("{:?}", target.promote_link(dry_run).await.unwrap());
-    assert!(announced.contains("billing"), "{announced}");
-    links::promote(&target, PromoteLinkRequest { force: true, ..split }).await;
-    produce(&client, "payments", 200..300).await;
-    read_until(&mut member, &mut values, 300).await;
-    promote(&target, "payments").await;
-    produce(&client, "orders", 200..300).await;
-    produce(&client, "payments", 300..400).await;
-    read_until(&mut member, &mut values, 500).await;
-}
-
-async fn promote(client: &Client, topic: &str) {
-    let name = LINK.to_owned();
-    let topics = vec![topic.to_owned()];
-    let promote = PromoteLinkRequest { name, topics, ..PromoteLinkRequest::default() };
-    links::promote(client, promote).await;
-}
-
-async fn promote_by_force(client: &Client) {
-    let name = LINK.to_owned();
-    let force = PromoteLinkRequest { name, force: true, ..PromoteLinkRequest::default() };
-    client.promote_link(force).await.unwrap();
-}
-
-/// Reads until there are `count` different records.
-async fn read_until(
-    member: &mut GroupConsumer,
-    values: &mut BTreeSet<(String, Vec<u8>)>,
-    count: usize,
-) {
-    while values.len() < count {
-        if let GroupEvent::Record(record) = member.next().await.unwrap() {
-            values.insert((record.topic.to_string(), record.value.unwrap().to_vec()));
-        }
-    }
 }

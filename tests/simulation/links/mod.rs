@@ -2,14 +2,13 @@
 
 mod compaction;
 pub mod faults;
-mod groups;
 mod needed_records;
-pub mod owners;
 pub mod progress;
 
 use std::collections::HashSet;
 use std::time::Duration;
 
+use quipu::amqp::codec::Table;
 use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, Event, GroupConsumerConfig, GroupEvent, GroupStart,
@@ -17,18 +16,16 @@ use quipu::client::{
 };
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::{
-    AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
-    HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
+    AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, MirrorState,
 };
 use quipu::skips::SKIP_OFFSETS;
-use quipu_testing::amqp::Confirm;
+use quipu_testing::amqp::durable;
 use quipu_testing::stubs::LogServiceClient;
-use quipu_testing::tls::{self, is_required, origin_access};
+use quipu_testing::tls::{self, origin_access};
 use quipu_testing::{leader, transactions, wait_for};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::node::Node;
 use crate::{amqp, kernel};
 
 pub const LINK: &str = "hq";
@@ -64,15 +61,6 @@ impl Clusters {
         self.wait_for_copies(partitions as usize, records.into()).await;
     }
 
-    /// Lets the origin ask the other cluster whether it has taken over topics. With TLS, this needs
-    /// a link.
-    async fn link_back(&self) {
-        if is_required() {
-            let link = CreateLinkRequest { name: "back".into(), ..link_to(&self.mirror, &["*"]) };
-            self.origin.client().create_link(link).await.unwrap();
-        }
-    }
-
     fn request(&self, topics: &[&str]) -> CreateLinkRequest {
         link_to(&self.origin, topics)
     }
@@ -106,7 +94,7 @@ pub async fn wait_for_link(
 }
 
 /// A group that reads the topic `orders` from its start.
-fn group(name: &str) -> CreateGroupRequest {
+pub fn group(name: &str) -> CreateGroupRequest {
     CreateGroupRequest {
         name: name.into(),
         topics: vec!["orders".into()],
@@ -277,15 +265,14 @@ async fn topics_follow_their_origin_and_are_never_deleted() {
     mirror.describe_topic("later").await.unwrap();
 
     mirror.delete_topic("orders").await.unwrap();
-    // The copy of a later topic shows that the link has compared the topics again.
-    origin.create_topic(NewTopic::new("last").partitions(1)).await.unwrap();
-    wait_for("the copy of a later topic", async || mirror.describe_topic("last").await).await;
-    clusters.mirror.settle().await;
-    assert_eq!(reason(mirror.describe_topic("orders").await), ErrorReason::UnknownTopic);
+    let is_copied = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|p| p.topic == "orders" && p.end_offset == 100)
+    };
+    clusters.wait_for("the deleted mirror is not copied again", is_copied).await;
 }
 
 #[apply(simulated)]
-async fn groups_read_a_mirror_and_links_can_be_paused() {
+async fn groups_read_a_mirror_and_links_can_be_paused_and_detached() {
     let clusters = Clusters::start().await;
     let origin = clusters.origin.client();
     let mirror = clusters.mirror.client();
@@ -318,168 +305,18 @@ async fn groups_read_a_mirror_and_links_can_be_paused() {
     mirror.alter_link(pause(false)).await.unwrap();
     clusters.wait_for_copies(1, 200).await;
 
-    mirror.delete_link(LINK).await.unwrap();
+    // A mirror topic without a link could neither change nor be written.
+    assert_eq!(reason(mirror.delete_link(LINK, false).await), ErrorReason::FailedPrecondition);
+    mirror.delete_link(LINK, true).await.unwrap();
     // The next call goes to another node, which can learn of the deletion later.
     let describe = async || mirror.describe_link(LINK).await.err();
     let unknown = wait_for("the deletion of the link", describe).await;
     assert_eq!(unknown.reason(), ErrorReason::UnknownLink);
     produce(&origin, "orders", 200..300).await;
-    mirror.create_link(clusters.request(&["orders"])).await.unwrap();
-    clusters.wait_for_copies(1, 300).await;
-    assert_eq!(records(&mirror, "orders", 300).await.len(), 300);
-}
-
-pub fn promotion(force: bool) -> PromoteLinkRequest {
-    PromoteLinkRequest { name: LINK.to_owned(), force, ..PromoteLinkRequest::default() }
-}
-
-/// Moves topics. A cluster refuses this while its copies are seconds behind.
-pub async fn promote(client: &Client, request: PromoteLinkRequest) {
-    wait_for("the move of the topics", async || client.promote_link(request.clone()).await).await;
-}
-
-/// Returns the number of records in the topic `orders`. Waits for partitions without a leader.
-async fn stored_records(client: &Client) -> u64 {
-    let ends = client.list_offsets("orders", Vec::new(), OffsetSpec::Latest).await.unwrap();
-    ends.iter().map(|end| quipu::skips::count(&end.skips, 0..end.offset)).sum()
-}
-
-/// Waits until each node knows that another cluster owns the topic `orders`.
-async fn wait_until_moved(nodes: &Cluster) {
-    for node in nodes.running() {
-        let owner = async || node.client().describe_topic("orders").await.ok()?.owner;
-        wait_for("the new owner", owner).await;
-    }
-}
-
-#[apply(simulated)]
-async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
-    // The mirror has one node. A new leader would not know what is missing while the origin is
-    // down.
-    let mut clusters = Clusters::start_with(1).await;
-    clusters.create_copy(2, 500).await;
-    clusters.link_back().await;
-    let origin = clusters.origin.client();
-    let mirror = clusters.mirror.client();
-    clusters.origin.nodes.iter_mut().for_each(Node::kill);
-
-    assert_eq!(
-        reason(mirror.promote_link(promotion(false)).await),
-        ErrorReason::FailedPrecondition
-    );
-    let promoted = mirror.promote_link(promotion(true)).await.unwrap();
-    assert_eq!((promoted.topics, promoted.missing_records), (vec!["orders".to_owned()], Some(0)));
-    produce(&mirror, "orders", 500..1_000).await;
-    assert_eq!(records(&mirror, "orders", 1_000).await.len(), 1_000);
-
-    clusters.origin.nodes.iter_mut().for_each(Node::start);
-    clusters.origin.wait_until_healthy().await;
-    wait_for("the old cluster to reject records", async || {
-        let rejected = origin.delete_records("orders", 0, 0).await;
-        rejected.is_err_and(|error| error.reason() == ErrorReason::TopicMoved)
-    })
-    .await;
-    if is_required() {
-        // The origin copies the topic now, because it has a link.
-        return;
-    }
-    wait_until_moved(&clusters.origin).await;
-    let orders = origin.describe_topic("orders").await.unwrap();
-    let moving = MovingTopic { topic_id: orders.id, ..MovingTopic::default() };
-    let step = HandOverStep::Reopen.into();
-    let reopen = HandOverRequest { step, topics: vec![moving], ..HandOverRequest::default() };
-    let refused = origin.hand_over(reopen.clone()).await;
-    assert_eq!(reason(refused), ErrorReason::FailedPrecondition, "the new owner answers");
-    clusters.mirror.nodes.iter_mut().for_each(Node::kill);
-    assert!(origin.hand_over(reopen).await.unwrap());
-    produce(&origin, "orders", 0..10).await;
-}
-
-/// Returns whether the topic accepts changes. This one has no effect.
-async fn accepts_records(client: &Client) -> bool {
-    client.delete_records("orders", 0, 0).await.is_ok()
-}
-
-/// The origin fails in the middle of a promotion.
-#[apply(simulated)]
-async fn an_interrupted_promotion_is_either_complete_or_has_no_effect() {
-    let mut clusters = Clusters::with_copy(1, 100).await;
-    let origin = clusters.origin.client();
-    let mirror = clusters.mirror.client();
-    let promoting = tokio::spawn({
-        let mirror = mirror.clone();
-        async move { mirror.promote_link(promotion(false)).await }
-    });
-    sleep(Duration::from_millis(15)).await;
-    clusters.origin.nodes.iter_mut().for_each(Node::kill);
-    let promoted = promoting.await.unwrap();
-    clusters.origin.nodes.iter_mut().for_each(Node::start);
-    clusters.origin.wait_until_healthy().await;
-    wait_for("the owner that the promotion has reported", async || {
-        let accepting = (accepts_records(&origin).await, accepts_records(&mirror).await);
-        match (&promoted, accepting) {
-            (Ok(_), (false, true)) | (Err(_), (true, false)) => Ok(()),
-            (_, (true, true)) => panic!("both clusters accept records: {promoted:?}"),
-            _ => Err(format!("{promoted:?}, but {accepting:?} accept records")),
-        }
-    })
-    .await;
-    println!("the interrupted promotion: {promoted:?}");
-}
-
-#[apply(simulated)]
-async fn partitions_that_are_added_after_a_move_are_copied() {
-    let clusters = Clusters::with_copy(1, 100).await;
-    let origin = clusters.origin.client();
-    let mirror = clusters.mirror.client();
-    promote(&mirror, promotion(false)).await;
-    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
-    mirror.add_partitions("orders", 3).await.unwrap();
-    produce(&mirror, "orders", 100..1_100).await;
-    let is_copied = |link: &DescribeLinkResponse| {
-        link.partitions.len() == 3
-            && link.partitions.iter().all(|copy| copy.state() == MirrorState::Live)
-            && link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() == 1_100
-    };
-    wait_for_link(&origin, "the new partitions are not copied", is_copied).await;
-    promote(&origin, promotion(false)).await;
-    assert_eq!(records(&origin, "orders", 1_100).await.len(), 1_100);
-}
-
-#[apply(simulated)]
-async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
-    let mut clusters = Clusters::with_copy(1, 500).await;
-    let origin = clusters.origin.client();
-    let mirror = clusters.mirror.client();
-    mirror.alter_link(pause(true)).await.unwrap();
-    clusters.wait_for("not paused", is_paused).await;
-    produce(&origin, "orders", 500..600).await;
-    clusters.origin.nodes.iter_mut().for_each(Node::kill);
-    mirror.promote_link(promotion(true)).await.unwrap();
-    produce(&mirror, "orders", 1_000..1_500).await;
-
-    clusters.origin.nodes.iter_mut().for_each(Node::start);
-    clusters.origin.wait_until_healthy().await;
-    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
-    let is_diverged = |link: &DescribeLinkResponse| {
-        link.partitions.iter().any(|partition| partition.diverged_offset == Some(500))
-    };
-    wait_for_link(&origin, "the difference is not noticed", is_diverged).await;
-    assert_eq!(records(&origin, "orders", 600).await.len(), 600);
-
-    origin.delete_topic("orders").await.unwrap();
-    let alter = AlterLinkRequest {
-        name: LINK.to_owned(),
-        copy_again: vec!["orders".to_owned()],
-        ..AlterLinkRequest::default()
-    };
-    origin.alter_link(alter).await.unwrap();
-    wait_for_link(&origin, "the topic is not copied again", |link| {
-        link.partitions.iter().any(|partition| partition.end_offset == SKIP_OFFSETS + 1_000)
-    })
-    .await;
-    let last = records(&origin, "orders", 1_000).await.pop().unwrap();
-    assert_eq!(last.value.as_deref(), Some(&b"1499"[..]));
+    produce(&mirror, "orders", 900..901).await;
+    assert!(records(&mirror, "orders", 201).await[200].offset > SKIP_OFFSETS);
+    let created = mirror.create_link(clusters.request(&["orders"])).await.unwrap();
+    assert_eq!(created.existing_topics, ["orders"], "a detached topic is independent for good");
 }
 
 #[apply(simulated)]
@@ -505,41 +342,7 @@ async fn a_group_reads_the_renamed_copies_of_several_clusters() {
     let pattern = CreateGroupRequest { topics: vec!["*orders".into()], ..group("all") };
     mirror.create_group(pattern).await.unwrap();
     assert_eq!(read_all_values(mirror.clone(), "all", 300).await, 0);
-    for force in [false, true] {
-        let promoted = mirror.promote_link(promotion(force)).await;
-        assert_eq!(reason(promoted), ErrorReason::FailedPrecondition);
-    }
     assert_eq!(records(&mirror, "east.orders", 200).await.len(), 200);
-}
-
-/// The topic moves from the first cluster to the second one, while a third one copies the first
-/// one.
-#[apply(simulated)]
-async fn a_third_cluster_still_gets_all_records_after_a_promotion() {
-    let clusters = Clusters::start().await;
-    let third = Cluster::start(1).await;
-    let [origin, mirror, third] = [&clusters.origin, &clusters.mirror, &third].map(Cluster::client);
-    origin.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
-    produce(&origin, "orders", 0..500).await;
-    mirror.create_link(clusters.request(&["*"])).await.unwrap();
-    third.create_link(clusters.request(&["*"])).await.unwrap();
-    if is_required() {
-        // With TLS, clusters follow only those that they have a link to.
-        let second = CreateLinkRequest { name: "dr".into(), ..link_to(&clusters.mirror, &["*"]) };
-        third.create_link(second).await.unwrap();
-    }
-    clusters.wait_for_copies(1, 500).await;
-    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
-    for (next, other, from) in [(&mirror, &origin, 500), (&origin, &mirror, 1_000)] {
-        promote(next, promotion(false)).await;
-        produce(next, "orders", from..from + 500).await;
-        let count = from as usize + 500;
-        let expected = records(next, "orders", count).await;
-        for copy in [other, &third] {
-            let copied = records(copy, "orders", count).await;
-            assert!(copied.iter().zip(&expected).all(|(copy, record)| copy.value == record.value));
-        }
-    }
 }
 
 #[apply(simulated)]
@@ -564,75 +367,13 @@ async fn a_new_cluster_at_the_address_of_the_origin_is_not_copied() {
         error.is_some_and(|error| error.contains("the addresses belong to cluster"))
     })
     .await;
-    assert_eq!(
-        reason(client.promote_link(promotion(false)).await),
-        ErrorReason::FailedPrecondition
-    );
     assert_eq!(records(&client, "orders", 100).await.len(), 100);
-}
-
-#[apply(simulated)]
-async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
-    let clusters = Clusters::start().await;
-    let origin = clusters.origin.client();
-    let mirror = clusters.mirror.client();
-    origin.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
-    origin.create_group(group("billing")).await.unwrap();
-    produce(&origin, "orders", 0..1_000).await;
-    let mut member = origin.group_consumer(GroupConsumerConfig::new("billing"));
-    let mut first = HashSet::new();
-    while first.len() < 400 {
-        if let GroupEvent::Record(record) = member.next().await.unwrap() {
-            first.insert((record.partition, record.offset));
-        }
-    }
-    member.close().await.unwrap();
-    mirror.create_link(clusters.request(&["*"])).await.unwrap();
-    clusters.wait_for_copies(3, 1_000).await;
-
-    origin.create_group(group("shipping")).await.unwrap();
-    let shipping = tokio::spawn(read_all_values(origin.clone(), "shipping", 9_000));
-    let producer = origin.producer(ProducerConfig::new("orders")).await.unwrap();
-    let producing = tokio::spawn(async move {
-        send(&producer, 1_000..8_900).await;
-        producer
-    });
-    sleep(Duration::from_millis(300)).await;
-    promote(&mirror, promotion(false)).await;
-    // The producer has records left, however long the promotion took.
-    let producer = producing.await.unwrap();
-    send(&producer, 8_900..9_000).await;
-    let repeated = shipping.await.unwrap();
-    println!("a running member got {repeated} records again");
-
-    // The producers have followed to the other cluster.
-    let records = records(&mirror, "orders", 9_000).await;
-    let values: HashSet<_> = records.iter().map(|record| record.value.clone().unwrap()).collect();
-    assert_eq!(values.len(), 9_000, "records are repeated");
-    assert_eq!(stored_records(&mirror).await, 9_000);
-    let before = stored_records(&origin).await;
-    assert!((1_000..9_000).contains(&before), "{before} records were stored before the promotion");
-    wait_until_moved(&clusters.origin).await;
-    let rejected = origin.delete_records("orders", 0, 1).await;
-    assert_eq!(reason(rejected), ErrorReason::TopicMoved);
-
-    // The group continues at its committed offsets.
-    let mut member = mirror.group_consumer(GroupConsumerConfig::new("billing"));
-    let mut second = HashSet::new();
-    while first.union(&second).count() < 9_000 {
-        if let GroupEvent::Record(record) = member.next().await.unwrap() {
-            second.insert((record.partition, record.offset));
-        }
-    }
-    // The last record of each partition can be uncommitted.
-    assert!(first.intersection(&second).count() <= 3, "records are read twice");
-    member.close().await.unwrap();
 }
 
 /// Clients give up after the error `READ_ONLY_MIRROR`, although another node would accept the
 /// batch.
 #[apply(simulated)]
-async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
+async fn a_node_with_old_metadata_does_not_call_a_detached_topic_a_mirror() {
     let clusters = Clusters::with_copy(1, 1).await;
     let [stale, second, third] = &clusters.mirror.nodes[..] else { unreachable!() };
     let mut once = LogServiceClient::new(tls::channel(stale.address()));
@@ -647,21 +388,26 @@ async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
     }
     sleep(Duration::from_secs(10)).await;
     let others = [second, third].map(|node| node.address().to_string());
-    owners::promote(&Client::new(tls::client_config(others)).unwrap(), true).await;
+    Client::new(tls::client_config(others)).unwrap().delete_link(LINK, true).await.unwrap();
     assert_eq!(refusal().await, Some(ErrorReason::LeaderNotAvailable));
 }
 
 #[apply(simulated)]
-async fn exchanges_and_bindings_move_with_their_queues() {
-    let clusters = Clusters::start().await;
-    let mut owner = amqp::connect(&clusters.origin, 1).await;
-    amqp::declare_events(&mut owner).await;
+async fn a_link_copies_all_topics_of_a_queue_or_none() {
+    let clusters = Clusters::start_with(1).await;
+    let mut client = amqp::connect(&clusters.origin, 1).await;
+    let priorities = Table::default().with("x-max-priority", 9);
+    client.declare(durable("jobs", priorities)).await.unwrap();
     // This queue ends with its connection, so the link leaves it out.
-    owner.declare(QueueDeclare { exclusive: true, ..QueueDeclare::default() }).await.unwrap();
+    client
+        .declare(QueueDeclare { exclusive: true, ..durable("jobs.own", Table::default()) })
+        .await
+        .unwrap();
+    let topics = clusters.origin.client().describe_group("jobs").await.unwrap().own_topics;
+    assert!(topics.len() > 1, "{topics:?}");
     let mirror = clusters.mirror.client();
-    mirror.create_link(clusters.request(&["*"])).await.unwrap();
-    clusters.wait_for_copies(1, 1).await;
-    promote(&mirror, promotion(false)).await;
-    amqp::expect_events(&mut amqp::connect(&clusters.mirror, 2).await).await;
-    assert_ne!(owner.publish("events", "order.paid", "late").await, Ok(Confirm::Stored));
+    let created = mirror.create_link(clusters.request(&["jobs", "jobs.own"])).await.unwrap();
+    assert_eq!(created.topic_count as usize, topics.len());
+    clusters.wait_for_copies(topics.len(), 0).await;
+    assert_eq!(mirror.list_groups("").await.unwrap(), [], "a link copies no definitions");
 }

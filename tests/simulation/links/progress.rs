@@ -4,13 +4,13 @@ use futures_util::future::join_all;
 use quipu::client::{Client, Error, NewTopic, OffsetSpec};
 use quipu::proto::v1::{
     AlterLinkRequest, CommitOffsetsRequest, CopyProgress, CreateLinkRequest, DescribeLinkResponse,
-    KeepRecordsRequest, MirrorState, OffsetCommit, PromoteLinkRequest, ReportCopiesRequest,
+    KeepRecordsRequest, MirrorState, OffsetCommit, ReportCopiesRequest,
 };
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;
-use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
+use crate::links::{LINK, link_to, produce, records, wait_for_link};
 use quipu_testing::queues::create_group_of;
 
 /// Starts a cluster of one node. Also returns a client.
@@ -167,8 +167,6 @@ async fn a_link_with_one_address_survives_the_failure_of_that_node() {
     mirror.node(1).start();
     produce(&source, "orders", 0..100).await;
     wait_for_link(&client, "not copied", |link| progress(link) == (100, 0)).await;
-    let promotion = PromoteLinkRequest { name: LINK.to_owned(), ..PromoteLinkRequest::default() };
-    links::promote(&client, promotion).await;
 }
 
 #[apply(simulated)]
@@ -197,8 +195,6 @@ async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
     .await;
 
     client.delete_topic("orders").await.unwrap();
-    let copy_again = vec!["orders".to_owned()];
-    client.alter_link(AlterLinkRequest { copy_again, ..alter() }).await.unwrap();
     wait_for("a new copy", async || client.describe_topic("orders").await.ok()).await;
     assert!(client.describe_topic("salaries.secret").await.is_err());
 }
@@ -226,13 +222,15 @@ async fn changes_of_a_link_at_the_same_time_undo_none_of_them() {
     client.create_link(link_to(&origin, &["*"])).await.unwrap();
     wait_for_link(&client, "not copied", |link| link.partitions.len() == TOPICS).await;
     let limit = client.alter_link(AlterLinkRequest { rate_bytes: Some(5 << 20), ..alter() });
-    let deleted = join_all(topics.iter().map(|topic| client.delete_topic(topic)));
-    let (limit, deleted) = tokio::join!(limit, deleted);
-    limit.unwrap();
+    let excluded = AlterLinkRequest { excluded_topics: topics.clone(), ..alter() };
+    let (limit, excluded) = tokio::join!(limit, client.alter_link(excluded));
+    limit.and(excluded).unwrap();
+    let deleted = join_all(topics.iter().map(|topic| client.delete_topic(topic))).await;
     deleted.into_iter().for_each(|deleted| drop(deleted.unwrap()));
-    let mut link = client.list_links().await.unwrap().remove(0);
-    link.deleted_topics.sort();
-    assert_eq!((link.deleted_topics, link.rate_bytes), (topics, 5 << 20));
+    let link = client.list_links().await.unwrap().remove(0);
+    assert_eq!((link.excluded_topics, link.rate_bytes), (topics, 5 << 20));
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    assert_eq!(client.list_topics("").await.unwrap(), [], "excluded topics are not copied again");
 }
 
 #[apply(simulated)]

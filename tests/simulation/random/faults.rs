@@ -105,6 +105,13 @@ impl Schedule {
 
     /// Starts a cluster with random settings.
     pub async fn start_cluster(&mut self, nodes: u64) -> Cluster {
+        let mut cluster = self.prepare_cluster(nodes).await;
+        cluster.start_all().await;
+        cluster
+    }
+
+    /// Like [`Self::start_cluster`], without starting the nodes.
+    pub async fn prepare_cluster(&mut self, nodes: u64) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         if self.has(Reassignments) {
             cluster.add();
@@ -114,7 +121,6 @@ impl Schedule {
             println!("clients use a load balancer");
             cluster.add_load_balancer().await;
         }
-        cluster.start_all().await;
         cluster
     }
 

@@ -22,8 +22,8 @@ use super::SEEDS;
 use crate::bucket::store::{Store, URL};
 use crate::bucket::{restore, start_cluster, wait_for_backup};
 use crate::cluster::Cluster;
-use crate::links::owners::{promote, reopen};
-use crate::links::{self, LINK};
+use crate::links;
+use crate::standby::{self, Pair};
 use crate::{kafka, kernel};
 
 /// A time in which background tasks notice a change.
@@ -43,7 +43,7 @@ fn no_offset_names_two_records() {
         let losses = kernel::rng().between(1, 3);
         match kernel::rng().below(3) {
             0 => recover(losses).await,
-            1 => move_by_force(losses).await,
+            1 => fail_over(losses).await,
             _ => restore_one_time(losses).await,
         }
     });
@@ -78,26 +78,27 @@ async fn recover(losses: u64) {
     }
 }
 
-/// Continues in a new cluster whose link was interrupted.
-async fn move_by_force(losses: u64) {
+/// Continues in a standby that was down.
+async fn fail_over(losses: u64) {
     let mut run = Run::start(start_cluster(1).await).await;
-    for number in 0..losses {
-        let copy = start_cluster(if number + 1 == losses { 3 } else { 1 }).await;
-        let client = copy.client();
-        client.create_link(links::link_to(&run.cluster, &[TOPIC])).await.unwrap();
-        sleep(SETTLE_TIME).await;
-        client.alter_link(links::pause(true)).await.unwrap();
+    let standby = Cluster::new(if kernel::rng().chance(300) { 3 } else { 1 });
+    let primary = std::mem::replace(&mut run.cluster, Cluster::new(0));
+    let mut pair = Pair::join(primary, standby).await;
+    for _ in 0..losses {
+        pair.settle().await;
+        standby::kill(pair.standby());
+        std::mem::swap(&mut run.cluster, pair.primary());
         run.exchange().await;
         run.readers.shutdown().await;
-        std::mem::replace(&mut run.cluster, copy).node(1).kill();
-        if kernel::rng().chance(700) {
-            promote(&client, true).await;
-        } else {
-            client.call(api::DeleteLinkRequest { name: LINK.into(), forget: true }).await.unwrap();
-            reopen(&client).await;
-        }
+        std::mem::swap(&mut run.cluster, pair.primary());
+        standby::kill(pair.primary());
+        pair.standby().start_all().await;
+        pair.fail_over().await;
+        pair.bring_back().await;
+        std::mem::swap(&mut run.cluster, pair.primary());
         run.start_readers();
         run.check_after_loss().await;
+        std::mem::swap(&mut run.cluster, pair.primary());
     }
 }
 

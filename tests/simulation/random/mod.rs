@@ -7,10 +7,11 @@
 //! | `amqp` | publishers, consumers, bindings and temporary queues of AMQP clients |
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
-//! | `losses` | recoveries, forced moves and restores, with readers of every kind |
-//! | `moves` | clusters that take over a topic from each other |
+//! | `losses` | recoveries, failovers and restores, with readers of every kind |
 //! | `restores` | random changes of topics, groups and queues, and restores to random times |
 //! | `shares` | share consumers of Kafka |
+//! | `takeovers` | switchovers and failovers of a pair, at any moment |
+//! | `twin` | a pair that must behave like a cluster without a standby |
 //! | `webhooks` | a queue whose endpoint refuses some keys, and is down at times |
 
 mod accounts;
@@ -19,9 +20,10 @@ mod bucket;
 mod clients;
 mod faults;
 mod losses;
-mod moves;
 mod restores;
 mod shares;
+mod takeovers;
+mod twin;
 mod webhooks;
 
 use std::sync::Arc;
@@ -38,6 +40,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
 use self::faults::{COMMON, DELAYS, Fault, Schedule, WITH_THREE_REPLICAS, WORKERS_HOST};
+pub use self::restores::snapshot::read;
 use crate::cluster::Cluster;
 use crate::kafka::followers;
 use crate::kernel;
@@ -178,8 +181,13 @@ fn restores_have_the_cluster_of_their_time() {
 }
 
 #[test]
-fn topics_move_between_clusters() {
-    SEEDS.run(async || moves::run().await.unwrap());
+fn clusters_take_over_from_each_other() {
+    SEEDS.run(async || takeovers::run().await.unwrap());
+}
+
+#[test]
+fn a_pair_behaves_like_its_twin() {
+    SEEDS.run(twin::run);
 }
 
 /// Runs all kinds of clients together. Also fails if anything but the seed influences a run.

@@ -1,4 +1,4 @@
-//! Subscriptions to topics that a second cluster copies or takes over.
+//! Subscriptions to topics that a second cluster copies.
 
 use quipu::client::Error;
 use quipu::proto::v1::MirrorState;
@@ -6,7 +6,7 @@ use quipu::proto::v1::MirrorState;
 use super::*;
 use crate::cluster::Cluster;
 use crate::links::faults::has_state;
-use crate::links::{LINK, link_to, pause, promote, wait_for_link};
+use crate::links::{link_to, pause, wait_for_link};
 
 /// The topic behind the SNS topic `orders`.
 const ORDERS: &str = "sns.orders";
@@ -19,11 +19,6 @@ async fn create_sns_topic(client: &Client, name: &str) {
 fn queue_of(topics: &[&str]) -> api::CreateGroupRequest {
     let topics = topics.iter().map(|topic| (*topic).to_owned()).collect();
     api::CreateGroupRequest { topics, ..group(QUEUE, GroupMode::Queue, "") }
-}
-
-fn promotion(topic: &str) -> api::PromoteLinkRequest {
-    let topics = vec![topic.to_owned()];
-    api::PromoteLinkRequest { name: LINK.to_owned(), topics, ..Default::default() }
 }
 
 async fn wait_for_deletion(client: &Client, topic: &str) {
@@ -60,50 +55,4 @@ async fn a_deleted_sns_topic_stays_until_its_link_has_copied_all_messages() {
     copy.alter_link(pause(false)).await.unwrap();
     ack(&copy, &next(&copy, QUEUE).await).await;
     wait_for_deletion(&origin, ORDERS).await;
-}
-
-#[apply(simulated)]
-async fn a_topic_for_subscribers_does_not_move_without_a_subscriber() {
-    let clusters = [Cluster::start(1).await, Cluster::start(1).await];
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
-    create_sns_topic(&origin, ORDERS).await;
-    origin.create_group(queue_of(&[ORDERS])).await.unwrap();
-    send(&origin, ORDERS, 0..3).await;
-    create_topic(&copy, 1, 1).await;
-    copy.create_group(queue_of(&[TOPIC])).await.unwrap();
-    copy.create_link(link_to(&clusters[0], &[ORDERS])).await.unwrap();
-    wait_for_link(&copy, "not copied", has_state(ORDERS, MirrorState::Live, 3)).await;
-    wait_for("the refusal", async || {
-        let refused = copy.promote_link(promotion(ORDERS)).await.unwrap_err().to_string();
-        if refused.contains("quipu group delete") { Ok(()) } else { Err(refused) }
-    })
-    .await;
-
-    copy.delete_group(QUEUE, false).await.unwrap();
-    promote(&copy, promotion(ORDERS)).await;
-    assert_eq!(drain(&copy, QUEUE).await, [0, 1, 2]);
-}
-
-#[apply(simulated)]
-async fn a_queue_keeps_its_settings_when_its_second_topic_arrives() {
-    let clusters = [Cluster::start(1).await, Cluster::start(1).await];
-    let [origin, copy] = clusters.each_ref().map(Cluster::client);
-    let topics = ["first", "second"];
-    for topic in topics {
-        origin.create_topic(NewTopic::new(topic).partitions(1)).await.unwrap();
-    }
-    let queue = api::CreateGroupRequest { ttl_ms: 5_000, ..queue_of(&topics) };
-    origin.create_group(queue).await.unwrap();
-    copy.create_link(link_to(&clusters[0], &topics)).await.unwrap();
-    promote(&copy, promotion("first")).await;
-    let change = api::AlterGroupRequest {
-        group: QUEUE.to_owned(),
-        ttl_ms: Some(60_000),
-        breaker_failures: Some(3),
-        ..Default::default()
-    };
-    copy.alter_group(change).await.unwrap();
-    promote(&copy, promotion("second")).await;
-    let queue = copy.describe_group(QUEUE).await.unwrap();
-    assert_eq!((queue.ttl_ms, queue.breaker_failures), (Some(60_000), Some(3)));
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu::client::{Client, Error, NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AckRequest, AlterGroupRequest, CommitOffsetsRequest, CreateGroupRequest, FailedRecordFilter,
-    GroupMode, Header, LogRecord, NackRequest, OffsetCommit, ProduceRequest, ReceiveRequest,
-    RecordBatch, RedriveRecordsRequest, ResetOffsetsRequest, SubscribeRequest, UnsubscribeRequest,
-    WriteRequest,
+    AckRequest, AlterGroupRequest, CommitOffsetsRequest, CreateGroupRequest, Delivery,
+    FailedRecordFilter, GroupMode, Header, LogRecord, NackRequest, OffsetCommit, ProduceRequest,
+    ReceiveRequest, RecordBatch, RedriveRecordsRequest, ResetOffsetsRequest, SubscribeRequest,
+    UnsubscribeRequest, WriteRequest,
 };
 use quipu_testing::Rng;
 use quipu_testing::transactions::records;
@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::snapshot::read;
 use crate::kernel;
 
-const TOPICS: [&str; 3] = ["a", "b", "c"];
+pub const TOPICS: [&str; 3] = ["a", "b", "c"];
 const QUEUES: [&str; 2] = ["mails", "bills"];
 const STREAM_GROUP: &str = "reports";
 /// The topic and the queue of the jobs that are finished in transactions during a moment, and the
@@ -29,20 +29,31 @@ const JOBS: &str = "jobs";
 const RESULTS: &str = "jobs.results";
 /// No lease and no delay ends during a run.
 const LONG_MS: u64 = 3_000_000;
+/// A queue that delivers nothing for this time has no record to deliver.
+const QUIET_MS: u32 = 3_000;
 
 pub struct Application {
     client: Client,
     rng: Rng,
+    /// True if equal clusters must stay equal, whichever partition a worker asks first.
+    is_repeatable: bool,
+    /// The records that the last change has received.
+    received: Vec<(String, u32, u64, u32)>,
 }
 
 impl Application {
     pub fn new(client: Client) -> Self {
-        Self { client, rng: kernel::rng() }
+        Self { client, rng: kernel::rng(), is_repeatable: false, received: Vec::new() }
     }
 
-    /// Makes one change. The cluster refuses some changes, for example for a topic that does not
-    /// exist.
-    pub async fn change(&mut self) {
+    /// Returns an application whose changes depend only on `rng` and on the data of the cluster.
+    pub fn repeatable(client: Client, rng: Rng) -> Self {
+        Self { client, rng, is_repeatable: true, received: Vec::new() }
+    }
+
+    /// Makes one change. Returns what it was, and the records that it has received or the reason of
+    /// a refusal. The cluster refuses some changes, for example for a topic that does not exist.
+    pub async fn change(&mut self) -> (String, Result<String, String>) {
         let topic = *self.rng.pick(&TOPICS).unwrap();
         let queue = *self.rng.pick(&QUEUES).unwrap();
         let (what, result) = match self.client.describe_topic(topic).await {
@@ -61,7 +72,9 @@ impl Application {
                 }
             }
         };
-        println!("{what} ({topic}, {queue}): {:?}", result.map_err(|error| error.to_string()));
+        let received = format!("{:?}", std::mem::take(&mut self.received));
+        let result = result.map(|()| received).map_err(|error| format!("{:?}", error.reason()));
+        (format!("{what} ({topic}, {queue})"), result)
     }
 
     async fn create_topic(&mut self, name: &str) -> Result<(), Error> {
@@ -226,17 +239,39 @@ impl Application {
         }
     }
 
-    /// Leases some records. Then finishes them, lets them fail, or keeps them.
-    async fn work(&mut self, queue: &str, topic: &str) -> Result<(), Error> {
-        let max_records = self.rng.between(1, 5) as u32;
+    /// Leases some records, or all of them if the choice must be repeatable.
+    async fn receive(&mut self, queue: &str) -> Result<Vec<Delivery>, Error> {
         let request = ReceiveRequest {
             group: queue.to_owned(),
-            max_records,
+            max_records: self.rng.between(1, 5) as u32,
             lease_ms: LONG_MS,
             wait_ms: Some(0),
             ..Default::default()
         };
-        for delivery in self.client.call(request).await?.deliveries {
+        if !self.is_repeatable {
+            return Ok(self.client.call(request).await?.deliveries);
+        }
+        let request = ReceiveRequest { max_records: 100, wait_ms: Some(QUIET_MS), ..request };
+        let mut all = Vec::new();
+        loop {
+            let deliveries = self.client.call(request.clone()).await?.deliveries;
+            if deliveries.is_empty() {
+                all.sort_by_key(|it: &Delivery| (it.topic.clone(), it.partition, it.offset));
+                return Ok(all);
+            }
+            all.extend(deliveries);
+        }
+    }
+
+    /// Leases records. Then finishes them, lets them fail, or keeps them.
+    async fn work(&mut self, queue: &str, topic: &str) -> Result<(), Error> {
+        for delivery in self.receive(queue).await? {
+            self.received.push((
+                delivery.topic,
+                delivery.partition,
+                delivery.offset,
+                delivery.attempt,
+            ));
             let receipts = vec![delivery.receipt];
             match self.rng.below(5) {
                 0 => drop(self.client.call(AckRequest { receipts }).await?),

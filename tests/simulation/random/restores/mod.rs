@@ -9,8 +9,8 @@
 //! Some runs delete or damage objects and tails before the restores. Each restore must then be
 //! right, or name what it lacks.
 
-mod changes;
-mod snapshot;
+pub mod changes;
+pub mod snapshot;
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ impl Run {
                 self.has_faults = true;
                 self.inject_fault(&mut application).await;
             }
-            application.change().await;
+            println!("{:?}", application.change().await);
             let pause_max_ms = if self.rng.chance(200) { 2_000 } else { 50 };
             sleep(Duration::from_millis(self.rng.below(pause_max_ms))).await;
         }
@@ -137,7 +137,7 @@ impl Run {
         }
         for _ in 0..self.rng.between(1, 5) {
             sleep(Duration::from_millis(self.rng.below(2_000))).await;
-            application.change().await;
+            println!("{:?}", application.change().await);
         }
         println!("the fault ends");
         self.store.state().failures = 0;

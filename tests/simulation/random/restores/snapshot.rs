@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use quipu::client::{Client, Error};
 use quipu::proto::v1::{
-    FailedRecordFilter, FetchRequest, Group, GroupOffset, ListFailedRecordsRequest, StoredRecord,
+    FailedRecordFilter, FetchRequest, Group, GroupMode, GroupOffset, ListFailedRecordsRequest,
+    StoredRecord,
 };
 use quipu::skips::SKIP_OFFSETS;
 
@@ -15,18 +16,31 @@ const UNREADABLE: &str = "unreadable: ";
 /// Each fact, by its subject and its kind. The subject is a topic, a group, or a partition such as
 /// `a/0`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Snapshot(BTreeMap<(String, String), String>);
+pub struct Snapshot {
+    facts: BTreeMap<(String, String), String>,
+    is_portable: bool,
+}
 
 impl Snapshot {
     pub async fn take(client: &Client) -> Self {
-        let mut snapshot = Self::default();
+        Self::default().fill(client).await
+    }
+
+    /// Like [`Self::take`], without the ids and times in which independent clusters differ.
+    pub async fn take_portable(client: &Client) -> Self {
+        Self { is_portable: true, ..Self::default() }.fill(client).await
+    }
+
+    async fn fill(self, client: &Client) -> Self {
+        let mut snapshot = self;
         for topic in client.list_topics("").await.unwrap() {
             if !is_of_jobs(&topic.name) {
                 snapshot.add_topic(client, &topic.name).await;
             }
         }
         for group in client.list_groups("").await.unwrap() {
-            if !is_of_jobs(&group.name) {
+            // Only a primary has the group that keeps records for its standby.
+            if !is_of_jobs(&group.name) && group.mode() != GroupMode::Link {
                 snapshot.add_group(client, &group.name).await;
             }
         }
@@ -34,21 +48,26 @@ impl Snapshot {
     }
 
     fn add(&mut self, subject: &str, kind: &str, value: impl std::fmt::Debug) {
-        self.0.insert((subject.to_owned(), kind.to_owned()), format!("{value:?}"));
+        self.facts.insert((subject.to_owned(), kind.to_owned()), format!("{value:?}"));
     }
 
     async fn add_topic(&mut self, client: &Client, name: &str) {
         let topic = client.describe_topic(name).await.unwrap();
         let is_compacted =
             topic.config.get("cleanup.policy").is_some_and(|policy| policy == "compact");
+        let is_portable = self.is_portable;
+        // Each cluster deletes consumed records at its own pace.
+        let is_changing =
+            is_portable && topic.config.get("retention").is_some_and(|it| it == "consumed");
         self.add(name, "settings", BTreeMap::from_iter(topic.config));
         self.add(name, "partitions", topic.partitions.len());
-        for partition in 0..topic.partitions.len() as u32 {
+        for partition in (0..topic.partitions.len() as u32).filter(|_| !is_changing) {
             let subject = format!("{name}/{partition}");
             let (offsets, mut records) = match read(client, name, partition).await {
                 Ok(read) => read,
                 Err(error) => {
-                    self.0.insert((subject, "records".to_owned()), format!("{UNREADABLE}{error}"));
+                    self.facts
+                        .insert((subject, "records".to_owned()), format!("{UNREADABLE}{error}"));
                     continue;
                 }
             };
@@ -61,7 +80,8 @@ impl Snapshot {
             let brief = |record: &StoredRecord| {
                 let value = record.value.as_ref().map(|value| crc32fast::hash(value));
                 // Compaction merges batches, which then share one append time.
-                let append_time_ms = if is_compacted { 0 } else { record.append_time_ms };
+                let append_time_ms =
+                    if is_compacted || is_portable { 0 } else { record.append_time_ms };
                 (record.offset, record.key.clone(), value, append_time_ms)
             };
             self.add(&subject, "offsets", offsets);
@@ -70,7 +90,14 @@ impl Snapshot {
     }
 
     async fn add_group(&mut self, client: &Client, name: &str) {
-        let group = client.describe_group(name).await.unwrap();
+        let mut group = client.describe_group(name).await.unwrap();
+        if self.is_portable {
+            group.id.clear();
+        }
+        if let Some(declaration) = &mut group.declaration {
+            let arguments = BTreeMap::from_iter(std::mem::take(&mut declaration.arguments));
+            self.add(name, "arguments", arguments);
+        }
         // A restored group has new generations, so that the members of the lost cluster cannot
         // commit.
         self.add(name, "group", Group { generation: 0, partitions: Vec::new(), ..group.clone() });
@@ -93,6 +120,9 @@ impl Snapshot {
                 skips: Vec::new(),
                 ..found
             };
+            if self.is_portable {
+                (offset.leader_epoch, offset.log_start_offset) = (0, 0);
+            }
             if has_filter {
                 // The queue looks for matching records in the background, at any time. This scan
                 // also moves the queue past deleted records.
@@ -109,7 +139,10 @@ impl Snapshot {
             let filter =
                 Some(FailedRecordFilter { group: name.to_owned(), retrying, ..Default::default() });
             let request = ListFailedRecordsRequest { filter, ..Default::default() };
-            for record in client.call(request).await.unwrap().records {
+            for mut record in client.call(request).await.unwrap().records {
+                if self.is_portable {
+                    (record.failed_ms, record.first_failed_ms, record.record) = (0, 0, None);
+                }
                 let subject = format!("{}/{}", record.topic, record.partition);
                 self.add(&subject, &format!("failure of {name} at {}", record.offset), record);
             }
@@ -118,16 +151,16 @@ impl Snapshot {
 
     /// Returns the partitions that a consumer cannot read, with the errors.
     pub fn errors(&self) -> Vec<(String, String)> {
-        let unreadable = self.0.iter().filter(|(_, value)| value.starts_with(UNREADABLE));
+        let unreadable = self.facts.iter().filter(|(_, value)| value.starts_with(UNREADABLE));
         unreadable.map(|((subject, _), error)| (subject.clone(), error.clone())).collect()
     }
 
     /// Describes the facts that differ, except those about the `ignored` partitions.
     pub fn differences(&self, restored: &Self, ignored: &[String]) -> Vec<String> {
         let mut differences = Vec::new();
-        let only_restored = restored.0.keys().filter(|key| !self.0.contains_key(*key));
-        for key in self.0.keys().chain(only_restored) {
-            let (expected, found) = (self.0.get(key), restored.0.get(key));
+        let only_restored = restored.facts.keys().filter(|key| !self.facts.contains_key(*key));
+        for key in self.facts.keys().chain(only_restored) {
+            let (expected, found) = (self.facts.get(key), restored.facts.get(key));
             if expected != found && !ignored.contains(&key.0) {
                 differences.push(format!("{key:?}\n  expected {expected:?}\n  found    {found:?}"));
             }
