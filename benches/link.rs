@@ -1,8 +1,8 @@
 //! Copies between two clusters: their speed compared with a local produce of the same records, the
-//! lag of new records, the pause of a planned promotion, and the cost of idle copies.
+//! lag of new records, the pause of a switchover, and the cost of idle copies.
 //!
 //! `cargo bench -p quipu-benches --bench link` starts all nodes that it needs and ends with a table
-//! of figures. `-- speed`, `lag`, `promotion` and `idle` select parts.
+//! of figures. `-- speed`, `lag`, `switchover` and `idle` select parts.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
@@ -10,13 +10,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quipu::batch::Record;
-use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::{AlterLinkRequest, CreateLinkRequest, MirrorState, PromoteLinkRequest};
+use quipu::client::{
+    Client, ClientConfig, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig,
+};
+use quipu::proto::v1::{
+    AlterLinkRequest, CreateLinkRequest, DescribeStandbyRequest, FailoverRequest, MirrorState,
+    SwitchoverRequest,
+};
 use quipu_benches::comparison::Scoreboard;
 use quipu_benches::directory::BenchDirectory;
 use quipu_benches::noise::random_bytes;
 use quipu_benches::processes::Nodes;
 use quipu_benches::{peers, processes};
+use quipu_testing::{Cluster, Wait};
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
@@ -28,7 +34,11 @@ const PARTITIONS: u32 = 6;
 /// The number of single records whose lag is measured, and the time between them.
 const SINGLE_RECORDS: usize = 500;
 const SINGLE_INTERVAL: Duration = Duration::from_millis(5);
-const MOVED_PARTITIONS: u32 = 100;
+/// The name of a switchover, its partitions, and the nodes of each cluster.
+const SWITCHED: [(&str, u32, u64); 2] = [
+    ("switchover/pause, 100 partitions", 100, 3),
+    ("switchover/pause, 10,000 partitions", 10_000, 2),
+];
 /// A node with a limit of 20,000 open files takes no more.
 const IDLE_PARTITIONS: u32 = 8_000;
 const IDLE: Duration = Duration::from_secs(10);
@@ -42,7 +52,7 @@ fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let selected: Vec<_> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     let is_selected = |name: &str| selected.is_empty() || selected.iter().any(|word| word == name);
-    if ["speed", "lag", "promotion"].into_iter().any(is_selected) {
+    if ["speed", "lag"].into_iter().any(is_selected) {
         let clusters = Clusters::start(&runtime, directory.path(), 3);
         runtime.block_on(async {
             if is_selected("speed") {
@@ -51,10 +61,14 @@ fn main() {
             if is_selected("lag") {
                 clusters.measure_lag(&mut board).await;
             }
-            if is_selected("promotion") {
-                clusters.measure_promotion(&mut board).await;
-            }
         });
+    }
+    if is_selected("switchover") {
+        for (name, partitions, nodes) in SWITCHED {
+            let root = directory.path().join(format!("pair-{partitions}"));
+            let pause = runtime.block_on(measure_switchover(&root, partitions, nodes));
+            board.note_figure(name, "ms", pause.as_secs_f64() * 1e3, 5_000.0);
+        }
     }
     if is_selected("idle") {
         let clusters = Clusters::start(&runtime, &directory.path().join("idle"), 1);
@@ -178,24 +192,6 @@ impl Clusters {
         board.note_figure("lag/copies, p99", "ms", copied[copied.len() * 99 / 100], 50.0);
     }
 
-    /// Measures the longest time without an acknowledgment while a topic moves.
-    async fn measure_promotion(&self, board: &mut Scoreboard) {
-        self.create_topic("moved", MOVED_PARTITIONS).await;
-        self.wait_until_live("moved", MOVED_PARTITIONS).await;
-        let producer = self.clients[0].producer(ProducerConfig::new("moved")).await.unwrap();
-        let end = Instant::now() + Duration::from_secs(10);
-        let pause = tokio::spawn(peers::longest_pause(producer, 0, end));
-        sleep(Duration::from_secs(3)).await;
-        let promotion = PromoteLinkRequest {
-            name: LINK.to_owned(),
-            topics: vec!["moved".to_owned()],
-            ..PromoteLinkRequest::default()
-        };
-        self.clients[1].promote_link(promotion).await.unwrap();
-        let pause_ms = pause.await.unwrap().as_secs_f64() * 1e3;
-        board.note_figure("promotion/pause with 100 partitions", "ms", pause_ms, 2_000.0);
-    }
-
     /// Measures the processor time of idle copies. The same partitions without copies are the
     /// baseline.
     async fn measure_idle(&self, board: &mut Scoreboard) {
@@ -218,4 +214,34 @@ impl Clusters {
         let after = self.nodes.each_ref().map(Nodes::processor_time);
         [0, 1].map(|n| 100.0 * (after[n] - before[n]).as_secs_f64() / IDLE.as_secs_f64())
     }
+}
+
+/// Measures the longest time without an acknowledgment while a standby takes over.
+async fn measure_switchover(root: &Path, partitions: u32, nodes: u64) -> Duration {
+    std::fs::create_dir_all(root).unwrap();
+    let mut clusters = [0, 1].map(|_| Cluster::with_defaults(root, nodes));
+    let servers = clusters.each_ref().map(Cluster::servers);
+    for (cluster, peer) in clusters.iter_mut().zip(servers.iter().rev()) {
+        cluster.iter_mut().for_each(|node| node.set(&format!("--standby-peer={}", peer.join(","))));
+        cluster.start_all().await;
+    }
+    let [primary, standby] = servers.clone().map(|servers| {
+        Client::new(ClientConfig { timeout: TIMEOUT, ..ClientConfig::new(servers) }).unwrap()
+    });
+    primary.call(FailoverRequest { partial: true, validate_only: false }).await.unwrap();
+    let replicas = if nodes == 3 { 3 } else { 1 };
+    let topic = NewTopic::new("orders").partitions(partitions).replicas(replicas);
+    primary.create_topic(topic).await.unwrap();
+    let is_ready = async || {
+        sleep(Duration::from_secs(3)).await;
+        let pair = standby.call(DescribeStandbyRequest::default()).await.unwrap();
+        if pair.obstacles.is_empty() { Ok(()) } else { Err(pair.obstacles) }
+    };
+    Wait::with_limit("the standby", TIMEOUT).until(is_ready).await.unwrap();
+    let client = Client::new(ClientConfig::new(servers.concat())).unwrap();
+    let producer = client.producer(ProducerConfig::new("orders")).await.unwrap();
+    let pause = tokio::spawn(peers::longest_pause(producer, 0, Instant::now() + IDLE));
+    sleep(Duration::from_secs(3)).await;
+    standby.call(SwitchoverRequest {}).await.unwrap();
+    pause.await.unwrap()
 }

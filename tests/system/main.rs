@@ -19,5 +19,6 @@ mod programs;
 mod sdk;
 mod sns;
 mod sqs;
+mod standby;
 mod tls_tools;
 mod webhooks;

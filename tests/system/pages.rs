@@ -82,7 +82,8 @@ pages! {
     backups: "src/docs/operations/backups.md",
     snapshots: "src/docs/operations/snapshots.md",
     disks: "src/docs/operations/disks.md",
-    links: "src/docs/operations/links.md",
+    standby: "src/docs/operations/standby.md",
+    mirrors: "src/docs/operations/mirrors.md",
     #[ignore = "needs Java and Maven"]
     from_kafka: "src/docs/operations/from-kafka.md",
 }

@@ -18,7 +18,7 @@ use quipu_testing::queues::{QUEUE, TOPIC, create_topic};
 use quipu_testing::subscriptions::{
     EU, KEYS, drain, group, number_in, send, subscription, total, wait_for_lag,
 };
-use quipu_testing::tls::{SECRET, admin_token, authorities, expect_no_secret, files, read};
+use quipu_testing::tls::{SECRET, admin_token, authorities, expect_no_secret, files};
 use quipu_testing::users::create_user;
 use quipu_testing::{Cluster, Node, TIMEOUT, free_address, temp_dir, wait_for};
 use serde_json::Value;
@@ -167,26 +167,27 @@ impl Site {
         .await;
     }
 
-    /// Moves the topic here from another cluster. Returns the queues that lack their webhooks.
-    async fn take_over(&self, origin: &Self, with_webhooks: bool) -> Vec<String> {
-        let access = Some(api::OriginAccess {
-            ca: read(&origin.tls, "ca.crt"),
-            token: admin_token(&origin.tls).reveal().to_owned(),
-        });
-        let name = "origin".to_owned();
-        let link = api::CreateLinkRequest {
-            name: name.clone(),
-            servers: origin.nodes.servers(),
-            topics: vec![TOPIC.to_owned()],
-            access,
-            with_webhooks,
-            ..Default::default()
-        };
-        self.admin.create_link(link).await.unwrap();
-        let promote = api::PromoteLinkRequest { name, ..Default::default() };
-        wait_for("the move", async || self.admin.promote_link(promote.clone()).await)
-            .await
-            .queues_without_webhook
+    /// Makes the first node the peer of another site's, from its next start on.
+    fn set_peer(&mut self, peer: &Cluster) {
+        self.nodes.node(1).set(&format!("--standby-peer={}", peer.servers()[0]));
+    }
+
+    /// Starts a standby with one node.
+    fn add_standby(&mut self) -> Self {
+        let mut nodes = Cluster::new(1);
+        nodes.node(1).set_tls(&self.tls);
+        nodes.node(1).set("--webhook-allow=loopback");
+        let admin = client(&nodes, &self.tls, admin_token(&self.tls));
+        let mut standby = Self { nodes, tls: self.tls.clone(), admin };
+        standby.set_peer(&self.nodes);
+        self.set_peer(&standby.nodes);
+        standby.restart(1);
+        self.restart(1);
+        standby
+    }
+
+    async fn take_over(&self) {
+        wait_for("the switchover", async || self.admin.call(api::SwitchoverRequest {}).await).await;
     }
 }
 
@@ -278,48 +279,29 @@ async fn each_subscriber_gets_exactly_its_records_while_leaders_are_killed() {
     );
     assert_eq!(ids.len() as u64, ROUND, "each record has one id");
     expect_no_secret(&format!("{:?}", site.admin.describe_group("hook").await.unwrap()));
-    expect_no_secret(&format!(
-        "{:?}",
-        site.admin.call(api::DescribeOriginRequest::default()).await.unwrap()
-    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filters_and_webhooks_continue_after_a_move_and_after_the_move_back() {
+async fn filters_and_webhooks_continue_after_a_switchover_and_after_the_one_back() {
     let endpoint = Endpoint::start("http").await;
-    let first = Site::with_topic().await;
-    let second = Site::start(1, None).await;
+    let mut first = Site::with_topic().await;
+    let second = first.add_standby();
     first.admin.create_group(group(QUEUE, GroupMode::Queue, EU)).await.unwrap();
-    first.admin.create_topic(NewTopic::new("staying")).await.unwrap();
-    first.admin.subscribe_group(subscription(QUEUE, "staying", "")).await.unwrap();
-    first
-        .admin
-        .create_group(api::CreateGroupRequest {
-            mode: GroupMode::KeyedQueue.into(),
-            ..endpoint.queue("hook", EU)
-        })
-        .await
-        .unwrap();
+    let hook = api::CreateGroupRequest {
+        mode: GroupMode::KeyedQueue.into(),
+        ..endpoint.queue("hook", EU)
+    };
+    first.admin.create_group(hook).await.unwrap();
     send(&first.admin, TOPIC, 0..5).await;
-    assert_eq!(second.take_over(&first, true).await, [""; 0]);
+    second.take_over().await;
     send(&second.admin, TOPIC, 5..10).await;
     assert_eq!(drain(&second.admin, QUEUE).await, [0, 3, 6, 9]);
     expect_matches("the webhook", 10, || endpoint.numbers("hook")).await;
-
-    let refused = first.admin.subscribe_group(subscription(QUEUE, TOPIC, "")).await.unwrap_err();
-    assert_eq!(refused.reason(), api::ErrorReason::TopicMoved);
     second.admin.subscribe_group(subscription(QUEUE, TOPIC, "value.n = 11")).await.unwrap();
-    assert_eq!(first.take_over(&second, false).await, ["hook"]);
+    first.take_over().await;
     send(&first.admin, TOPIC, 10..13).await;
     assert_eq!(drain(&first.admin, QUEUE).await, [11]);
-    first.wait_for_problem("without the URL").await;
-    first
-        .alter(
-            "hook",
-            api::AlterGroupRequest { webhook: Some(endpoint.push("new")), ..Default::default() },
-        )
-        .await;
-    wait_for("the waiting record", async || endpoint.numbers("new").contains(&12)).await;
+    expect_matches("the webhook", 13, || endpoint.numbers("hook")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

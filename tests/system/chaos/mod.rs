@@ -7,7 +7,7 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `QUIPU_SEED` | seed of the first run | 1 |
-//! | `QUIPU_CHAOS_SECONDS` | duration of faults in a run | 25, 600 at night, 300 with a bucket |
+//! | `QUIPU_CHAOS_SECONDS` | duration of faults in a run | 25 to 1,800, depending on the test |
 //! | `QUIPU_CHAOS_RUNS` | number of runs at night, or with a bucket | 48, or 3 |
 //! | `QUIPU_CHAOS_FAULTS` | comma-separated names of faults | all |
 //! | `QUIPU_CHAOS_SERVER` | path of the server program | the program of this build |
@@ -22,6 +22,7 @@ mod cluster;
 mod faults;
 mod federation;
 mod run;
+mod standby;
 mod testbed;
 
 use std::path::PathBuf;
@@ -76,6 +77,13 @@ async fn smoke() {
 async fn a_bucket_keeps_all_records() {
     run_seeds(number_variable("QUIPU_CHAOS_RUNS").unwrap_or(3), 300, Duration::from_secs(30), true)
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half an hour"]
+async fn a_pair_loses_no_record_in_its_takeovers() {
+    let seconds = number_variable("QUIPU_CHAOS_SECONDS").unwrap_or(1_800);
+    standby::run(seed(), Duration::from_secs(seconds)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

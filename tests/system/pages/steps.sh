@@ -27,6 +27,13 @@ serve() {
     pids[$1]=$!
 }
 
+# Starts the only node of the cluster `hq` or `dr`: `serve_site NAME OPTION...`.
+serve_site() {
+    local n=1
+    [[ $1 == hq ]] || n=2
+    serve $n --cluster-name "$1" --tls-dir tls --listen 127.0.0.$n:7401 --advertise "$1-1:7401" "${@:2}"
+}
+
 # Starts some nodes of a cluster of three.
 members() {
     for n in "$@"; do
@@ -161,14 +168,25 @@ prepare() {
         machine log-2 2
         machine log-3 3
         ;;
-    links)
+    standby)
+        echo '127.0.0.2 dr-1' >>/run/hosts
+        quipu keygen tls
+        for site in hq dr; do
+            quipu context add $site $site-1:7401 --ca tls/ca.crt --token tls/admin.token
+        done
+        serve_site hq; ready 1; stop 1
+        serve_site dr --standby-peer hq-1:7401; serve_site hq --standby-peer dr-1:7401
+        quipu --context hq topic create orders
+        eventually quipu --context hq standby status
+        ;;
+    mirrors)
         echo '127.0.0.3 oslo-1' >>/run/hosts
         quipu keygen hq
         serve 1 --tls-dir hq --advertise hq-1:7401; serve 2; serve 3 --listen 127.0.0.3:7401
         ready 1 2 3
         quipu topic create orders --server oslo-1:7401
         quipu context add hq hq-1:7401 --ca hq/ca.crt --token hq/admin.token
-        quipu context add dr 127.0.0.1:7402
+        quipu context add branch 127.0.0.1:7402
         quipu --context hq topic create orders
         ;;
     esac
@@ -194,7 +212,15 @@ before() {
         eventually sh -c \
             'quipu node list --server 127.0.0.1:7402 && quipu node list --server 127.0.0.1:7403'
         ;;
-    links:'quipu link promote'*) eventually sh -c 'quipu link status hq | grep LIVE' ;;
+    standby:*'standby failover'*)
+        eventually quipu --context hq standby status
+        stop 1; echo cup | quipu --context dr produce orders; stop 2
+        serve_site hq --standby-peer dr-1:7401; ready 1
+        ;;
+    standby:*'diverged list'*)
+        serve_site dr --standby-peer hq-1:7401
+        eventually quipu --context hq standby status
+        ;;
     kafka-connect:'cat copy.txt') eventually grep pot copy.txt ;;
     kafka-connect:*/offsets) eventually sh -c "$1 | grep position" ;;
     from-kafka:'quipu consume'*) eventually has_record pot ;;

@@ -41,7 +41,7 @@ on_both_sizes! {
     lost_tails,
     queues,
     link_settings_without_tls,
-    former_owner_without_tls,
+    lost_primary_without_tls,
     recovered_origin_without_tls,
 }
 
@@ -176,23 +176,14 @@ impl Site {
         self.cure_before(problem, "\n").await;
     }
 
-    /// Follows `quipu link status` once that many partitions have diverged.
-    async fn cure_divergence(&self, partitions: usize) {
-        let remedy = self.remedy("--diverged").await;
-        let status = wait_for("the comparison of all partitions", async || {
-            let status = self.try_run(remedy.split('`').nth(1).unwrap()).stdout;
-            let status = String::from_utf8(status).unwrap();
-            if status.matches("differs from").count() == partitions {
-                Ok(status)
-            } else {
-                Err(status)
-            }
-        })
-        .await;
+    /// Follows `quipu link status` once a partition has diverged.
+    async fn cure_divergence(&self) {
+        let remedy = self.remedy("only here").await;
+        let status = self.run(remedy.split('`').nth(1).unwrap());
         let refused = self.try_run("quipu topic delete orders");
         assert!(!refused.status.success(), "unsaved records were deleted: {refused:?}");
         self.follow(&status).await;
-        self.expect_end_of("--diverged").await;
+        self.expect_end_of("only here").await;
     }
 
     /// Restarts all nodes, and destroys the log with `text` from there on.
@@ -303,39 +294,40 @@ async fn link_settings_without_tls(nodes: u64) {
 
     copy.expect_numbers(60).await;
     origin.run("quipu topic delete orders --yes");
-    copy.cure_before("only here", ", or").await;
+    copy.remedy("only here").await;
+    copy.wait_for(&runbook("LinkStalled", "--detach", &[("LINK", "hq")])).await;
     copy.produce(61, 90);
     copy.expect_numbers(90).await;
 }
 
-async fn former_owner_without_tls(nodes: u64) {
+async fn lost_primary_without_tls(nodes: u64) {
     let mut former = Site::start(nodes).await;
-    let mut owner = former.copy().await;
-    former.run("quipu queue create hook --topic orders --from latest --webhook http://127.0.0.1:9");
-    owner.wait_for("quipu link promote hq --dry-run 2>&1 | grep hook").await;
-    owner.run("quipu link alter hq --pause");
-    owner.wait_for("quipu link status hq --partitions | grep -c ^orders.*PAUSED | grep 3").await;
+    let mut standby = Site(Cluster::new(nodes));
+    let peers = [former.servers(), standby.servers()];
+    for (site, peer) in [&mut standby, &mut former].into_iter().zip(peers) {
+        site.0.iter_mut().for_each(|node| node.set(&format!("--standby-peer={peer}")));
+        site.0.iter_mut().for_each(Node::kill);
+        site.0.start_all().await;
+    }
+    standby.wait_for("quipu standby status").await;
+    standby.0.iter_mut().for_each(Node::kill);
     former.produce(31, 60);
     former.0.iter_mut().for_each(Node::kill);
-    let dry_run = runbook("LinkStalled", "--force", &[("LINK", "hq")]);
-    owner.run(&dry_run);
-    owner.wait_for(&dry_run.replace("--dry-run", "")).await;
-    owner.produce(61, 90);
-    owner.run("echo whsec_$(head -c 32 /dev/urandom | base64) > FILE");
-    owner.follow(&owner.remedy("without the URL").await.replace("URL", "http://127.0.0.1:9")).await;
-    owner.expect_end_of("without the URL").await;
+    standby.0.start_all().await;
+    standby.follow(&standby.remedy("does not answer").await).await;
+    standby.produce(61, 90);
 
     former.0.start_all().await;
-    former.cure_before("has no copy", "; if").await;
-    former.cure_divergence(3).await;
-    owner.expect_numbers(90).await;
+    former.follow(&former.remedy("set aside").await).await;
+    former.run(&runbook("RecordsSetAside", "resend", &[]));
+    former.expect_end_of("set aside").await;
+    standby.expect_numbers(90).await;
     former.expect_numbers(90).await;
 
-    owner.0.iter_mut().for_each(Node::kill);
-    former.wait_for("quipu link delete back --forget").await;
-    former.cure("belongs to a lost cluster").await;
-    former.produce(91, 120);
-    former.expect_numbers(120).await;
+    former.0.iter_mut().for_each(Node::kill);
+    standby.cure("does not answer").await;
+    standby.produce(91, 120);
+    standby.expect_numbers(120).await;
 }
 
 /// The origin loses all replicas of a partition, whose records the copy still has.
@@ -351,7 +343,11 @@ async fn recovered_origin_without_tls(nodes: u64) {
     origin.remedy("recover --all").await;
     origin.wait_for(&runbook("PartitionsOffline", "--allow-empty", &[])).await;
     origin.expect_end_of("offline").await;
-    copy.cure_divergence(1).await;
+    copy.cure_divergence().await;
+    origin.run(&format!(
+        "grep '\"partition\":0' {}/FILE > lost; quipu topic import orders lost",
+        copy.0.root().display()
+    ));
     origin.expect_numbers(30).await;
     copy.expect_numbers(30).await;
 }
