@@ -260,7 +260,7 @@ async fn records_that_could_displace_newer_jobs_are_resent_only_on_request() {
     let mut pair = Pair::start(1).await;
     let mut client = amqp::connect(pair.primary(), 1).await;
     client.declare(durable("jobs", Table::default().with("x-max-length", 2))).await.unwrap();
-    pair.lose(async |_| drop(client.publish("", "jobs", "old").await.unwrap())).await;
+    pair.lose(async |_| assert!(client.publish("", "jobs", "old").await.is_ok())).await;
     pair.bring_back().await;
     let topic = &diverged(&pair.operator()).await[0];
     let refused = resend(&pair.operator(), topic, false).await.unwrap_err();

@@ -20,7 +20,7 @@ async function main() {
     const row = text => page.getByRole('row').filter({ hasText: text }).waitFor()
 
     await page.goto(`${NODE}/#topic/orders`)
-    await page.getByText('copied-record').waitFor()
+    await page.getByText('copied-record').first().waitFor()
     await page.getByText('This cluster is a standby').waitFor()
     await page.goto(`${NODE}/#groups`)
     await row('billing')

@@ -26,7 +26,7 @@ use super::restores::changes::{Application, TOPICS};
 use super::restores::snapshot::Snapshot;
 use crate::cluster::Cluster;
 use crate::kernel::{self, Network};
-use crate::standby::{Pair, diverged, impatient_client, kill, records, resend};
+use crate::standby::{Pair, SETTLE_TIME, diverged, impatient_client, kill, records, resend};
 
 const CALLS: u64 = 70;
 /// The faults that have no effect on what clients see afterwards.
@@ -61,6 +61,7 @@ pub async fn run() {
                 for cluster in &mut run.pair.clusters {
                     schedule.finish(cluster).await;
                 }
+                run.pair.wait_until_ready().await;
             }
             1 | 2 => {
                 // The standby then receives several changes as one difference.
@@ -68,6 +69,7 @@ pub async fn run() {
                 calls += run.call_both().await;
                 kernel::network(Network::heal);
                 run.pair.standby().start_all().await;
+                run.pair.wait_until_ready().await;
             }
             3..=5 => run.switch_over().await,
             _ => calls += run.call_both().await,
@@ -135,6 +137,8 @@ impl Run {
     async fn call_both(&mut self) -> u64 {
         let count = self.rng.between(1, 8);
         messaging::wait_until_served(self.pair.primary()).await;
+        // The first call on a connection that a fault has broken has an unknown outcome.
+        self.client.list_topics("").await.unwrap();
         for _ in 0..count {
             let seed = self.rng.next();
             if self.rng.chance(100) {
@@ -154,6 +158,8 @@ impl Run {
     }
 
     async fn compare(&self) {
+        // Queues pass the records that their filters reject in the background.
+        tokio::time::sleep(SETTLE_TIME).await;
         let twin = self.twin.client();
         let expected = Snapshot::take_portable(&twin).await;
         let differences = expected.differences(&Snapshot::take_portable(&self.client).await, &[]);

@@ -162,7 +162,8 @@ impl Site {
         commands.extend(text.rfind(": quipu ").map(|at| &text[at + 2..]));
         assert!(!commands.is_empty(), "no command in {text:?}");
         for command in commands {
-            self.wait_for(command).await;
+            // A table wraps its long cells.
+            self.wait_for(&command.replace('\n', " ")).await;
         }
     }
 
@@ -303,6 +304,7 @@ async fn link_settings_without_tls(nodes: u64) {
 async fn lost_primary_without_tls(nodes: u64) {
     let mut former = Site::start(nodes).await;
     let mut standby = Site(Cluster::new(nodes));
+    standby.0.iter_mut().for_each(|node| node.set("--webhook-allow=loopback"));
     let peers = [former.servers(), standby.servers()];
     for (site, peer) in [&mut standby, &mut former].into_iter().zip(peers) {
         site.0.iter_mut().for_each(|node| node.set(&format!("--standby-peer={peer}")));
