@@ -30,7 +30,7 @@ const (
 	attemptTimeout = 15 * time.Second
 	// avoidFor is the time for which other nodes are preferred to a node that did not answer.
 	avoidFor = 15 * time.Second
-		// searchTimeout is the time for which a search for a node that serves waits for an answer.
+	// searchTimeout is the time for which a search for a node that serves waits for an answer.
 	searchTimeout = 500 * time.Millisecond
 	// refreshAfter is the time after which a producer asks whether its topic has more
 	// partitions.
@@ -65,12 +65,12 @@ type Client struct {
 	// idleProducers has the producer ids for conditional appends.
 	idleProducers chan *pb.ProducerSequence
 
-		// needsSearch is true after a failure that may concern a whole cluster.
+	// needsSearch is true after a failure that may concern a whole cluster.
 	needsSearch atomic.Bool
 	searching   sync.Mutex
 
 	mu        sync.Mutex
-	nodes      []*node
+	nodes     []*node
 	current   *node
 	producers map[*Producer]struct{}
 	shared    map[string]*Producer
@@ -133,7 +133,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 
 // discoverNodes adds the other nodes of the cluster, for the time when the present node fails.
 func (c *Client) discoverNodes() {
-		// After a failure, the topology is nil, and the next round tries again.
+	// After a failure, the topology is nil, and the next round tries again.
 	topology, _ := c.topologyAt(c.node(), 3*time.Second)
 	for _, found := range topology.GetNodes() {
 		if slices.ContainsFunc(c.nodes, func(n *node) bool { return n.address == found.Address }) {
@@ -433,7 +433,7 @@ func (c *Client) noteFailure(ctx context.Context, failed *node, cause error) err
 	if err.Reason == "" || err.Reason == "NODE_DRAINING" {
 		failed.avoidUntil = now.Add(avoidFor)
 	}
-		if failed == c.current {
+	if failed == c.current {
 		c.needsSearch.Store(len(c.nodes) > 1 && (err.Reason == "" || err.Reason == "NOT_PRIMARY"))
 		after := slices.Index(c.nodes, failed) + 1
 		following := slices.Concat(c.nodes[after:], c.nodes[:after])

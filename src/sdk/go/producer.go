@@ -483,7 +483,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 			}
 			continue
 		}
-				if reason := reasonOf(err); reason == "UNKNOWN_PRODUCER_ID" || reason == "OUT_OF_ORDER_SEQUENCE" {
+		if reason := reasonOf(err); reason == "UNKNOWN_PRODUCER_ID" || reason == "OUT_OF_ORDER_SEQUENCE" {
 			// The partition has forgotten an idle producer, or lacks its last batches after a
 			// failover. It would know this batch if an earlier attempt had stored it.
 			l.needsFence = true
