@@ -21,7 +21,7 @@ use super::snapshot::read;
 use crate::kernel;
 
 pub const TOPICS: [&str; 3] = ["a", "b", "c"];
-const QUEUES: [&str; 2] = ["mails", "bills"];
+pub const QUEUES: [&str; 2] = ["mails", "bills"];
 const STREAM_GROUP: &str = "reports";
 /// The topic and the queue of the jobs that are finished in transactions during a moment, and the
 /// topic of their results.
@@ -261,6 +261,18 @@ impl Application {
             }
             all.extend(deliveries);
         }
+    }
+
+    /// Leases all records of all queues, and returns their places.
+    pub async fn drain(&mut self) -> Vec<(&'static str, String, u32, u64)> {
+        let mut places = Vec::new();
+        for queue in QUEUES {
+            let deliveries = self.receive(queue).await.unwrap_or_default();
+            places.extend(
+                deliveries.into_iter().map(|it| (queue, it.topic, it.partition, it.offset)),
+            );
+        }
+        places
     }
 
     /// Leases records. Then finishes them, lets them fail, or keeps them.

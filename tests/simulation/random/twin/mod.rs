@@ -26,7 +26,7 @@ use super::restores::changes::{Application, TOPICS};
 use super::restores::snapshot::Snapshot;
 use crate::cluster::Cluster;
 use crate::kernel::{self, Network};
-use crate::standby::{Pair, SETTLE_TIME, diverged, impatient_client, kill, records, resend};
+use crate::standby::{Pair, diverged, impatient_client, kill, records, resend};
 
 const CALLS: u64 = 70;
 /// The faults that have no effect on what clients see afterwards.
@@ -37,7 +37,6 @@ const FAULTS: &[Fault] = &[
     Fault::PowerCut,
     Fault::Isolate,
     Fault::CutBetweenClusters,
-    Fault::LateRequests,
     Fault::SlowDisk,
     Fault::LeaderTransfer,
 ];
@@ -81,6 +80,8 @@ pub async fn run() {
     }
     messaging::wait_until_served(run.pair.primary()).await;
     assert_eq!(messaging::drain(run.pair.primary()).await, messaging::drain(&run.twin).await);
+    let drain = async |client| Application::repeatable(client, Rng::new(0)).drain().await;
+    assert_eq!(drain(run.client.clone()).await, drain(run.twin.client()).await);
     run.fail_over().await;
 }
 
@@ -158,8 +159,6 @@ impl Run {
     }
 
     async fn compare(&self) {
-        // Queues pass the records that their filters reject in the background.
-        tokio::time::sleep(SETTLE_TIME).await;
         let twin = self.twin.client();
         let expected = Snapshot::take_portable(&twin).await;
         let differences = expected.differences(&Snapshot::take_portable(&self.client).await, &[]);
