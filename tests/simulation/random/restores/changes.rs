@@ -21,7 +21,7 @@ use super::snapshot::read;
 use crate::kernel;
 
 pub const TOPICS: [&str; 3] = ["a", "b", "c"];
-pub const QUEUES: [&str; 2] = ["mails", "bills"];
+const QUEUES: [&str; 2] = ["mails", "bills"];
 const STREAM_GROUP: &str = "reports";
 /// The topic and the queue of the jobs that are finished in transactions during a moment, and the
 /// topic of their results.
@@ -190,13 +190,25 @@ impl Application {
         }
     }
 
+    /// Returns the filter for a subscription of a queue.
+    ///
+    /// A changed filter applies to the records that the queue has not examined yet, which depends
+    /// on timing. So in a repeatable application, each queue keeps its filter.
+    fn filter_of(&self, queue: &str) -> String {
+        if self.is_repeatable && queue == QUEUES[0] { "" } else { "color = 'red'" }.to_owned()
+    }
+
     async fn create_queue(&mut self, name: &str, topic: &str) -> Result<(), Error> {
         let request = CreateGroupRequest {
             name: name.to_owned(),
             mode: (*self.rng.pick(&[GroupMode::Queue, GroupMode::KeyedQueue]).unwrap()).into(),
             topics: vec![topic.to_owned()],
             start: Some(self.start().into()),
-            filter: if self.rng.chance(250) { "color = 'red'" } else { "" }.to_owned(),
+            filter: if self.is_repeatable || self.rng.chance(250) {
+                self.filter_of(name)
+            } else {
+                String::new()
+            },
             ..Default::default()
         };
         self.client.create_group(request).await.map(drop)
@@ -205,10 +217,11 @@ impl Application {
     async fn change_queue(&mut self, queue: &str, topic: &str) -> Result<(), Error> {
         let start = Some(self.start().into());
         let (client, group, topic) = (&self.client, queue.to_owned(), topic.to_owned());
+        let filter = if self.is_repeatable { self.filter_of(queue) } else { String::new() };
         match self.rng.below(7) {
             0 => client.delete_group(queue, true).await.map(drop),
             1 | 2 => client
-                .call(SubscribeRequest { group, topic, start, ..Default::default() })
+                .call(SubscribeRequest { group, topic, start, filter, ..Default::default() })
                 .await
                 .map(drop),
             3 => client.call(UnsubscribeRequest { group, topic, force: true }).await.map(drop),

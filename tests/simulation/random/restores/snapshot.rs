@@ -9,7 +9,7 @@ use quipu::proto::v1::{
 };
 use quipu::skips::SKIP_OFFSETS;
 
-use super::changes::{QUEUES, is_of_jobs};
+use super::changes::is_of_jobs;
 
 const UNREADABLE: &str = "unreadable: ";
 
@@ -123,8 +123,7 @@ impl Snapshot {
             if self.is_portable {
                 (offset.leader_epoch, offset.log_start_offset) = (0, 0);
             }
-            // A queue can also have former filters, which it does not show.
-            if has_filter || (self.is_portable && QUEUES.contains(&name)) {
+            if has_filter {
                 // The queue looks for matching records in the background, at any time. This scan
                 // also moves the queue past deleted records.
                 offset.next_offset = 0;
