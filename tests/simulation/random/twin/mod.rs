@@ -60,6 +60,7 @@ pub async fn run() {
                 for cluster in &mut run.pair.clusters {
                     schedule.finish(cluster).await;
                 }
+                messaging::wait_until_served(run.pair.primary()).await;
                 run.pair.wait_until_ready().await;
             }
             1 | 2 => {
