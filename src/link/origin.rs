@@ -40,8 +40,9 @@ pub async fn describe(
     request: api::DescribeOriginRequest,
     _: RequestContext,
 ) -> Result<api::DescribeOriginResponse, Error> {
-    if request.cluster_id.is_empty() {
-        // The permission for this call is that for the group of the cluster.
+    if Uuid::try_parse(&request.cluster_id).is_err() {
+        // The caller needs the permission for the group of that cluster. Without a valid id, the
+        // permission for any group has sufficed.
         return Err(Error::field("cluster_id", "the id of the requesting cluster"));
     }
     let state = context.state(Freshness::SinceStart).await?;

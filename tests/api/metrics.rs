@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 51] = [
+const ZERO_WHEN_HEALTHY: [&str; 55] = [
     "quipu_task_failures",
     // `tests/simulation/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",

@@ -333,9 +333,9 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
             one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), detach: false })
         }
         Method::DescribeOrigin => {
-            let another =
-                api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
-            one(&[Group], &another)
+            // No other user here has the group `link.ID`.
+            let cluster_id = ids.topic.clone();
+            one(&[Admin], &api::DescribeOriginRequest { cluster_id, ..Default::default() })
         }
         Method::KeepRecords => one(
             &[Read, Group],
@@ -792,6 +792,9 @@ async fn a_link_with_tls_needs_a_token_with_permissions() {
     let producer = producer.producer(ProducerConfig::new("orders")).await.unwrap();
     let record = ProducerRecord { value: Some(b"v"), ..ProducerRecord::default() };
     producer.send(&record).await.unwrap().await.unwrap();
+
+    let of_no_cluster = admins[0].describe_origin("x".to_owned()).await.unwrap_err();
+    assert_eq!(of_no_cluster.reason(), ErrorReason::InvalidField);
 
     let copier = create_user(&admins[0], "dr", &[(Read, "orders")]).await;
     let access = api::OriginAccess { ca: ca[0].clone(), token: copier.reveal().to_owned() };
