@@ -50,6 +50,13 @@ pub(super) struct Ids {
     pub receipt: String,
 }
 
+/// Returns the id by which links name the topic `t`. It differs from the one that clients see.
+pub(super) async fn id_for_links(admin: &Client) -> String {
+    let cluster_id = admin.describe_cluster().await.unwrap().cluster_id;
+    let topics = admin.describe_origin(cluster_id).await.unwrap().topics;
+    topics.into_iter().find(|topic| topic.name == "t").unwrap().id
+}
+
 fn one(needs: &[Permission], request: &impl Message) -> Rows {
     vec![(needs.to_vec(), request.encode_to_vec())]
 }
@@ -579,7 +586,7 @@ async fn every_call_needs_exactly_its_permissions() {
     let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
     let admin = client(&cluster, Some(&tls));
     // With one replica, most nodes have to forward the calls.
-    let topic = admin.create_topic(NewTopic::new("t").partitions(1).replicas(1)).await.unwrap();
+    admin.create_topic(NewTopic::new("t").partitions(1).replicas(1)).await.unwrap();
     let group = api::CreateGroupRequest {
         name: "g".to_owned(),
         mode: api::GroupMode::Ordered.into(),
@@ -589,7 +596,7 @@ async fn every_call_needs_exactly_its_permissions() {
     };
     let group = admin.create_group(group).await.unwrap();
     let receipt = format!("{}.0.1.0.1.1000.t", group.id);
-    let ids = Ids { topic: topic.id, receipt };
+    let ids = Ids { topic: id_for_links(&admin).await, receipt };
     let channels = [0, 1, 2].map(|node| channel(&cluster, node, &tls));
     let mut users = Users { admin, tokens: BTreeMap::new() };
     let all = [Read, Write, Manage, Group];

@@ -210,7 +210,7 @@ impl Site {
             amqp.publish("", queue, SECRET).await.unwrap();
         }
 
-        let topic = admin.describe_topic("t").await.unwrap().id;
+        let topic = super::access::id_for_links(&admin).await;
         let receipt = format!("{}.0.1.0.1.1000.t", admin.describe_group("t").await.unwrap().id);
         let ids = Ids { topic, receipt };
         let site =

@@ -250,7 +250,8 @@ async fn invalid_reports_of_other_clusters_have_no_effect() {
     }
     client.keep_records(keep.clone()).await.unwrap();
 
-    let topic_id = client.describe_topic("jobs").await.unwrap().id;
+    let topic_id =
+        client.describe_origin(keep.cluster_id.clone()).await.unwrap().topics.remove(0).id;
     let copy = |topic_id: &str, partition, needed_offset| CopyProgress {
         topic_id: topic_id.to_owned(),
         partition,
