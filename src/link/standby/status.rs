@@ -110,6 +110,11 @@ pub async fn watch(
         states.mark_unchanged();
         // DURABILITY: the peer changes its role because of this answer, so it must be current.
         let state = context.state(Freshness::Linearizable).await?;
+        if state.nodes().next().is_none() {
+            // A new cluster gets its role with its first node. Until then, it would pass for a
+            // primary, and a new standby would follow it.
+            return Err(Error::Starting);
+        }
         let mut status = own_status(context, &state);
         if !state.pair().is_standby() && state.pair().peer.is_some() {
             status.digest = encoded_definitions(context, &state).digest;
