@@ -530,7 +530,8 @@ impl Nodes {
             state.topics.clear();
         }
         state.cluster = (response.cluster_id, response.epoch);
-        for node in response.nodes.iter().filter(|_| self.discovers_nodes) {
+        let discovered = if self.discovers_nodes { &response.nodes[..] } else { &[] };
+        for node in discovered {
             state.learn_address(node.id, &node.address, &self.config);
         }
         for topic in requested {

@@ -421,7 +421,7 @@ impl State {
     /// Gives a primary the group that keeps tombstones until its standby has copied them, and
     /// deletes such a group of any other peer.
     fn replace_standby_group(&mut self, time_ms: i64) {
-        let peer = self.pair.peer.as_ref().filter(|_| !self.pair.is_standby());
+        let peer = if self.pair.is_standby() { None } else { self.pair.peer.as_ref() };
         let wanted = peer.map(|peer| peer.cluster);
         let known = self.groups.iter().find(|group| group.is_of_standby()).map(|group| group.id);
         if known == wanted {

@@ -294,7 +294,9 @@ pub async fn resend(
         Route::Local(_) => {}
         Route::Remote(_) | Route::Unknown => return Err(context.not_leader(log)),
     }
-    if let Some(caution) = caution(&state, past).filter(|_| !request.force) {
+    if !request.force
+        && let Some(caution) = caution(&state, past)
+    {
         return Err(Error::Precondition(format!("{caution}; name the topic to resend it anyway")));
     }
     let target = state.topic_named(&past.name).ok_or_else(|| {

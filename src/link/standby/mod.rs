@@ -147,7 +147,9 @@ async fn begin_switchover(context: &Context, call: RequestContext) -> Result<Opt
     loop {
         let state = context.state(Freshness::Linearizable).await?;
         let pair = state.pair();
-        if let Some(switchover) = pair.switchover.filter(|_| pair.is_standby()) {
+        if pair.is_standby()
+            && let Some(switchover) = pair.switchover
+        {
             return Ok(Some(switchover.token));
         }
         let described = describe(context, call).await?;

@@ -151,7 +151,7 @@ fn react_as_primary(sides: &Sides<'_>) -> Option<PairEvent> {
     if let Some(meet) = sides.meet(own) {
         return Some(meet);
     }
-    let wanted = id_of(&peer.switchover_token).filter(|_| sides.is_peer_standby());
+    let wanted = if sides.is_peer_standby() { id_of(&peer.switchover_token) } else { None };
     let last = pair.switchover.map(|switchover| switchover.token);
     match (pair.role(), wanted) {
         // A switchover that this cluster has given up does not begin again.

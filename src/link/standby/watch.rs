@@ -114,7 +114,7 @@ impl Watcher {
         let version = state.pair().version;
         let contact = Contact::of(&self.context);
         // After a change here, the same status can call for another reaction.
-        let known = contact.status.filter(|_| contact.version == version);
+        let known = if contact.version == version { contact.status } else { None };
         let states = self.context.node().watch_state();
         let answer = tokio::select! {
             answer = ask(&client, known) => answer,
