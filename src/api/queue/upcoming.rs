@@ -219,7 +219,9 @@ impl Reader {
             if filter.is_some_and(|filter| !self.counters.count_filtered(filter.matches(&record))) {
                 continue;
             }
-            let times = Times::parse(&record.headers());
+            let times = Times::parse(
+                &record.headers().map(|(name, value)| (name, value.unwrap_or_default())),
+            );
             let deliver_at_ms = times.delayed_until_ms();
             let has_expired = self.expiry.has_expired(stored.append_time_ms, times);
             if !has_expired {

@@ -15,12 +15,12 @@ pub struct Record<'a> {
     /// The value. `None` differs from an empty value.
     pub value: Option<&'a [u8]>,
     /// The names and values of the headers. A name may occur several times.
-    pub headers: &'a [(&'a str, &'a [u8])],
+    pub headers: &'a [Header<'a>],
     /// The time of the event, in milliseconds since 1970.
     pub event_time_ms: Option<i64>,
 }
 
-/// The name and the value of a header. Kafka clients distinguish an empty value from none.
+/// The name and the value of a header. A null value differs from an empty one.
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
 /// Encodes records into a batch as they are appended.
@@ -62,7 +62,7 @@ impl BatchBuilder {
 
     /// Returns by how many bytes `record` would make the batch grow without compression.
     pub fn growth_bytes(record: &Record<'_>) -> usize {
-        length_delimited_bytes(record_bytes(record, headers_of(record)))
+        length_delimited_bytes(record_bytes(record))
     }
 
     /// Appends a record.
@@ -70,21 +70,8 @@ impl BatchBuilder {
     /// # Errors
     /// [`Error::RecordTooLarge`] or [`Error::BatchTooLarge`]. The batch is unchanged.
     pub fn append(&mut self, record: &Record<'_>) -> Result<(), Error> {
-        self.append_with(record, headers_of(record))
-    }
-
-    /// Appends a record with these headers instead of its own. Headers of Kafka clients may have no
-    /// value.
-    ///
-    /// # Errors
-    /// Those of [`Self::append`].
-    pub fn append_with<'a>(
-        &mut self,
-        record: &Record<'_>,
-        headers: impl Iterator<Item = Header<'a>> + Clone,
-    ) -> Result<(), Error> {
-        let bytes = record_bytes(record, headers.clone());
-        self.check_record(headers.clone(), bytes)?;
+        let bytes = record_bytes(record);
+        self.check_record(record.headers, bytes)?;
         let plain_bytes = self.plain.len() + length_delimited_bytes(bytes);
         check_batch(Measure::Bytes, plain_bytes, self.limits.uncompressed_bytes_max)?;
         let record_count = self.record_count + 1;
@@ -92,7 +79,7 @@ impl BatchBuilder {
 
         self.plain.reserve(plain_bytes - self.plain.len());
         put_length(&mut self.plain, batch_field::RECORDS, bytes);
-        put_record(&mut self.plain, record, headers);
+        put_record(&mut self.plain, record);
         self.record_count = record_count;
         assert_eq!(self.plain.len(), plain_bytes, "the computed size of a record is wrong");
         Ok(())
@@ -126,16 +113,12 @@ impl BatchBuilder {
         self.record_count = 0;
     }
 
-    fn check_record<'a>(
-        &self,
-        headers: impl Iterator<Item = Header<'a>> + Clone,
-        bytes: usize,
-    ) -> Result<(), Error> {
+    fn check_record(&self, headers: &[Header<'_>], bytes: usize) -> Result<(), Error> {
         let limits = &self.limits;
-        let name_bytes = headers.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
+        let name_bytes = headers.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         let measures = [
             (Measure::Bytes, bytes, limits.record_bytes_max),
-            (Measure::Headers, headers.count(), limits.headers_max),
+            (Measure::Headers, headers.len(), limits.headers_max),
             (Measure::HeaderNameBytes, name_bytes, limits.header_name_bytes_max),
         ];
         let over = measures.into_iter().find(|(_, found, max)| *found > *max as usize);
@@ -168,17 +151,11 @@ fn check_batch(measure: Measure, found: usize, max: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the headers of a record. An empty value is kept, because Kafka and AMQP clients would
-/// read an omitted one as null.
-fn headers_of<'a>(record: &Record<'a>) -> impl Iterator<Item = Header<'a>> + Clone + use<'a> {
-    record.headers.iter().map(|(name, value)| (*name, Some(*value)))
-}
-
-fn record_bytes<'a>(record: &Record<'_>, headers: impl Iterator<Item = Header<'a>>) -> usize {
+fn record_bytes(record: &Record<'_>) -> usize {
     let key = record.key.map_or(0, |key| length_delimited_bytes(key.len()));
     let value = record.value.map_or(0, |value| length_delimited_bytes(value.len()));
     let time = record.event_time_ms.map_or(0, |time| 1 + varint_bytes(time.cast_unsigned()));
-    let headers = headers.map(|header| length_delimited_bytes(header_bytes(header)));
+    let headers = record.headers.iter().map(|header| length_delimited_bytes(header_bytes(*header)));
     key + value + time + headers.sum::<usize>()
 }
 
@@ -198,18 +175,14 @@ pub(super) fn varint_bytes(value: u64) -> usize {
     (value | 1).ilog2() as usize / 7 + 1
 }
 
-fn put_record<'a>(
-    buffer: &mut BytesMut,
-    record: &Record<'_>,
-    headers: impl Iterator<Item = Header<'a>>,
-) {
+fn put_record(buffer: &mut BytesMut, record: &Record<'_>) {
     if let Some(key) = record.key {
         put_bytes(buffer, record_field::KEY, key);
     }
     if let Some(value) = record.value {
         put_bytes(buffer, record_field::VALUE, value);
     }
-    for (name, value) in headers {
+    for &(name, value) in record.headers {
         put_length(buffer, record_field::HEADERS, header_bytes((name, value)));
         if !name.is_empty() {
             put_bytes(buffer, header_field::NAME, name.as_bytes());

@@ -189,7 +189,7 @@ pub fn from_kafka(
             read.event_time_ms = None;
         }
         has_all_keys &= read.key.is_some();
-        builder.append_with(&read, headers.iter().copied())?;
+        builder.append(&Record { headers: &headers, ..read })?;
         if !record.0.is_empty() {
             return Err(invalid("a record is longer than its fields"));
         }
@@ -230,11 +230,8 @@ pub fn have_same_records(first: &[u8], second: &[u8]) -> bool {
     let Ok(first) = verify(first, None, &limits, &mut scratch) else { return false };
     let Ok(second) = verify(second, None, &limits, &mut other_scratch) else { return false };
     let is_same = |(first, second): (RecordView<'_>, RecordView<'_>)| {
-        let mut headers = first.headers();
-        let mut others = second.headers();
-        let headers = std::iter::from_fn(|| headers.next_nullable());
-        let others = std::iter::from_fn(|| others.next_nullable());
-        (first.key, first.value) == (second.key, second.value) && headers.eq(others)
+        (first.key, first.value) == (second.key, second.value)
+            && first.headers().eq(second.headers())
     };
     first.records().len() == second.records().len()
         && first.records().zip(second.records()).all(is_same)
@@ -512,13 +509,11 @@ fn put_record(to: &mut BytesMut, record: &RecordView<'_>, time_delta: i64, offse
         Some(bytes) => varint_bytes(bytes.len() as i64) + bytes.len(),
         None => varint_bytes(-1),
     };
-    let headers = || {
-        let mut headers = record.headers();
-        std::iter::from_fn(move || headers.next_nullable())
-    };
-    let header_bytes: usize =
-        headers().map(|(name, value)| bytes_of(Some(name.as_bytes())) + bytes_of(value)).sum();
-    let header_count = headers().count() as i64;
+    let header_bytes: usize = record
+        .headers()
+        .map(|(name, value)| bytes_of(Some(name.as_bytes())) + bytes_of(value))
+        .sum();
+    let header_count = record.headers().count() as i64;
     let len = 1
         + varint_bytes(time_delta)
         + varint_bytes(offset_delta)
@@ -534,7 +529,7 @@ fn put_record(to: &mut BytesMut, record: &RecordView<'_>, time_delta: i64, offse
     put_nullable(to, record.key);
     put_nullable(to, record.value);
     put_varint(to, header_count);
-    for (name, value) in headers() {
+    for (name, value) in record.headers() {
         put_nullable(to, Some(name.as_bytes()));
         put_nullable(to, value);
     }

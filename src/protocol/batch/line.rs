@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
 /// A record as a line of JSON.
@@ -37,8 +38,8 @@ pub struct RecordLine<'a> {
 pub struct HeaderLine<'a> {
     /// The name.
     pub name: &'a str,
-    /// The value.
-    pub value: HexOrText<'a>,
+    /// The value. Null differs from an empty value.
+    pub value: Option<HexOrText<'a>>,
 }
 
 /// Bytes that are text if possible.
@@ -59,8 +60,18 @@ impl Serialize for HexOrText<'_> {
     }
 }
 
-fn to_hex(bytes: &[u8]) -> String {
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let digit = |value: u8| char::from(DIGITS[usize::from(value)]);
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+}
+
+/// Parses pairs of hexadecimal digits.
+pub fn from_hex(hex: &str) -> Option<Bytes> {
+    let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
+    let byte = |pair: &[u8]| match pair {
+        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
+        _ => None,
+    };
+    hex.as_bytes().chunks(2).map(byte).collect()
 }

@@ -40,12 +40,14 @@ use std::fmt;
 pub use build::{BatchBuilder, Header, Record};
 pub use compress::Scratch;
 pub use error::{Error, Fault, Measure};
-pub use line::{HeaderLine, HexOrText, RecordLine};
+pub(crate) use line::to_hex;
+pub use line::{HeaderLine, HexOrText, RecordLine, from_hex};
 pub use records::{Headers, RecordView, Records};
 #[cfg(feature = "server")]
 pub use schema::split_schema_id;
 pub use skim::{
-    Summary, Verified, decompressed_bytes, payload_crc, plain_bytes, skim, verify, verify_stored,
+    Summary, Verified, codec_of, decompressed_bytes, payload_crc, plain_bytes, skim, verify,
+    verify_stored,
 };
 pub use split::{PlainBatch, Splitter};
 

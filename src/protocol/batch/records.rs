@@ -141,19 +141,11 @@ pub struct Headers<'a> {
     wire: Wire<'a>,
 }
 
-impl<'a> Headers<'a> {
-    /// Returns the next header. Kafka clients distinguish an empty value from none.
-    pub fn next_nullable(&mut self) -> Option<Header<'a>> {
-        let header = next_message(&mut self.wire, record_field::HEADERS)?;
-        Some(read_header(header))
-    }
-}
-
 impl<'a> Iterator for Headers<'a> {
-    type Item = (&'a str, &'a [u8]);
+    type Item = Header<'a>;
 
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_nullable().map(|(name, value)| (name, value.unwrap_or_default()))
+    fn next(&mut self) -> Option<Header<'a>> {
+        next_message(&mut self.wire, record_field::HEADERS).map(read_header)
     }
 }
 

@@ -218,12 +218,23 @@ pub fn skim(payload: &[u8], limits: &Limits) -> Result<Summary, Error> {
 /// Returns the size that a compressed batch declares for its content, in bytes. Returns `None` if
 /// it is not compressed, or invalid. Reads no records, so the time does not depend on the size.
 pub fn decompressed_bytes(payload: &[u8]) -> Option<usize> {
+    compression_field(payload, batch_field::UNCOMPRESSED_BYTES)?.try_into().ok()
+}
+
+/// Returns the codec of a valid batch. Reads no records.
+pub fn codec_of(payload: &[u8]) -> Codec {
+    let number = compression_field(payload, batch_field::CODEC);
+    number.and_then(Codec::from_number).unwrap_or(Codec::None)
+}
+
+/// Returns a number that only a compressed batch contains.
+fn compression_field(payload: &[u8], field: u32) -> Option<u64> {
     let mut wire = Wire::new(payload);
     while !wire.is_empty() {
         let start = wire.position();
         match wire.key().ok()? {
             batch_field::RECORDS => return None,
-            batch_field::UNCOMPRESSED_BYTES => return wire.varint().ok()?.try_into().ok(),
+            key if key == field => return wire.varint().ok(),
             key => wire = wire.skip_value(key, start).ok()?,
         }
     }

@@ -42,10 +42,10 @@ fn golden_records() -> [Record<'static>; 3] {
     let full = Record {
         key: Some(b"k"),
         value: Some(b"v1"),
-        headers: &[("h", b"x"), ("h", b"y")],
+        headers: &[("h", Some(b"x")), ("h", Some(b"y"))],
         event_time_ms: Some(1_700_000_000_000),
     };
-    let empty = Record { key: Some(b""), headers: &[("", b"")], ..Record::default() };
+    let empty = Record { key: Some(b""), headers: &[("", None)], ..Record::default() };
     [full, Record::default(), empty]
 }
 
@@ -68,12 +68,11 @@ fn decoded(batch: &Verified<'_>) -> Vec<v1::LogRecord> {
         key: record.key.map(Bytes::copy_from_slice),
         value: record.value.map(Bytes::copy_from_slice),
         headers: {
-            let mut headers = record.headers();
             let header = |(name, value): Header<'_>| v1::Header {
                 name: name.to_owned(),
                 value: value.map(Bytes::copy_from_slice),
             };
-            std::iter::from_fn(|| headers.next_nullable()).map(header).collect()
+            record.headers().map(header).collect()
         },
         event_time_ms: record.event_time_ms,
     });
@@ -90,13 +89,13 @@ fn build_golden(codec: Codec) -> Bytes {
     let mut builder = BatchBuilder::new(Limits::default());
     builder.append(&full).unwrap();
     builder.append(&bare).unwrap();
-    builder.append_with(&empty, [("", None)].into_iter()).unwrap();
+    builder.append(&empty).unwrap();
     builder.build(codec).unwrap()
 }
 
 #[test]
 fn an_empty_header_value_does_not_become_null() {
-    let record = Record { headers: &[("h", b"")], ..Record::default() };
+    let record = Record { headers: &[("h", Some(b""))], ..Record::default() };
     let found = verified_records(&build(&[record], Codec::None));
     assert_eq!(found[0].headers[0].value, Some(Bytes::new()));
 }
@@ -237,9 +236,9 @@ fn the_builder_rejects_records_that_the_skimmer_rejects() {
     };
     let too_large = |measure, found, max| Error::RecordTooLarge { ordinal: 0, measure, found, max };
     assert_eq!(append_error(&[], &[7; 49]), too_large(Measure::Bytes, 51, 50));
-    let two = &[("", b"".as_slice()), ("", b"")];
+    let two = &[("", Some(b"".as_slice())), ("", Some(b""))];
     assert_eq!(append_error(two, b""), too_large(Measure::Headers, 2, 1));
-    let four = &[("four", b"".as_slice())];
+    let four = &[("four", Some(b"".as_slice()))];
     assert_eq!(append_error(four, b""), too_large(Measure::HeaderNameBytes, 4, 3));
     assert!(builder.is_empty());
 }
@@ -310,9 +309,8 @@ fn build_from(records: &[v1::LogRecord], codec: Codec) -> Bytes {
     let mut builder = BatchBuilder::new(Limits::default());
     for record in records {
         let headers = record.headers.iter();
-        let headers: Vec<_> = headers
-            .map(|header| (header.name.as_str(), header.value.as_deref().unwrap_or_default()))
-            .collect();
+        let headers: Vec<_> =
+            headers.map(|header| (header.name.as_str(), header.value.as_deref())).collect();
         let record = Record {
             key: record.key.as_deref(),
             value: record.value.as_deref(),

@@ -53,7 +53,13 @@ impl Filter {
     /// subscriber can ignore a surplus record but cannot notice a missing record.
     pub fn matches(&self, record: &RecordView<'_>) -> bool {
         let RecordView { key, value, .. } = *record;
-        evaluate::matches(&self.condition, key, value, record.headers(), record.encoded_bytes())
+        evaluate::matches(
+            &self.condition,
+            key,
+            value,
+            record.headers().map(or_empty),
+            record.encoded_bytes(),
+        )
     }
 
     /// Like [`Self::matches`], for a decoded record. Each header is a name and a value.
@@ -61,8 +67,9 @@ impl Filter {
         &self,
         key: Option<&'a [u8]>,
         value: Option<&'a [u8]>,
-        headers: impl Iterator<Item = (&'a str, &'a [u8])> + Clone,
+        headers: impl Iterator<Item = crate::batch::Header<'a>> + Clone,
     ) -> bool {
+        let headers = headers.map(or_empty);
         let header_bytes = headers.clone().map(|(name, value)| name.len() + value.len());
         let bytes = key.into_iter().chain(value).map(<[u8]>::len).chain(header_bytes).sum();
         evaluate::matches(&self.condition, key, value, headers, bytes)
@@ -179,4 +186,9 @@ impl Number {
             (Self::Float(_), Self::Integer(_)) => other.compare(self).map(Ordering::reverse),
         }
     }
+}
+
+/// Returns a header as filters read it: a null value counts as an empty one.
+fn or_empty((name, value): crate::batch::Header<'_>) -> (&str, &[u8]) {
+    (name, value.unwrap_or_default())
 }

@@ -13,7 +13,7 @@ fn matches(filter: &str, value: &str) -> bool {
         ("to", "2"),
         ("a.b", "it's"),
     ];
-    let headers = headers.iter().map(|(name, value)| (*name, value.as_bytes()));
+    let headers = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes())));
     let filter: Filter = filter.parse().unwrap();
     filter.matches_parts(Some(b"orders.eu.created"), Some(value.as_bytes()), headers)
 }
@@ -60,7 +60,7 @@ fn false_and_unknown_conditions_select_no_record() {
 #[test]
 fn the_usual_forms_of_jms_selectors_work() {
     let headers = [("urgent", "true"), ("share", "0.5"), ("high", "2"), ("path", r"C:\temp\a")];
-    let headers = headers.iter().map(|(name, value)| (*name, value.as_bytes()));
+    let headers = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes())));
     let matches =
         |filter: &str| filter.parse::<Filter>().unwrap().matches_parts(None, None, headers.clone());
     for filter in

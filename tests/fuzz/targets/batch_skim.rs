@@ -60,10 +60,8 @@ fn check_same_records(batch: &Verified<'_>, prost: &[v1::LogRecord]) {
         assert_eq!(record.key, prost.key.as_deref());
         assert_eq!(record.value, prost.value.as_deref());
         assert_eq!(record.event_time_ms, prost.event_time_ms);
-        let headers = prost
-            .headers
-            .iter()
-            .map(|header| (&header.name[..], header.value.as_deref().unwrap_or_default()));
+        let headers =
+            prost.headers.iter().map(|header| (&header.name[..], header.value.as_deref()));
         assert!(record.headers().eq(headers));
     }
 }
@@ -72,13 +70,12 @@ fn check_same_records(batch: &Verified<'_>, prost: &[v1::LogRecord]) {
 fn check_rebuilt(batch: &Verified<'_>) {
     let mut builder = BatchBuilder::new(LIMITS);
     for record in batch.records() {
-        let mut headers = record.headers();
-        let headers: Vec<_> = std::iter::from_fn(|| headers.next_nullable()).collect();
+        let headers = Vec::from_iter(record.headers());
         let key = record.key;
         let value = record.value;
         let event_time_ms = record.event_time_ms;
-        let record = Record { key, value, headers: &[], event_time_ms };
-        let appended = builder.append_with(&record, headers.into_iter());
+        let record = Record { key, value, headers: &headers, event_time_ms };
+        let appended = builder.append(&record);
         appended.expect("a record of an accepted batch must be valid");
     }
     let Ok(rebuilt) = builder.build(Codec::None) else {

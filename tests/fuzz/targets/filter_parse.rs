@@ -8,7 +8,7 @@ pub(crate) fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
     let content = parts.next();
     let matches = |filter: Filter| {
-        filter.matches_parts(content, content, content.map(|value| ("h", value)).into_iter())
+        filter.matches_parts(content, content, content.map(|value| ("h", Some(value))).into_iter())
     };
     match text.parse::<Filter>() {
         Ok(filter) => {

@@ -114,7 +114,7 @@ async fn sizes_and_headers_have_the_limits_of_kafka() {
     assert_eq!(store(&mut client, compressed(0, &large, 1)).await.error_code, 10);
     assert_eq!(store(&mut client, compressed(LZ4, &large, 1)).await.error_code, 0);
     let name = "h".repeat(300);
-    let record = Record { headers: &[(&name, b"a value")], ..Record::default() };
+    let record = Record { headers: &[(&name, Some(b"a value"))], ..Record::default() };
     assert_eq!(store(&mut client, compressed(0, &record, 2)).await.error_code, 0);
 }
 

@@ -574,7 +574,7 @@ async fn a_fetch_below_its_minimum_does_not_wait_while_there_are_more_records() 
 #[apply(simulated)]
 async fn the_largest_batch_is_measured_as_its_producer_has_sent_it() {
     let (cluster, addresses) = start().await;
-    let headers = [("a", &b"b"[..]), ("c", b"d")];
+    let headers = [("a", Some(&b"b"[..])), ("c", Some(b"d"))];
     let record = Record { event_time_ms: Some(7), headers: &headers, ..Record::default() };
     let batch = batch_of(vec![record; 500], None);
     let admin = cluster.client();

@@ -200,8 +200,10 @@ impl Trace<'_> {
             parse_filter(subscription.filter_at(target.partition, self.offset).0)?.map(Arc::new);
         let is_match =
             self.context.compute_filtered(record.encoded_len(), filter, move |_, filter| {
-                let headers =
-                    record.headers.iter().map(|header| (header.name.as_str(), header.value()));
+                let headers = record
+                    .headers
+                    .iter()
+                    .map(|header| (header.name.as_str(), header.value.as_deref()));
                 Ok(filter.is_none_or(|filter| {
                     filter.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
                 }))

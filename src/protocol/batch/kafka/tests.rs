@@ -21,7 +21,10 @@ fn records(batch: &[u8]) -> Vec<Owned> {
     let owned = |record: RecordView<'_>| Owned {
         key: record.key.map(<[u8]>::to_vec),
         value: record.value.map(<[u8]>::to_vec),
-        headers: record.headers().map(|(name, value)| (name.to_owned(), value.to_vec())).collect(),
+        headers: record
+            .headers()
+            .map(|(name, value)| (name.to_owned(), value.unwrap().to_vec()))
+            .collect(),
         event_time_ms: record.event_time_ms,
     };
     verified.records().map(owned).collect()
@@ -95,7 +98,7 @@ fn batches_of_real_clients_are_read_in_every_codec() {
 
 #[test]
 fn records_keep_their_parts_in_both_directions() {
-    let headers: [(&str, &[u8]); 3] = [("a", b"1"), ("a", b""), ("b", b"2")];
+    let headers = [("a", Some(&b"1"[..])), ("a", Some(b"")), ("b", Some(b"2"))];
     let with_all = Record {
         key: Some(b"key"),
         value: Some(b""),
@@ -122,7 +125,7 @@ fn records_keep_their_parts_in_both_directions() {
 fn the_value_of_a_header_can_be_null() {
     let headers: [crate::batch::Header<'_>; 3] = [("a", None), ("a", Some(b"")), ("b", Some(b"2"))];
     let mut builder = BatchBuilder::new(Limits::default());
-    builder.append_with(&Record::default(), headers.into_iter()).unwrap();
+    builder.append(&Record { headers: &headers, ..Record::default() }).unwrap();
     let batch = builder.build(Codec::None).unwrap();
     let mut scratch = Scratch::default();
     let verified = verify(&batch, None, &Limits::default(), &mut scratch).unwrap();
@@ -133,7 +136,7 @@ fn the_value_of_a_header_can_be_null() {
     let mut scratch = Scratch::default();
     let verified = verify(&stored, None, &Limits::default(), &mut scratch).unwrap();
     let mut found = verified.records().next().unwrap().headers();
-    assert!(headers.iter().all(|header| found.next_nullable() == Some(*header)));
+    assert!(headers.iter().all(|header| found.next() == Some(*header)));
 }
 
 #[test]
