@@ -129,9 +129,7 @@ fn has_list(kind: &MessageDescriptor) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quipu_protocol::proto::v1::{
-        ProduceRequest, ProduceStreamRequest, ReadPosition, WriteRequest,
-    };
+    use quipu_protocol::proto::v1::{Position, ProduceRequest, ProduceStreamRequest, WriteRequest};
 
     use super::*;
 
@@ -142,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_produce_stream_does_not_decode_a_huge_position() {
-        let position = ReadPosition {
+        let position = Position {
             offsets: (0..300_000).map(|partition| (partition, 1)).collect(),
             ..Default::default()
         };

@@ -240,6 +240,7 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::QueueFull
         | Reason::WriteNumberPassed
         | Reason::ConditionFailed
+        | Reason::StalePosition
         | Reason::ReceiptLost => UNKNOWN,
     }
 }

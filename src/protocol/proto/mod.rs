@@ -24,6 +24,7 @@ use std::sync::LazyLock;
 use prost_reflect::DescriptorPool;
 
 pub use self::method::{Idempotency, Method, PeerRequest, UnaryRequest};
+pub use self::position::InvalidPosition;
 
 /// The public API.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

@@ -1,22 +1,37 @@
-//! The text form of a reader's position.
+//! The text form of a reader's position, such as `0:42,1:7@TOPIC_ID.key-616c696365.lost`.
+//!
+//! Applications store this text, so it must stay readable. It needs no escaping in a URL, in JSON
+//! or in a shell. The libraries of all languages are tested against `proto/positions.json`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::v1::ReadPosition;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The suffix of a position with [`ReadPosition::includes_lost_records`].
+use super::v1::Position;
+use crate::batch::{from_hex, to_hex};
+
+/// Precedes [`Position::key`] in hexadecimal.
+const KEY: &str = ".key-";
+/// The suffix of a position with [`Position::includes_lost_records`].
 const LOST: &str = ".lost";
 
-impl fmt::Display for ReadPosition {
-    /// Writes the form that [`FromStr`] parses, which omits the key and needs no escaping in a URL.
+/// The error for text that is not a position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected the position of a reader, or PARTITION:OFFSET pairs such as 0:42,1:7")]
+pub struct InvalidPosition;
+
+impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, (partition, offset)) in BTreeMap::from_iter(&self.offsets).iter().enumerate() {
             write!(f, "{}{partition}:{offset}", if n == 0 { "" } else { "," })?;
         }
         if !self.topic_id.is_empty() {
             write!(f, "@{}", self.topic_id)?;
+        }
+        if let Some(key) = &self.key {
+            write!(f, "{KEY}{}", to_hex(key))?;
         }
         if self.includes_lost_records {
             f.write_str(LOST)?;
@@ -25,21 +40,83 @@ impl fmt::Display for ReadPosition {
     }
 }
 
-impl FromStr for ReadPosition {
-    type Err = &'static str;
+impl FromStr for Position {
+    type Err = InvalidPosition;
 
-    /// Parses pairs of a partition and its next offset, such as `0:42,1:7`, optionally followed by
-    /// `@` and the id of the topic, and by `.lost`.
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let includes_lost_records = text.ends_with(LOST);
-        let text = text.trim_end_matches(LOST);
-        let (text, topic_id) = text.split_once('@').unwrap_or((text, ""));
-        let pair = |pair: &str| {
-            let (partition, offset) = pair.split_once(':')?;
-            partition.parse::<u32>().ok().zip(offset.parse::<u64>().ok())
-        };
-        let offsets = text.split(',').map(pair).collect::<Option<_>>();
-        let offsets = offsets.ok_or("expected PARTITION:OFFSET pairs, such as 0:42,1:7")?;
-        Ok(Self { offsets, topic_id: topic_id.to_owned(), includes_lost_records, key: None })
+    /// Parses the text form. The empty text is the position before all records.
+    fn from_str(text: &str) -> Result<Self, InvalidPosition> {
+        let mut position = Self::default();
+        let mut rest = text;
+        if let Some(before) = rest.strip_suffix(LOST) {
+            position.includes_lost_records = true;
+            rest = before;
+        }
+        if let Some((before, key)) = rest.split_once(KEY) {
+            position.key = Some(from_hex(key).ok_or(InvalidPosition)?);
+            rest = before;
+        }
+        if let Some((before, id)) = rest.split_once('@') {
+            if id.len() != 36 || !id.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit()) {
+                return Err(InvalidPosition);
+            }
+            id.clone_into(&mut position.topic_id);
+            rest = before;
+        }
+        if rest.is_empty() {
+            return Ok(position);
+        }
+        for pair in rest.split(',') {
+            let (partition, offset) = pair.split_once(':').ok_or(InvalidPosition)?;
+            let offset = number::<i64>(offset)?.cast_unsigned();
+            if position.offsets.insert(number(partition)?, offset).is_some() {
+                return Err(InvalidPosition);
+            }
+        }
+        Ok(position)
+    }
+}
+
+impl Serialize for Position {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Position {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+fn number<T: FromStr>(digits: &str) -> Result<T, InvalidPosition> {
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(InvalidPosition);
+    }
+    digits.parse().map_err(|_| InvalidPosition)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_common_test_vectors_hold() {
+        let vectors: Value =
+            serde_json::from_str(include_str!("../../../proto/positions.json")).unwrap();
+        for valid in vectors["valid"].as_array().unwrap() {
+            let expected = Position {
+                offsets: from_value(valid["offsets"].clone()).unwrap(),
+                topic_id: valid["topic_id"].as_str().unwrap_or_default().to_owned(),
+                key: valid["key_hex"].as_str().and_then(from_hex),
+                includes_lost_records: valid["lost"] == true,
+            };
+            assert_eq!(from_value::<Position>(valid["text"].clone()).unwrap(), expected);
+            assert_eq!(&json!(expected), valid.get("canonical").unwrap_or(&valid["text"]));
+        }
+        for invalid in vectors["invalid"].as_array().unwrap() {
+            assert!(from_value::<Position>(invalid.clone()).is_err(), "{invalid}");
+        }
     }
 }

@@ -170,6 +170,9 @@ const (
 	// The key of a conditional append has changed since the given position, or the server cannot
 	// verify the condition.
 	ErrorReason_ERROR_REASON_CONDITION_FAILED ErrorReason = 72
+	// The topic no longer continues a position: it was recreated, it has lost records that the reader
+	// has seen, or records after the position were deleted.
+	ErrorReason_ERROR_REASON_STALE_POSITION ErrorReason = 73
 )
 
 // Enum value maps for ErrorReason.
@@ -241,6 +244,7 @@ var (
 		70: "ERROR_REASON_SESSION_EXPIRED",
 		71: "ERROR_REASON_UNKNOWN_EXCHANGE",
 		72: "ERROR_REASON_CONDITION_FAILED",
+		73: "ERROR_REASON_STALE_POSITION",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -309,6 +313,7 @@ var (
 		"ERROR_REASON_SESSION_EXPIRED":         70,
 		"ERROR_REASON_UNKNOWN_EXCHANGE":        71,
 		"ERROR_REASON_CONDITION_FAILED":        72,
+		"ERROR_REASON_STALE_POSITION":          73,
 	}
 )
 
@@ -552,7 +557,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\x89C\n" +
+	"\x0f_retry_after_ms*\x9bD\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -690,7 +695,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1dERROR_REASON_UNKNOWN_EXCHANGE\x10G\x1a\\\xa2\xb7\x18X\n" +
 	"\tNOT_FOUND\x1aAlist exchanges with `quipu exchange list`, or create the exchange\"\bexchange\x12\x87\x01\n" +
 	"\x1dERROR_REASON_CONDITION_FAILED\x10H\x1ad\xa2\xb7\x18`\n" +
-	"\aABORTED\x1a>read the newer records, and decide again with the new position\"\x06offset\"\rscanned_bytes:X\n" +
+	"\aABORTED\x1a>read the newer records, and decide again with the new position\"\x06offset\"\rscanned_bytes\x12\x8f\x01\n" +
+	"\x1bERROR_REASON_STALE_POSITION\x10I\x1an\xa2\xb7\x18j\n" +
+	"\x13FAILED_PRECONDITION\x1aSdiscard the position and the state built from it, and read from the earliest record:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

@@ -390,7 +390,7 @@ type ProduceRequest struct {
 	// A deduplication id for a single record, at most 1,024 bytes. For five minutes, a request with
 	// the same id from any client stores nothing and returns the original record's offset, even if
 	// the content differs. Ids are scoped to a partition. If neither a key nor a partition is given,
-	// the id determines the partition.
+	// the id determines the partition. A conditional append can have one id for several records.
 	MessageId string `protobuf:"bytes,8,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Set only by nodes, when they forward a Kafka client's batch.
 	Kafka KafkaBatch `protobuf:"varint,9,opt,name=kafka,proto3,enum=quipu.v1.KafkaBatch" json:"kafka,omitempty"`
@@ -404,9 +404,13 @@ type ProduceRequest struct {
 	// All records of the batch must have the same key. The caller also needs read permission. To make
 	// the call safe to retry, set `message_id`, or a `producer` with a new epoch. Not available in
 	// ProduceStream and Write. Once partitions have been added to a topic, `partition` is required.
-	UnchangedSince *ReadPosition `protobuf:"bytes,11,opt,name=unchanged_since,json=unchangedSince,proto3" json:"unchanged_since,omitempty"`
+	UnchangedSince *Position `protobuf:"bytes,11,opt,name=unchanged_since,json=unchangedSince,proto3" json:"unchanged_since,omitempty"`
 	// Stores nothing, and succeeds if an earlier attempt stored the batch. Set only by nodes.
-	IsLookup      bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
+	IsLookup bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
+	// Like `unchanged_since`, but the condition is that the key of the batch does not exist: the
+	// partition contains no record with the key, or the last one is a tombstone. The server scans the
+	// whole partition, and fails with FAILED_PRECONDITION if that takes over half of the deadline.
+	IfAbsent      bool `protobuf:"varint,13,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -511,7 +515,7 @@ func (x *ProduceRequest) GetTransaction() []byte {
 	return nil
 }
 
-func (x *ProduceRequest) GetUnchangedSince() *ReadPosition {
+func (x *ProduceRequest) GetUnchangedSince() *Position {
 	if x != nil {
 		return x.UnchangedSince
 	}
@@ -525,37 +529,44 @@ func (x *ProduceRequest) GetIsLookup() bool {
 	return false
 }
 
-// The position up to which a client has read a topic.
-type ReadPosition struct {
+func (x *ProduceRequest) GetIfAbsent() bool {
+	if x != nil {
+		return x.IfAbsent
+	}
+	return false
+}
+
+// The point up to which a client has read a topic. Applications store it in its text form, which
+// the manual describes. The server checks it whenever it is used.
+type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The next offset of each partition: `ConsumeData.next_offset`, or `Assignment.end_offset` after
-	// a complete replay. Only the partition of the appended key is required.
+	// a complete replay. A conditional append needs only the partition of its key.
 	Offsets map[uint32]uint64 `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The id of the topic. Optional: guards against the topic being recreated under the same name.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The only key that the client has read. Optional: a batch with a different key is rejected.
+	// The only key that the client has read. Optional: the position is then rejected for other keys.
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
-	// Set this after a ConsumeGap with `is_skip` whose length is not a multiple of one billion: the
-	// client has read records that the partition has since lost. The append is then rejected.
+	// Set this after a ConsumeGap with `follows_lost_records`.
 	IncludesLostRecords bool `protobuf:"varint,4,opt,name=includes_lost_records,json=includesLostRecords,proto3" json:"includes_lost_records,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
 
-func (x *ReadPosition) Reset() {
-	*x = ReadPosition{}
+func (x *Position) Reset() {
+	*x = Position{}
 	mi := &file_quipu_v1_log_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReadPosition) String() string {
+func (x *Position) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReadPosition) ProtoMessage() {}
+func (*Position) ProtoMessage() {}
 
-func (x *ReadPosition) ProtoReflect() protoreflect.Message {
+func (x *Position) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_log_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -567,33 +578,33 @@ func (x *ReadPosition) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReadPosition.ProtoReflect.Descriptor instead.
-func (*ReadPosition) Descriptor() ([]byte, []int) {
+// Deprecated: Use Position.ProtoReflect.Descriptor instead.
+func (*Position) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_log_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *ReadPosition) GetOffsets() map[uint32]uint64 {
+func (x *Position) GetOffsets() map[uint32]uint64 {
 	if x != nil {
 		return x.Offsets
 	}
 	return nil
 }
 
-func (x *ReadPosition) GetTopicId() string {
+func (x *Position) GetTopicId() string {
 	if x != nil {
 		return x.TopicId
 	}
 	return ""
 }
 
-func (x *ReadPosition) GetKey() []byte {
+func (x *Position) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *ReadPosition) GetIncludesLostRecords() bool {
+func (x *Position) GetIncludesLostRecords() bool {
 	if x != nil {
 		return x.IncludesLostRecords
 	}
@@ -616,7 +627,7 @@ type ProduceResponse struct {
 	Positions []*RecordPosition `protobuf:"bytes,5,rep,name=positions,proto3" json:"positions,omitempty"`
 	// True if an earlier request already stored the batch.
 	IsDuplicate bool `protobuf:"varint,6,opt,name=is_duplicate,json=isDuplicate,proto3" json:"is_duplicate,omitempty"`
-	// The bytes read by a long scan for `unchanged_since`. They count towards the read quota.
+	// The bytes read by a long scan for a condition. They count towards the read quota.
 	ScannedBytes  uint64 `protobuf:"varint,7,opt,name=scanned_bytes,json=scannedBytes,proto3" json:"scanned_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1305,7 +1316,7 @@ type PartitionStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The first offset.
+	// Overrides `ConsumeAssign.start` for this partition. Optional.
 	Start *OffsetSpec `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// Overrides `ConsumeAssign.end` for this partition. Optional.
 	End           *OffsetSpec `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
@@ -1405,7 +1416,12 @@ type ConsumeJoin struct {
 	// The start offset for topics that are added to the group. The default is the earliest record.
 	Start *OffsetSpec `protobuf:"bytes,13,opt,name=start,proto3" json:"start,omitempty"`
 	// See ConsumeAssign.decompress.
-	Decompress    bool `protobuf:"varint,14,opt,name=decompress,proto3" json:"decompress,omitempty"`
+	Decompress bool `protobuf:"varint,14,opt,name=decompress,proto3" json:"decompress,omitempty"`
+	// See ConsumeAssign.accepted_codecs.
+	AcceptedCodecs []Codec `protobuf:"varint,15,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
+	// Sends no records of a new assignment until the member sends `start` for it, so that the member
+	// can choose the offset. Assignments with `resumed` do not wait.
+	ManualStart   bool `protobuf:"varint,16,opt,name=manual_start,json=manualStart,proto3" json:"manual_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1524,6 +1540,20 @@ func (x *ConsumeJoin) GetDecompress() bool {
 	return false
 }
 
+func (x *ConsumeJoin) GetAcceptedCodecs() []Codec {
+	if x != nil {
+		return x.AcceptedCodecs
+	}
+	return nil
+}
+
+func (x *ConsumeJoin) GetManualStart() bool {
+	if x != nil {
+		return x.ManualStart
+	}
+	return false
+}
+
 // The offset that a member has reached in a partition.
 type ResumePosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1604,10 +1634,10 @@ type ConsumeAssign struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The id of the topic, a UUID. Optional.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	// The partitions with their start offsets, at most 1,000. Empty means all partitions of the
-	// topic, each from `start`. Without `end`, that includes partitions added later.
+	// The partitions, at most 1,000. Empty means all partitions of the topic. Without `end`, that
+	// includes partitions added later, which are announced in further `assigned` messages.
 	Partitions []*PartitionStart `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// The start offset if `partitions` is empty.
+	// The start offset of the partitions. Required without `position`.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The number of bytes that the server may send before it needs further credit, 64 KiB to 64 MiB.
 	// 0 means no limit: the server then sends records as fast as the client reads them from the
@@ -1622,14 +1652,20 @@ type ConsumeAssign struct {
 	// but the client must be able to decode `StoredBatch.compacted` and every codec that the topic's
 	// producers use.
 	StoredBatches bool `protobuf:"varint,8,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	// Also reads all partitions above the highest one in `partitions`, from their first records.
-	// These partitions, including any added later, are announced in further `assigned` messages. Set
-	// this when resuming a read of a whole topic on a new stream. Cannot be combined with `end`.
-	AddNewPartitions bool `protobuf:"varint,9,opt,name=add_new_partitions,json=addNewPartitions,proto3" json:"add_new_partitions,omitempty"`
 	// With `stored_batches`, the server converts compressed and compacted batches to plain ones.
 	Decompress bool `protobuf:"varint,10,opt,name=decompress,proto3" json:"decompress,omitempty"`
+	// With `decompress`, batches with these codecs stay compressed, unless they are compacted or the
+	// server has to remove records from them.
+	AcceptedCodecs []Codec `protobuf:"varint,14,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
 	// Sends only the records with this key. Optional. The server still scans all records.
-	Key           []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	Key []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// Continues an earlier read. Partitions that the position lacks begin at their `start`, by
+	// default at the earliest record. The stream fails with STALE_POSITION, at its start or later, if
+	// the topic cannot continue the position without a gap in the history that the client has seen.
+	Position *Position `protobuf:"bytes,12,opt,name=position,proto3" json:"position,omitempty"`
+	// With `position`, reports deleted and lost records in `gap` messages instead of failing, as a
+	// stream without a position does. Set this to resume such a stream after a lost connection.
+	AllowGaps     bool `protobuf:"varint,13,opt,name=allow_gaps,json=allowGaps,proto3" json:"allow_gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1713,13 +1749,6 @@ func (x *ConsumeAssign) GetStoredBatches() bool {
 	return false
 }
 
-func (x *ConsumeAssign) GetAddNewPartitions() bool {
-	if x != nil {
-		return x.AddNewPartitions
-	}
-	return false
-}
-
 func (x *ConsumeAssign) GetDecompress() bool {
 	if x != nil {
 		return x.Decompress
@@ -1727,11 +1756,89 @@ func (x *ConsumeAssign) GetDecompress() bool {
 	return false
 }
 
+func (x *ConsumeAssign) GetAcceptedCodecs() []Codec {
+	if x != nil {
+		return x.AcceptedCodecs
+	}
+	return nil
+}
+
 func (x *ConsumeAssign) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
+}
+
+func (x *ConsumeAssign) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *ConsumeAssign) GetAllowGaps() bool {
+	if x != nil {
+		return x.AllowGaps
+	}
+	return false
+}
+
+// Starts an assignment of a member that joined with `manual_start`. The server ignores the message
+// if the assignment has already started or ended.
+type ConsumeStart struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The assignment.
+	AssignmentId uint64 `protobuf:"varint,1,opt,name=assignment_id,json=assignmentId,proto3" json:"assignment_id,omitempty"`
+	// The first offset to read. The default is `Assignment.next_offset`. This does not change the
+	// committed offset of the group.
+	NextOffset    *uint64 `protobuf:"varint,2,opt,name=next_offset,json=nextOffset,proto3,oneof" json:"next_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumeStart) Reset() {
+	*x = ConsumeStart{}
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumeStart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumeStart) ProtoMessage() {}
+
+func (x *ConsumeStart) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumeStart.ProtoReflect.Descriptor instead.
+func (*ConsumeStart) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ConsumeStart) GetAssignmentId() uint64 {
+	if x != nil {
+		return x.AssignmentId
+	}
+	return 0
+}
+
+func (x *ConsumeStart) GetNextOffset() uint64 {
+	if x != nil && x.NextOffset != nil {
+		return *x.NextOffset
+	}
+	return 0
 }
 
 // Allows the server to send further records. Only for streams that began with credit.
@@ -1745,7 +1852,7 @@ type ConsumeCredit struct {
 
 func (x *ConsumeCredit) Reset() {
 	*x = ConsumeCredit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1757,7 +1864,7 @@ func (x *ConsumeCredit) String() string {
 func (*ConsumeCredit) ProtoMessage() {}
 
 func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1770,7 +1877,7 @@ func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCredit.ProtoReflect.Descriptor instead.
 func (*ConsumeCredit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ConsumeCredit) GetBytes() uint32 {
@@ -1798,7 +1905,7 @@ type AssignmentCommit struct {
 
 func (x *AssignmentCommit) Reset() {
 	*x = AssignmentCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1810,7 +1917,7 @@ func (x *AssignmentCommit) String() string {
 func (*AssignmentCommit) ProtoMessage() {}
 
 func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1823,7 +1930,7 @@ func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommit.ProtoReflect.Descriptor instead.
 func (*AssignmentCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AssignmentCommit) GetAssignmentId() uint64 {
@@ -1872,7 +1979,7 @@ type ConsumeCommit struct {
 
 func (x *ConsumeCommit) Reset() {
 	*x = ConsumeCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1884,7 +1991,7 @@ func (x *ConsumeCommit) String() string {
 func (*ConsumeCommit) ProtoMessage() {}
 
 func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1897,7 +2004,7 @@ func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommit.ProtoReflect.Descriptor instead.
 func (*ConsumeCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ConsumeCommit) GetRequestId() uint64 {
@@ -1925,7 +2032,7 @@ type ConsumePause struct {
 
 func (x *ConsumePause) Reset() {
 	*x = ConsumePause{}
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2044,7 @@ func (x *ConsumePause) String() string {
 func (*ConsumePause) ProtoMessage() {}
 
 func (x *ConsumePause) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2057,7 @@ func (x *ConsumePause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumePause.ProtoReflect.Descriptor instead.
 func (*ConsumePause) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ConsumePause) GetAssignmentIds() []uint64 {
@@ -1971,7 +2078,7 @@ type ConsumeResume struct {
 
 func (x *ConsumeResume) Reset() {
 	*x = ConsumeResume{}
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +2090,7 @@ func (x *ConsumeResume) String() string {
 func (*ConsumeResume) ProtoMessage() {}
 
 func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +2103,7 @@ func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResume.ProtoReflect.Descriptor instead.
 func (*ConsumeResume) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ConsumeResume) GetAssignmentIds() []uint64 {
@@ -2017,7 +2124,7 @@ type ConsumeRevokeAck struct {
 
 func (x *ConsumeRevokeAck) Reset() {
 	*x = ConsumeRevokeAck{}
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2029,7 +2136,7 @@ func (x *ConsumeRevokeAck) String() string {
 func (*ConsumeRevokeAck) ProtoMessage() {}
 
 func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2042,7 +2149,7 @@ func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevokeAck.ProtoReflect.Descriptor instead.
 func (*ConsumeRevokeAck) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ConsumeRevokeAck) GetAssignmentIds() []uint64 {
@@ -2062,7 +2169,7 @@ type ConsumeLeave struct {
 
 func (x *ConsumeLeave) Reset() {
 	*x = ConsumeLeave{}
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2181,7 @@ func (x *ConsumeLeave) String() string {
 func (*ConsumeLeave) ProtoMessage() {}
 
 func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2194,7 @@ func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLeave.ProtoReflect.Descriptor instead.
 func (*ConsumeLeave) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
 }
 
 // The next offsets of all assignments. The server sends this message if it has sent nothing else
@@ -2102,7 +2209,7 @@ type ConsumeHeartbeat struct {
 
 func (x *ConsumeHeartbeat) Reset() {
 	*x = ConsumeHeartbeat{}
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2114,7 +2221,7 @@ func (x *ConsumeHeartbeat) String() string {
 func (*ConsumeHeartbeat) ProtoMessage() {}
 
 func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2127,7 +2234,7 @@ func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeHeartbeat.ProtoReflect.Descriptor instead.
 func (*ConsumeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ConsumeHeartbeat) GetPositions() []*AssignmentPosition {
@@ -2154,6 +2261,7 @@ type ConsumeRequest struct {
 	//	*ConsumeRequest_RevokeAck
 	//	*ConsumeRequest_Heartbeat
 	//	*ConsumeRequest_Leave
+	//	*ConsumeRequest_Start
 	Message       isConsumeRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2161,7 +2269,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2281,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2294,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ConsumeRequest) GetMessage() isConsumeRequest_Message {
@@ -2277,6 +2385,15 @@ func (x *ConsumeRequest) GetLeave() *ConsumeLeave {
 	return nil
 }
 
+func (x *ConsumeRequest) GetStart() *ConsumeStart {
+	if x != nil {
+		if x, ok := x.Message.(*ConsumeRequest_Start); ok {
+			return x.Start
+		}
+	}
+	return nil
+}
+
 type isConsumeRequest_Message interface {
 	isConsumeRequest_Message()
 }
@@ -2326,6 +2443,11 @@ type ConsumeRequest_Leave struct {
 	Leave *ConsumeLeave `protobuf:"bytes,9,opt,name=leave,proto3,oneof"`
 }
 
+type ConsumeRequest_Start struct {
+	// Starts an assignment.
+	Start *ConsumeStart `protobuf:"bytes,10,opt,name=start,proto3,oneof"`
+}
+
 func (*ConsumeRequest_Join) isConsumeRequest_Message() {}
 
 func (*ConsumeRequest_Assign) isConsumeRequest_Message() {}
@@ -2343,6 +2465,8 @@ func (*ConsumeRequest_RevokeAck) isConsumeRequest_Message() {}
 func (*ConsumeRequest_Heartbeat) isConsumeRequest_Message() {}
 
 func (*ConsumeRequest_Leave) isConsumeRequest_Message() {}
+
+func (*ConsumeRequest_Start) isConsumeRequest_Message() {}
 
 // Confirms that the client has joined the group. This is the first message of a stream that began
 // with `join`.
@@ -2365,7 +2489,7 @@ type ConsumeJoined struct {
 
 func (x *ConsumeJoined) Reset() {
 	*x = ConsumeJoined{}
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2377,7 +2501,7 @@ func (x *ConsumeJoined) String() string {
 func (*ConsumeJoined) ProtoMessage() {}
 
 func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2390,7 +2514,7 @@ func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeJoined.ProtoReflect.Descriptor instead.
 func (*ConsumeJoined) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConsumeJoined) GetGroupId() string {
@@ -2460,7 +2584,7 @@ type Assignment struct {
 
 func (x *Assignment) Reset() {
 	*x = Assignment{}
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2472,7 +2596,7 @@ func (x *Assignment) String() string {
 func (*Assignment) ProtoMessage() {}
 
 func (x *Assignment) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2485,7 +2609,7 @@ func (x *Assignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assignment.ProtoReflect.Descriptor instead.
 func (*Assignment) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Assignment) GetAssignmentId() uint64 {
@@ -2576,7 +2700,7 @@ type ConsumeAssigned struct {
 
 func (x *ConsumeAssigned) Reset() {
 	*x = ConsumeAssigned{}
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2588,7 +2712,7 @@ func (x *ConsumeAssigned) String() string {
 func (*ConsumeAssigned) ProtoMessage() {}
 
 func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2601,7 +2725,7 @@ func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeAssigned.ProtoReflect.Descriptor instead.
 func (*ConsumeAssigned) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConsumeAssigned) GetAssignments() []*Assignment {
@@ -2625,7 +2749,7 @@ type ConsumeRevoke struct {
 
 func (x *ConsumeRevoke) Reset() {
 	*x = ConsumeRevoke{}
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2637,7 +2761,7 @@ func (x *ConsumeRevoke) String() string {
 func (*ConsumeRevoke) ProtoMessage() {}
 
 func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2650,7 +2774,7 @@ func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevoke.ProtoReflect.Descriptor instead.
 func (*ConsumeRevoke) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConsumeRevoke) GetAssignmentIds() []uint64 {
@@ -2680,7 +2804,7 @@ type ConsumeLost struct {
 
 func (x *ConsumeLost) Reset() {
 	*x = ConsumeLost{}
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2692,7 +2816,7 @@ func (x *ConsumeLost) String() string {
 func (*ConsumeLost) ProtoMessage() {}
 
 func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2705,7 +2829,7 @@ func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLost.ProtoReflect.Descriptor instead.
 func (*ConsumeLost) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConsumeLost) GetAssignmentIds() []uint64 {
@@ -2748,7 +2872,7 @@ type ConsumeData struct {
 
 func (x *ConsumeData) Reset() {
 	*x = ConsumeData{}
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2760,7 +2884,7 @@ func (x *ConsumeData) String() string {
 func (*ConsumeData) ProtoMessage() {}
 
 func (x *ConsumeData) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2773,7 +2897,7 @@ func (x *ConsumeData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeData.ProtoReflect.Descriptor instead.
 func (*ConsumeData) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConsumeData) GetAssignmentId() uint64 {
@@ -2845,14 +2969,17 @@ type ConsumeGap struct {
 	// True if the partition has skipped these offsets after a recovery, a failover or a restore.
 	// Records previously stored at these offsets may have been lost. False if the records were
 	// deleted.
-	IsSkip        bool `protobuf:"varint,4,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IsSkip bool `protobuf:"varint,4,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
+	// True if the client has read records that the partition lost before this skip. State that was
+	// built from those records no longer matches the log.
+	FollowsLostRecords bool `protobuf:"varint,5,opt,name=follows_lost_records,json=followsLostRecords,proto3" json:"follows_lost_records,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ConsumeGap) Reset() {
 	*x = ConsumeGap{}
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2864,7 +2991,7 @@ func (x *ConsumeGap) String() string {
 func (*ConsumeGap) ProtoMessage() {}
 
 func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2877,7 +3004,7 @@ func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeGap.ProtoReflect.Descriptor instead.
 func (*ConsumeGap) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConsumeGap) GetAssignmentId() uint64 {
@@ -2908,6 +3035,13 @@ func (x *ConsumeGap) GetIsSkip() bool {
 	return false
 }
 
+func (x *ConsumeGap) GetFollowsLostRecords() bool {
+	if x != nil {
+		return x.FollowsLostRecords
+	}
+	return false
+}
+
 // The outcome of committing one offset.
 type AssignmentCommitOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2926,7 +3060,7 @@ type AssignmentCommitOutcome struct {
 
 func (x *AssignmentCommitOutcome) Reset() {
 	*x = AssignmentCommitOutcome{}
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2938,7 +3072,7 @@ func (x *AssignmentCommitOutcome) String() string {
 func (*AssignmentCommitOutcome) ProtoMessage() {}
 
 func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2951,7 +3085,7 @@ func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommitOutcome.ProtoReflect.Descriptor instead.
 func (*AssignmentCommitOutcome) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AssignmentCommitOutcome) GetAssignmentId() uint64 {
@@ -3018,7 +3152,7 @@ type ConsumeCommitted struct {
 
 func (x *ConsumeCommitted) Reset() {
 	*x = ConsumeCommitted{}
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3030,7 +3164,7 @@ func (x *ConsumeCommitted) String() string {
 func (*ConsumeCommitted) ProtoMessage() {}
 
 func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3043,7 +3177,7 @@ func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommitted.ProtoReflect.Descriptor instead.
 func (*ConsumeCommitted) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConsumeCommitted) GetRequestId() uint64 {
@@ -3077,7 +3211,7 @@ type AssignmentPosition struct {
 
 func (x *AssignmentPosition) Reset() {
 	*x = AssignmentPosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3089,7 +3223,7 @@ func (x *AssignmentPosition) String() string {
 func (*AssignmentPosition) ProtoMessage() {}
 
 func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3102,7 +3236,7 @@ func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentPosition.ProtoReflect.Descriptor instead.
 func (*AssignmentPosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AssignmentPosition) GetAssignmentId() uint64 {
@@ -3155,7 +3289,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3167,7 +3301,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3180,7 +3314,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ConsumeResponse) GetMessage() isConsumeResponse_Message {
@@ -3339,7 +3473,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3351,7 +3485,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3364,7 +3498,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -3420,7 +3554,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3432,7 +3566,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3445,7 +3579,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -3510,7 +3644,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3522,7 +3656,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3535,7 +3669,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListOffsetsResponse) GetTopicId() string {
@@ -3570,7 +3704,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3582,7 +3716,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3595,7 +3729,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *InitProducerRequest) GetTopic() string {
@@ -3649,7 +3783,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[38]
+	mi := &file_quipu_v1_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3661,7 +3795,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[38]
+	mi := &file_quipu_v1_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3674,7 +3808,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{38}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *InitProducerResponse) GetTopicId() string {
@@ -3728,7 +3862,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\vproducer_id\x18\x01 \x01(\x04R\n" +
 	"producerId\x12%\n" +
 	"\x0eproducer_epoch\x18\x02 \x01(\rR\rproducerEpoch\x12#\n" +
-	"\rbase_sequence\x18\x03 \x01(\rR\fbaseSequence\"\xe5\x03\n" +
+	"\rbase_sequence\x18\x03 \x01(\rR\fbaseSequence\"\xfe\x03\n" +
 	"\x0eProduceRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12!\n" +
@@ -3741,14 +3875,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"message_id\x18\b \x01(\tR\tmessageId\x12*\n" +
 	"\x05kafka\x18\t \x01(\x0e2\x14.quipu.v1.KafkaBatchR\x05kafka\x12 \n" +
 	"\vtransaction\x18\n" +
-	" \x01(\fR\vtransaction\x12?\n" +
-	"\x0funchanged_since\x18\v \x01(\v2\x16.quipu.v1.ReadPositionR\x0eunchangedSince\x12\x1b\n" +
-	"\tis_lookup\x18\f \x01(\bR\bisLookupB\f\n" +
+	" \x01(\fR\vtransaction\x12;\n" +
+	"\x0funchanged_since\x18\v \x01(\v2\x12.quipu.v1.PositionR\x0eunchangedSince\x12\x1b\n" +
+	"\tis_lookup\x18\f \x01(\bR\bisLookup\x12\x1b\n" +
+	"\tif_absent\x18\r \x01(\bR\bifAbsentB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
-	"\x04_crc\"\xf7\x01\n" +
-	"\fReadPosition\x12=\n" +
-	"\aoffsets\x18\x01 \x03(\v2#.quipu.v1.ReadPosition.OffsetsEntryR\aoffsets\x12\x19\n" +
+	"\x04_crc\"\xef\x01\n" +
+	"\bPosition\x129\n" +
+	"\aoffsets\x18\x01 \x03(\v2\x1f.quipu.v1.Position.OffsetsEntryR\aoffsets\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x15\n" +
 	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x88\x01\x01\x122\n" +
 	"\x15includes_lost_records\x18\x04 \x01(\bR\x13includesLostRecords\x1a:\n" +
@@ -3817,7 +3952,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
-	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\xac\x03\n" +
+	"\x03end\x18\x03 \x01(\v2\x14.quipu.v1.OffsetSpecR\x03endJ\x04\b\x04\x10\x05\"\x89\x04\n" +
 	"\vConsumeJoin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x1f\n" +
@@ -3833,7 +3968,9 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x05start\x18\r \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12\x1e\n" +
 	"\n" +
 	"decompress\x18\x0e \x01(\bR\n" +
-	"decompress\"\x8a\x01\n" +
+	"decompress\x128\n" +
+	"\x0faccepted_codecs\x18\x0f \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecs\x12!\n" +
+	"\fmanual_start\x18\x10 \x01(\bR\vmanualStart\"\x8a\x01\n" +
 	"\x0eResumePosition\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -3841,7 +3978,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\x85\x03\n" +
+	"nextOffset\"\xe6\x03\n" +
 	"\rConsumeAssign\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x128\n" +
@@ -3851,14 +3988,23 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x05start\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12!\n" +
 	"\fcredit_bytes\x18\x05 \x01(\rR\vcreditBytes\x12&\n" +
 	"\x03end\x18\a \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\x12%\n" +
-	"\x0estored_batches\x18\b \x01(\bR\rstoredBatches\x12,\n" +
-	"\x12add_new_partitions\x18\t \x01(\bR\x10addNewPartitions\x12\x1e\n" +
+	"\x0estored_batches\x18\b \x01(\bR\rstoredBatches\x12\x1e\n" +
 	"\n" +
 	"decompress\x18\n" +
 	" \x01(\bR\n" +
-	"decompress\x12\x15\n" +
-	"\x03key\x18\v \x01(\fH\x00R\x03key\x88\x01\x01B\x06\n" +
-	"\x04_key\"%\n" +
+	"decompress\x128\n" +
+	"\x0faccepted_codecs\x18\x0e \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecs\x12\x15\n" +
+	"\x03key\x18\v \x01(\fH\x00R\x03key\x88\x01\x01\x12.\n" +
+	"\bposition\x18\f \x01(\v2\x12.quipu.v1.PositionR\bposition\x12\x1d\n" +
+	"\n" +
+	"allow_gaps\x18\r \x01(\bR\tallowGapsB\x06\n" +
+	"\x04_keyJ\x04\b\t\x10\n" +
+	"\"i\n" +
+	"\fConsumeStart\x12#\n" +
+	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12$\n" +
+	"\vnext_offset\x18\x02 \x01(\x04H\x00R\n" +
+	"nextOffset\x88\x01\x01B\x0e\n" +
+	"\f_next_offset\"%\n" +
 	"\rConsumeCredit\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\rR\x05bytes\"\x97\x01\n" +
 	"\x10AssignmentCommit\x12#\n" +
@@ -3879,7 +4025,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0eassignment_ids\x18\x01 \x03(\x04R\rassignmentIds\"\x0e\n" +
 	"\fConsumeLeave\"N\n" +
 	"\x10ConsumeHeartbeat\x12:\n" +
-	"\tpositions\x18\x01 \x03(\v2\x1c.quipu.v1.AssignmentPositionR\tpositions\"\xed\x03\n" +
+	"\tpositions\x18\x01 \x03(\v2\x1c.quipu.v1.AssignmentPositionR\tpositions\"\x9d\x04\n" +
 	"\x0eConsumeRequest\x12+\n" +
 	"\x04join\x18\x01 \x01(\v2\x15.quipu.v1.ConsumeJoinH\x00R\x04join\x121\n" +
 	"\x06assign\x18\x02 \x01(\v2\x17.quipu.v1.ConsumeAssignH\x00R\x06assign\x121\n" +
@@ -3890,7 +4036,9 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"revoke_ack\x18\a \x01(\v2\x1a.quipu.v1.ConsumeRevokeAckH\x00R\trevokeAck\x12:\n" +
 	"\theartbeat\x18\b \x01(\v2\x1a.quipu.v1.ConsumeHeartbeatH\x00R\theartbeat\x12.\n" +
-	"\x05leave\x18\t \x01(\v2\x16.quipu.v1.ConsumeLeaveH\x00R\x05leaveB\t\n" +
+	"\x05leave\x18\t \x01(\v2\x16.quipu.v1.ConsumeLeaveH\x00R\x05leave\x12.\n" +
+	"\x05start\x18\n" +
+	" \x01(\v2\x16.quipu.v1.ConsumeStartH\x00R\x05startB\t\n" +
 	"\amessage\"\xdd\x01\n" +
 	"\rConsumeJoined\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\tR\agroupId\x12\x1b\n" +
@@ -3936,14 +4084,15 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x11credit_used_bytes\x18\x05 \x01(\rR\x0fcreditUsedBytes\x12\x14\n" +
 	"\x05topic\x18\x06 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\a \x01(\rR\tpartitionJ\x04\b\t\x10\n" +
-	"\"\x88\x01\n" +
+	"\"\xba\x01\n" +
 	"\n" +
 	"ConsumeGap\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x1f\n" +
 	"\vfrom_offset\x18\x02 \x01(\x04R\n" +
 	"fromOffset\x12\x1b\n" +
 	"\tto_offset\x18\x03 \x01(\x04R\btoOffset\x12\x17\n" +
-	"\ais_skip\x18\x04 \x01(\bR\x06isSkip\"\x9b\x01\n" +
+	"\ais_skip\x18\x04 \x01(\bR\x06isSkip\x120\n" +
+	"\x14follows_lost_records\x18\x05 \x01(\bR\x12followsLostRecords\"\x9b\x01\n" +
 	"\x17AssignmentCommitOutcome\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12!\n" +
 	"\vnext_offset\x18\x02 \x01(\x04H\x00R\n" +
@@ -4055,7 +4204,7 @@ func file_quipu_v1_log_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_log_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_quipu_v1_log_proto_goTypes = []any{
 	(Acks)(0),                       // 0: quipu.v1.Acks
 	(Durability)(0),                 // 1: quipu.v1.Durability
@@ -4064,7 +4213,7 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	(LostReason)(0),                 // 4: quipu.v1.LostReason
 	(*ProducerSequence)(nil),        // 5: quipu.v1.ProducerSequence
 	(*ProduceRequest)(nil),          // 6: quipu.v1.ProduceRequest
-	(*ReadPosition)(nil),            // 7: quipu.v1.ReadPosition
+	(*Position)(nil),                // 7: quipu.v1.Position
 	(*ProduceResponse)(nil),         // 8: quipu.v1.ProduceResponse
 	(*RecordPosition)(nil),          // 9: quipu.v1.RecordPosition
 	(*ProduceStreamRequest)(nil),    // 10: quipu.v1.ProduceStreamRequest
@@ -4076,105 +4225,111 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	(*ConsumeJoin)(nil),             // 16: quipu.v1.ConsumeJoin
 	(*ResumePosition)(nil),          // 17: quipu.v1.ResumePosition
 	(*ConsumeAssign)(nil),           // 18: quipu.v1.ConsumeAssign
-	(*ConsumeCredit)(nil),           // 19: quipu.v1.ConsumeCredit
-	(*AssignmentCommit)(nil),        // 20: quipu.v1.AssignmentCommit
-	(*ConsumeCommit)(nil),           // 21: quipu.v1.ConsumeCommit
-	(*ConsumePause)(nil),            // 22: quipu.v1.ConsumePause
-	(*ConsumeResume)(nil),           // 23: quipu.v1.ConsumeResume
-	(*ConsumeRevokeAck)(nil),        // 24: quipu.v1.ConsumeRevokeAck
-	(*ConsumeLeave)(nil),            // 25: quipu.v1.ConsumeLeave
-	(*ConsumeHeartbeat)(nil),        // 26: quipu.v1.ConsumeHeartbeat
-	(*ConsumeRequest)(nil),          // 27: quipu.v1.ConsumeRequest
-	(*ConsumeJoined)(nil),           // 28: quipu.v1.ConsumeJoined
-	(*Assignment)(nil),              // 29: quipu.v1.Assignment
-	(*ConsumeAssigned)(nil),         // 30: quipu.v1.ConsumeAssigned
-	(*ConsumeRevoke)(nil),           // 31: quipu.v1.ConsumeRevoke
-	(*ConsumeLost)(nil),             // 32: quipu.v1.ConsumeLost
-	(*ConsumeData)(nil),             // 33: quipu.v1.ConsumeData
-	(*ConsumeGap)(nil),              // 34: quipu.v1.ConsumeGap
-	(*AssignmentCommitOutcome)(nil), // 35: quipu.v1.AssignmentCommitOutcome
-	(*ConsumeCommitted)(nil),        // 36: quipu.v1.ConsumeCommitted
-	(*AssignmentPosition)(nil),      // 37: quipu.v1.AssignmentPosition
-	(*ConsumeResponse)(nil),         // 38: quipu.v1.ConsumeResponse
-	(*ListOffsetsRequest)(nil),      // 39: quipu.v1.ListOffsetsRequest
-	(*PartitionOffset)(nil),         // 40: quipu.v1.PartitionOffset
-	(*ListOffsetsResponse)(nil),     // 41: quipu.v1.ListOffsetsResponse
-	(*InitProducerRequest)(nil),     // 42: quipu.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),    // 43: quipu.v1.InitProducerResponse
-	nil,                             // 44: quipu.v1.ReadPosition.OffsetsEntry
-	(*RecordBatch)(nil),             // 45: quipu.v1.RecordBatch
-	(*ErrorDetail)(nil),             // 46: quipu.v1.ErrorDetail
-	(*StoredRecord)(nil),            // 47: quipu.v1.StoredRecord
-	(*StoredBatch)(nil),             // 48: quipu.v1.StoredBatch
-	(*OffsetRange)(nil),             // 49: quipu.v1.OffsetRange
+	(*ConsumeStart)(nil),            // 19: quipu.v1.ConsumeStart
+	(*ConsumeCredit)(nil),           // 20: quipu.v1.ConsumeCredit
+	(*AssignmentCommit)(nil),        // 21: quipu.v1.AssignmentCommit
+	(*ConsumeCommit)(nil),           // 22: quipu.v1.ConsumeCommit
+	(*ConsumePause)(nil),            // 23: quipu.v1.ConsumePause
+	(*ConsumeResume)(nil),           // 24: quipu.v1.ConsumeResume
+	(*ConsumeRevokeAck)(nil),        // 25: quipu.v1.ConsumeRevokeAck
+	(*ConsumeLeave)(nil),            // 26: quipu.v1.ConsumeLeave
+	(*ConsumeHeartbeat)(nil),        // 27: quipu.v1.ConsumeHeartbeat
+	(*ConsumeRequest)(nil),          // 28: quipu.v1.ConsumeRequest
+	(*ConsumeJoined)(nil),           // 29: quipu.v1.ConsumeJoined
+	(*Assignment)(nil),              // 30: quipu.v1.Assignment
+	(*ConsumeAssigned)(nil),         // 31: quipu.v1.ConsumeAssigned
+	(*ConsumeRevoke)(nil),           // 32: quipu.v1.ConsumeRevoke
+	(*ConsumeLost)(nil),             // 33: quipu.v1.ConsumeLost
+	(*ConsumeData)(nil),             // 34: quipu.v1.ConsumeData
+	(*ConsumeGap)(nil),              // 35: quipu.v1.ConsumeGap
+	(*AssignmentCommitOutcome)(nil), // 36: quipu.v1.AssignmentCommitOutcome
+	(*ConsumeCommitted)(nil),        // 37: quipu.v1.ConsumeCommitted
+	(*AssignmentPosition)(nil),      // 38: quipu.v1.AssignmentPosition
+	(*ConsumeResponse)(nil),         // 39: quipu.v1.ConsumeResponse
+	(*ListOffsetsRequest)(nil),      // 40: quipu.v1.ListOffsetsRequest
+	(*PartitionOffset)(nil),         // 41: quipu.v1.PartitionOffset
+	(*ListOffsetsResponse)(nil),     // 42: quipu.v1.ListOffsetsResponse
+	(*InitProducerRequest)(nil),     // 43: quipu.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),    // 44: quipu.v1.InitProducerResponse
+	nil,                             // 45: quipu.v1.Position.OffsetsEntry
+	(*RecordBatch)(nil),             // 46: quipu.v1.RecordBatch
+	(*ErrorDetail)(nil),             // 47: quipu.v1.ErrorDetail
+	(*StoredRecord)(nil),            // 48: quipu.v1.StoredRecord
+	(*StoredBatch)(nil),             // 49: quipu.v1.StoredBatch
+	(Codec)(0),                      // 50: quipu.v1.Codec
+	(*OffsetRange)(nil),             // 51: quipu.v1.OffsetRange
 }
 var file_quipu_v1_log_proto_depIdxs = []int32{
-	45, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
+	46, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
 	0,  // 1: quipu.v1.ProduceRequest.acks:type_name -> quipu.v1.Acks
 	5,  // 2: quipu.v1.ProduceRequest.producer:type_name -> quipu.v1.ProducerSequence
 	2,  // 3: quipu.v1.ProduceRequest.kafka:type_name -> quipu.v1.KafkaBatch
-	7,  // 4: quipu.v1.ProduceRequest.unchanged_since:type_name -> quipu.v1.ReadPosition
-	44, // 5: quipu.v1.ReadPosition.offsets:type_name -> quipu.v1.ReadPosition.OffsetsEntry
+	7,  // 4: quipu.v1.ProduceRequest.unchanged_since:type_name -> quipu.v1.Position
+	45, // 5: quipu.v1.Position.offsets:type_name -> quipu.v1.Position.OffsetsEntry
 	1,  // 6: quipu.v1.ProduceResponse.durability:type_name -> quipu.v1.Durability
 	9,  // 7: quipu.v1.ProduceResponse.positions:type_name -> quipu.v1.RecordPosition
 	6,  // 8: quipu.v1.ProduceStreamRequest.produce:type_name -> quipu.v1.ProduceRequest
 	8,  // 9: quipu.v1.ProduceStreamResponse.produced:type_name -> quipu.v1.ProduceResponse
-	46, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
+	47, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
 	3,  // 11: quipu.v1.OffsetSpec.boundary:type_name -> quipu.v1.LogBoundary
-	47, // 12: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
-	48, // 13: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
+	48, // 12: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
+	49, // 13: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
 	12, // 14: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
 	12, // 15: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
 	17, // 16: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
 	12, // 17: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
-	15, // 18: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
-	12, // 19: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
-	12, // 20: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
-	20, // 21: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
-	37, // 22: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
-	16, // 23: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
-	18, // 24: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
-	19, // 25: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
-	21, // 26: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
-	22, // 27: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
-	23, // 28: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
-	24, // 29: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
-	26, // 30: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	25, // 31: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
-	29, // 32: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
-	4,  // 33: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
-	47, // 34: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
-	48, // 35: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
-	46, // 36: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	35, // 37: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
-	28, // 38: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
-	30, // 39: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
-	31, // 40: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
-	32, // 41: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
-	33, // 42: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
-	34, // 43: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
-	36, // 44: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
-	26, // 45: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	12, // 46: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
-	49, // 47: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
-	40, // 48: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
-	6,  // 49: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
-	10, // 50: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
-	13, // 51: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
-	27, // 52: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
-	39, // 53: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
-	42, // 54: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
-	8,  // 55: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
-	11, // 56: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
-	14, // 57: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
-	38, // 58: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
-	41, // 59: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
-	43, // 60: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
-	55, // [55:61] is the sub-list for method output_type
-	49, // [49:55] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	50, // 18: quipu.v1.ConsumeJoin.accepted_codecs:type_name -> quipu.v1.Codec
+	15, // 19: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
+	12, // 20: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
+	12, // 21: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
+	50, // 22: quipu.v1.ConsumeAssign.accepted_codecs:type_name -> quipu.v1.Codec
+	7,  // 23: quipu.v1.ConsumeAssign.position:type_name -> quipu.v1.Position
+	21, // 24: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
+	38, // 25: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
+	16, // 26: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
+	18, // 27: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
+	20, // 28: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
+	22, // 29: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
+	23, // 30: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
+	24, // 31: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
+	25, // 32: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
+	27, // 33: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	26, // 34: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
+	19, // 35: quipu.v1.ConsumeRequest.start:type_name -> quipu.v1.ConsumeStart
+	30, // 36: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
+	4,  // 37: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
+	48, // 38: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
+	49, // 39: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
+	47, // 40: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	36, // 41: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
+	29, // 42: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
+	31, // 43: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
+	32, // 44: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
+	33, // 45: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
+	34, // 46: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
+	35, // 47: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
+	37, // 48: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
+	27, // 49: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	12, // 50: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
+	51, // 51: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
+	41, // 52: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
+	6,  // 53: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
+	10, // 54: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
+	13, // 55: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
+	28, // 56: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
+	40, // 57: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
+	43, // 58: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
+	8,  // 59: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
+	11, // 60: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
+	14, // 61: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
+	39, // 62: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
+	42, // 63: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
+	44, // 64: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
+	59, // [59:65] is the sub-list for method output_type
+	53, // [53:59] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_log_proto_init() }
@@ -4201,7 +4356,8 @@ func file_quipu_v1_log_proto_init() {
 	}
 	file_quipu_v1_log_proto_msgTypes[8].OneofWrappers = []any{}
 	file_quipu_v1_log_proto_msgTypes[13].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[22].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[14].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[23].OneofWrappers = []any{
 		(*ConsumeRequest_Join)(nil),
 		(*ConsumeRequest_Assign)(nil),
 		(*ConsumeRequest_Credit)(nil),
@@ -4211,13 +4367,14 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeRequest_RevokeAck)(nil),
 		(*ConsumeRequest_Heartbeat)(nil),
 		(*ConsumeRequest_Leave)(nil),
+		(*ConsumeRequest_Start)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[24].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[30].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[25].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[31].OneofWrappers = []any{
 		(*AssignmentCommitOutcome_NextOffset)(nil),
 		(*AssignmentCommitOutcome_Error)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[33].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[34].OneofWrappers = []any{
 		(*ConsumeResponse_Joined)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoke)(nil),
@@ -4227,14 +4384,14 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeResponse_Committed)(nil),
 		(*ConsumeResponse_Heartbeat)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[38].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[39].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_log_proto_rawDesc), len(file_quipu_v1_log_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

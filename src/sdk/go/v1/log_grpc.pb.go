@@ -46,7 +46,8 @@ const (
 //     DEADLINE_EXCEEDED. The failed call may have stored its records. To store them only once, use
 //     TransactionService.Write with `writer` and `number`.
 //   - Streams. A connection carries up to 1,000 concurrent calls, and further calls wait. This is the
-//     default of the server's `limits.streams_per_connection_max`.
+//     default of the server's `limits.streams_per_connection_max`. Streams may take nine tenths of
+//     them, and further streams fail with LIMIT_REACHED.
 //   - Large records. gRPC libraries reject messages above 4 MiB. To read records up to 16 MiB, raise
 //     the library's limit, and send it in bytes as the metadata `quipu-accepted-bytes`.
 //   - Errors. See ErrorDetail.
@@ -181,7 +182,8 @@ func (c *logServiceClient) InitProducer(ctx context.Context, in *InitProducerReq
 //     DEADLINE_EXCEEDED. The failed call may have stored its records. To store them only once, use
 //     TransactionService.Write with `writer` and `number`.
 //   - Streams. A connection carries up to 1,000 concurrent calls, and further calls wait. This is the
-//     default of the server's `limits.streams_per_connection_max`.
+//     default of the server's `limits.streams_per_connection_max`. Streams may take nine tenths of
+//     them, and further streams fail with LIMIT_REACHED.
 //   - Large records. gRPC libraries reject messages above 4 MiB. To read records up to 16 MiB, raise
 //     the library's limit, and send it in bytes as the metadata `quipu-accepted-bytes`.
 //   - Errors. See ErrorDetail.

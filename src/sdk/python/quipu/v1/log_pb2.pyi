@@ -69,7 +69,7 @@ class ProducerSequence(_message.Message):
     def __init__(self, producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., base_sequence: _Optional[int] = ...) -> None: ...
 
 class ProduceRequest(_message.Message):
-    __slots__ = ("topic", "topic_id", "partition", "batch", "crc", "acks", "producer", "message_id", "kafka", "transaction", "unchanged_since", "is_lookup")
+    __slots__ = ("topic", "topic_id", "partition", "batch", "crc", "acks", "producer", "message_id", "kafka", "transaction", "unchanged_since", "is_lookup", "if_absent")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +82,7 @@ class ProduceRequest(_message.Message):
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     UNCHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     IS_LOOKUP_FIELD_NUMBER: _ClassVar[int]
+    IF_ABSENT_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partition: int
@@ -92,11 +93,12 @@ class ProduceRequest(_message.Message):
     message_id: str
     kafka: KafkaBatch
     transaction: bytes
-    unchanged_since: ReadPosition
+    unchanged_since: Position
     is_lookup: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[ReadPosition, _Mapping]] = ..., is_lookup: bool = ...) -> None: ...
+    if_absent: bool
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[Position, _Mapping]] = ..., is_lookup: bool = ..., if_absent: bool = ...) -> None: ...
 
-class ReadPosition(_message.Message):
+class Position(_message.Message):
     __slots__ = ("offsets", "topic_id", "key", "includes_lost_records")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
@@ -230,7 +232,7 @@ class PartitionStart(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class ConsumeJoin(_message.Message):
-    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "topics", "start", "decompress")
+    __slots__ = ("group", "member_id", "instance_id", "client_id", "rack", "positions", "processing_timeout_ms", "credit_bytes", "stored_batches", "topics", "start", "decompress", "accepted_codecs", "manual_start")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -243,6 +245,8 @@ class ConsumeJoin(_message.Message):
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_CODECS_FIELD_NUMBER: _ClassVar[int]
+    MANUAL_START_FIELD_NUMBER: _ClassVar[int]
     group: str
     member_id: str
     instance_id: str
@@ -255,7 +259,9 @@ class ConsumeJoin(_message.Message):
     topics: _containers.RepeatedScalarFieldContainer[str]
     start: OffsetSpec
     decompress: bool
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ...) -> None: ...
+    accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
+    manual_start: bool
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., manual_start: bool = ...) -> None: ...
 
 class ResumePosition(_message.Message):
     __slots__ = ("topic_id", "partition", "generation", "next_offset")
@@ -270,7 +276,7 @@ class ResumePosition(_message.Message):
     def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssign(_message.Message):
-    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "add_new_partitions", "decompress", "key")
+    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "decompress", "accepted_codecs", "key", "position", "allow_gaps")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -278,9 +284,11 @@ class ConsumeAssign(_message.Message):
     CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
-    ADD_NEW_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_CODECS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_GAPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionStart]
@@ -288,10 +296,20 @@ class ConsumeAssign(_message.Message):
     credit_bytes: int
     end: OffsetSpec
     stored_batches: bool
-    add_new_partitions: bool
     decompress: bool
+    accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
     key: bytes
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., add_new_partitions: bool = ..., decompress: bool = ..., key: _Optional[bytes] = ...) -> None: ...
+    position: Position
+    allow_gaps: bool
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., decompress: bool = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., allow_gaps: bool = ...) -> None: ...
+
+class ConsumeStart(_message.Message):
+    __slots__ = ("assignment_id", "next_offset")
+    ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
+    NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    assignment_id: int
+    next_offset: int
+    def __init__(self, assignment_id: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeCredit(_message.Message):
     __slots__ = ("bytes",)
@@ -348,7 +366,7 @@ class ConsumeHeartbeat(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[_Union[AssignmentPosition, _Mapping]]] = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("join", "assign", "credit", "commit", "pause", "resume", "revoke_ack", "heartbeat", "leave")
+    __slots__ = ("join", "assign", "credit", "commit", "pause", "resume", "revoke_ack", "heartbeat", "leave", "start")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ASSIGN_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
@@ -358,6 +376,7 @@ class ConsumeRequest(_message.Message):
     REVOKE_ACK_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
     join: ConsumeJoin
     assign: ConsumeAssign
     credit: ConsumeCredit
@@ -367,7 +386,8 @@ class ConsumeRequest(_message.Message):
     revoke_ack: ConsumeRevokeAck
     heartbeat: ConsumeHeartbeat
     leave: ConsumeLeave
-    def __init__(self, join: _Optional[_Union[ConsumeJoin, _Mapping]] = ..., assign: _Optional[_Union[ConsumeAssign, _Mapping]] = ..., credit: _Optional[_Union[ConsumeCredit, _Mapping]] = ..., commit: _Optional[_Union[ConsumeCommit, _Mapping]] = ..., pause: _Optional[_Union[ConsumePause, _Mapping]] = ..., resume: _Optional[_Union[ConsumeResume, _Mapping]] = ..., revoke_ack: _Optional[_Union[ConsumeRevokeAck, _Mapping]] = ..., heartbeat: _Optional[_Union[ConsumeHeartbeat, _Mapping]] = ..., leave: _Optional[_Union[ConsumeLeave, _Mapping]] = ...) -> None: ...
+    start: ConsumeStart
+    def __init__(self, join: _Optional[_Union[ConsumeJoin, _Mapping]] = ..., assign: _Optional[_Union[ConsumeAssign, _Mapping]] = ..., credit: _Optional[_Union[ConsumeCredit, _Mapping]] = ..., commit: _Optional[_Union[ConsumeCommit, _Mapping]] = ..., pause: _Optional[_Union[ConsumePause, _Mapping]] = ..., resume: _Optional[_Union[ConsumeResume, _Mapping]] = ..., revoke_ack: _Optional[_Union[ConsumeRevokeAck, _Mapping]] = ..., heartbeat: _Optional[_Union[ConsumeHeartbeat, _Mapping]] = ..., leave: _Optional[_Union[ConsumeLeave, _Mapping]] = ..., start: _Optional[_Union[ConsumeStart, _Mapping]] = ...) -> None: ...
 
 class ConsumeJoined(_message.Message):
     __slots__ = ("group_id", "member_id", "session_timeout_ms", "heartbeat_interval_ms", "disconnect_timeout_ms")
@@ -452,16 +472,18 @@ class ConsumeData(_message.Message):
     def __init__(self, assignment_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., credit_used_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class ConsumeGap(_message.Message):
-    __slots__ = ("assignment_id", "from_offset", "to_offset", "is_skip")
+    __slots__ = ("assignment_id", "from_offset", "to_offset", "is_skip", "follows_lost_records")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     TO_OFFSET_FIELD_NUMBER: _ClassVar[int]
     IS_SKIP_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_LOST_RECORDS_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     from_offset: int
     to_offset: int
     is_skip: bool
-    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ..., is_skip: bool = ...) -> None: ...
+    follows_lost_records: bool
+    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ..., is_skip: bool = ..., follows_lost_records: bool = ...) -> None: ...
 
 class AssignmentCommitOutcome(_message.Message):
     __slots__ = ("assignment_id", "next_offset", "error")
