@@ -109,6 +109,9 @@ pub enum Error {
         /// The size that the client accepts.
         max: u64,
     },
+    /// The topic cannot continue the position of a reader, for this reason.
+    #[error("the position is stale: {0}")]
+    StalePosition(String),
     #[error("{limit}: at most {max}")]
     LimitReached {
         /// The limited objects.

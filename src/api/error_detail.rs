@@ -157,6 +157,7 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
             (Reason::QueueFull, [("group", text(group))].into_iter().chain(partition).collect())
         }
         Error::Precondition(_) => (Reason::FailedPrecondition, vec![]),
+        Error::StalePosition(_) => (Reason::StalePosition, vec![]),
         Error::WrongGroupMode(_) => (Reason::WrongGroupMode, vec![]),
         Error::Unexpected(_) => (Reason::Internal, vec![]),
         Error::KeyRequired { record_index } => {

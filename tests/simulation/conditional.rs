@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu::client::{
-    Client, ConsumerConfig, Error, ErrorReason, NewTopic, OffsetSpec, ProducerRecord, ReadPosition,
+    Append, Client, Condition, ConsumerConfig, Error, ErrorReason, NewTopic, OffsetSpec, Position,
+    ProducerRecord,
 };
 use quipu::proto::error::detail_of;
 use quipu::proto::v1::{AlterTopicRequest, DeleteRecordsRequest, ProduceRequest, WriteRequest};
@@ -30,9 +32,10 @@ async fn append(client: &Client, key: &str, since: u64) -> Result<u64, String> {
     let record =
         ProducerRecord { key: (!key.is_empty()).then_some(key.as_bytes()), ..Default::default() };
     let since = format!("0:{since}").parse().unwrap();
-    match client.send_if_unchanged(TOPIC, &[record], &since).await {
+    let condition = Some(Condition::UnchangedSince(&since));
+    match client.append(Append { condition, ..Append::new(TOPIC, &[record]) }).await {
         Err(Error::ConditionFailed(failure)) => Err(failure.message.clone()),
-        stored => Ok(stored.unwrap().base_offset),
+        stored => Ok(stored.unwrap()[0].offset),
     }
 }
 
@@ -126,7 +129,7 @@ async fn a_condition_that_would_have_no_effect_is_invalid() {
     for invalid in [
         request(&["bob"], history.position()),
         request(&["alice", "bob"], history.position()),
-        request(&["alice"], ReadPosition::default()),
+        request(&["alice"], Position::default()),
     ] {
         assert_eq!(client.call(invalid).await.unwrap_err().reason(), ErrorReason::InvalidField);
     }
@@ -134,7 +137,7 @@ async fn a_condition_that_would_have_no_effect_is_invalid() {
     assert_eq!(client.call(write).await.unwrap_err().reason(), ErrorReason::InvalidField);
     client.delete_topic(TOPIC).await.unwrap();
     cluster.create_topic(1, 3).await;
-    assert_eq!(client.call(valid).await.unwrap_err().reason(), ErrorReason::UnknownTopicId);
+    assert_eq!(client.call(valid).await.unwrap_err().reason(), ErrorReason::StalePosition);
 }
 
 /// Reads `topic` over HTTP, and returns the position at the end of the response.
@@ -156,7 +159,7 @@ async fn an_http_position_is_refused_after_its_topic_was_recreated() {
     append(&client, "alice", 0).await.unwrap();
     cluster.settle().await;
     let fresh = position_after(address, TOPIC, "earliest").await;
-    for (position, status) in [(stale, 404), (fresh, 200)] {
+    for (position, status) in [(stale, 400), (fresh, 200)] {
         let read = http1::get(address, &format!("/topics/{TOPIC}?from={position}")).await;
         let path = format!("/topics/{TOPIC}?key=alice&unchanged_since={position}");
         assert_eq!([read.status, post(address, &path, "-30").await.status], [status; 2]);
@@ -164,7 +167,7 @@ async fn an_http_position_is_refused_after_its_topic_was_recreated() {
 }
 
 #[apply(simulated)]
-async fn an_http_position_remembers_that_it_covers_lost_records() {
+async fn a_position_that_covers_lost_records_is_stale() {
     let mut pair = Pair::start(1).await;
     pair.lose(async |_| {}).await;
     let standby = pair.primary();
@@ -175,13 +178,41 @@ async fn an_http_position_remembers_that_it_covers_lost_records() {
         DeleteRecordsRequest { name: "orders".into(), before_offset: 101, ..Default::default() };
     standby.client().call(delete).await.unwrap();
     // The copy ended at offset 100, so only the first reader has seen a lost record.
-    for (from, is_accepted) in [("0:101", false), ("earliest", true)] {
-        let position = position_after(address, "orders", from).await;
-        let position = position_after(address, "orders", &position).await;
+    let current = position_after(address, "orders", "earliest").await;
+    let refused = http1::get(address, "/topics/orders?from=0:101").await;
+    assert!(format!("{refused:?}").contains("STALE_POSITION"), "{refused:?}");
+    // An offset is no position, so this reader continues, and its position remembers the loss.
+    let marked = position_after(address, "orders", "101").await;
+    for (position, status) in [(marked, 400), (current, 200)] {
+        let read = http1::get(address, &format!("/topics/orders?from={position}")).await;
         let path = format!("/topics/orders?key=alice&unchanged_since={position}");
-        let response = post(address, &path, "-30").await;
-        assert_eq!(response.status == 200, is_accepted, "{response:?}");
+        assert_eq!([read.status, post(address, &path, "-30").await.status], [status; 2]);
     }
+}
+
+#[apply(simulated)]
+async fn a_position_survives_a_switchover() {
+    let mut pair = Pair::start(1).await;
+    let position = position_after(pair.primary().nodes[0].address(), "orders", "earliest").await;
+    pair.switch_over().await;
+    let address = pair.primary().nodes[0].address();
+    assert_eq!(position_after(address, "orders", &position).await, position);
+    let path = format!("/topics/orders?key=alice&unchanged_since={position}");
+    assert_eq!(post(address, &path, "-30").await.status, 200);
+}
+
+#[apply(simulated)]
+async fn only_one_of_several_writers_creates_a_key() {
+    let (cluster, client) = start().await;
+    append(&client, "bob", 0).await.unwrap();
+    let path = format!("/topics/{TOPIC}?key=alice&if_absent=true&null_header=empty");
+    let creations = cluster.nodes.iter().map(|node| post(node.address(), &path, "100"));
+    let mut statuses = Vec::from_iter(join_all(creations).await.iter().map(|it| it.status));
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 409, 409]);
+    let read = http1::get(cluster.nodes[0].address(), &format!("/topics/{TOPIC}")).await;
+    let text = format!("{read:?}").replace('\\', "");
+    assert!(text.contains(r#"{"name":"empty","value":null}"#), "{text}");
 }
 
 #[apply(simulated)]

@@ -1,5 +1,7 @@
 //! Resolves the partitions that a client names, with their start and end offsets.
 
+use std::collections::BTreeSet;
+
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
@@ -10,6 +12,7 @@ use crate::convert::{OffsetSpec, parse_offset_spec};
 use crate::error::Error;
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::log::offsets::{look_up, resolve_start_offsets};
+use crate::log::position;
 use crate::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
 
@@ -20,6 +23,8 @@ pub(super) type Assigned = Vec<(PartitionRef, Position)>;
 struct Wanted {
     target: PartitionRef,
     start: OffsetSpec,
+    /// Replaces the offset that `start` resolves to. Its records may have been deleted.
+    resumed_at: Option<u64>,
     end: Option<OffsetSpec>,
     expects_all_keys: bool,
 }
@@ -30,17 +35,24 @@ pub(super) async fn assign(
     request: &ConsumeAssign,
     call: RequestContext,
 ) -> Result<Assigned, Error> {
-    if request.add_new_partitions && request.end.is_some() {
-        return Err(Error::field("add_new_partitions", "false, because `end` is set"));
+    if let Some(from) = &request.position {
+        position::check_key("position", from, request.key.as_ref())?;
+    }
+    if let Some(from) = exact_position(request) {
+        position::check_history(context, &request.topic, from).await?;
     }
     let wanted = wanted(context, request).await?;
     let starts = wanted.iter().map(|wanted| (wanted.start, wanted.target)).collect();
-    let starts = resolve_start_offsets(context, &request.topic, starts, call).await?;
+    let starts = resolve_start_offsets(context, &request.topic, starts, call).await;
+    let starts = match exact_position(request) {
+        Some(from) => position::check_starts(&request.topic, from, starts)?,
+        None => starts?,
+    };
     let ends = ends(context, &request.topic, &wanted, call).await?;
     let mut assigned = Vec::with_capacity(wanted.len());
     for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
         let position = Position {
-            next_offset: start.offset,
+            next_offset: wanted.resumed_at.unwrap_or(start.offset),
             high_watermark: start.high_watermark,
             log_start_offset: start.log_start_offset,
             end_offset,
@@ -51,6 +63,11 @@ pub(super) async fn assign(
     Ok(assigned)
 }
 
+/// Returns the position of a request if the stream must continue it without a gap.
+pub(super) fn exact_position(request: &ConsumeAssign) -> Option<&api::Position> {
+    if request.allow_gaps { None } else { request.position.as_ref() }
+}
+
 /// Yields the partitions that a topic gets after `assigned`, if the client reads the whole topic.
 /// The client would otherwise miss their records without an error.
 pub(super) fn additions(
@@ -59,8 +76,7 @@ pub(super) fn additions(
     assigned: &Assigned,
     origin: CallSource,
 ) -> BoxStream<'static, Result<Assigned, Error>> {
-    let reads_all = request.partitions.is_empty() || request.add_new_partitions;
-    if !reads_all || request.end.is_some() {
+    if !request.partitions.is_empty() || request.end.is_some() {
         return stream::pending().boxed();
     }
     let targets = assigned.iter().map(|(target, _)| *target);
@@ -137,12 +153,17 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
 /// Validates their start and end positions, but does not look up the offsets yet.
 async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted>, Error> {
     let topic = request.topic.as_str();
-    let id = request.topic_id.as_str();
+    let id = match &request.position {
+        Some(from) if !from.topic_id.is_empty() => &from.topic_id,
+        _ => &request.topic_id,
+    };
+    let offsets = request.position.as_ref().map(|from| &from.offsets);
+    let common_start = || match (&request.start, offsets) {
+        (None, Some(_)) => Ok(OffsetSpec::Earliest),
+        (start, _) => parse_offset_spec("start", start.clone()),
+    };
     let mut partitions = request.partitions.clone();
     if partitions.is_empty() {
-        // This check only lets the error name the field `start`. The loop below parses the value
-        // again, and would name `partitions.start`.
-        parse_offset_spec("start", request.start.clone())?;
         if request.end.is_some() {
             // A read with an end does not get the partitions that are added later. With outdated
             // metadata, the read would succeed without the records of partitions that were just
@@ -150,12 +171,10 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
             context.state(Freshness::Recent).await?;
         }
         let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
-        for partition in 0..count {
-            partitions.push(PartitionStart {
-                partition,
-                start: request.start.clone(),
-                ..PartitionStart::default()
-            });
+        // A partition of the position that the topic lacks is reported below.
+        let known = offsets.into_iter().flat_map(|offsets| offsets.keys().copied());
+        for partition in BTreeSet::from_iter((0..count).chain(known)) {
+            partitions.push(PartitionStart { partition, ..PartitionStart::default() });
         }
     }
     if partitions.len() > NAMED_PARTITIONS_MAX {
@@ -165,7 +184,14 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
     let common_end = parse_end("end", request.end.clone())?;
     let mut all: Vec<Wanted> = Vec::with_capacity(partitions.len());
     for named in partitions {
-        let start = parse_offset_spec("partitions.start", named.start)?;
+        let (start, resumed_at) = match offsets.and_then(|offsets| offsets.get(&named.partition)) {
+            Some(offset) if request.allow_gaps => (OffsetSpec::Earliest, Some(*offset)),
+            Some(offset) => (OffsetSpec::Offset(*offset), None),
+            None if named.start.is_some() => {
+                (parse_offset_spec("partitions.start", named.start)?, None)
+            }
+            None => (common_start()?, None),
+        };
         // The end of a partition takes precedence over the end of the request.
         let end = parse_end("partitions.end", named.end)?.or(common_end);
         let target = context.target(topic, id, named.partition).await?;
@@ -174,7 +200,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         }
         // A resumed replay names the end offsets that it got at first, and repeats the common end.
         let expects_all_keys = [end, common_end].contains(&Some(OffsetSpec::Acknowledged));
-        all.push(Wanted { target, start, end, expects_all_keys });
+        all.push(Wanted { target, start, resumed_at, end, expects_all_keys });
     }
     Ok(all)
 }

@@ -19,6 +19,7 @@ use quipu_engine::partition::Handle;
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse, StoredBatch};
+use quipu_protocol::skips;
 use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -101,6 +102,8 @@ pub(super) enum FetchEvent {
         /// The offset at which reading continues.
         to_offset: u64,
         is_skip: bool,
+        /// True if the reader was already inside the skip.
+        follows_lost_records: bool,
     },
     /// The partition cannot be read, permanently or for too long. It is not read again.
     Failed(Error),
@@ -366,7 +369,12 @@ impl MultiFetcher {
                         self.remove(key);
                     }
                     self.enqueue(key);
-                    return Some(FetchEvent::Gap { from_offset, to_offset, is_skip: false });
+                    return Some(FetchEvent::Gap {
+                        from_offset,
+                        to_offset,
+                        is_skip: false,
+                        follows_lost_records: false,
+                    });
                 }
                 self.back_off(key, error)
             }
@@ -413,7 +421,13 @@ impl MultiFetcher {
         }
         if found.is_skip {
             let to_offset = position.next_offset;
-            return Some(FetchEvent::Gap { from_offset, to_offset, is_skip: true });
+            let follows_lost_records = skips::follows_lost_records(from_offset..found.next_offset);
+            return Some(FetchEvent::Gap {
+                from_offset,
+                to_offset,
+                is_skip: true,
+                follows_lost_records,
+            });
         }
         let batches = found.batches;
         let filter = filter.map(Arc::new);

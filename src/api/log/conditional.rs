@@ -1,20 +1,27 @@
-//! Conditional append: Produce with `unchanged_since`.
+//! Conditional append: Produce with `unchanged_since` or `if_absent`.
 //!
 //! The node of the client selects the partition and applies the quota. The leader checks the
 //! [`Condition`]: normally in the step that appends, and after a long scan on another thread if
-//! the position is far back.
+//! the position is far back. For `if_absent`, the node of the client first reads the partition, as
+//! the client itself could, and so obtains the position for the leader to check.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use quipu_engine::partition::{Condition, Conflict, Handle, Rejection, RequestError};
 use quipu_engine::storage::Access;
-use quipu_protocol::batch::{self, Limits, key, plain_bytes};
+use quipu_protocol::batch::{self, Limits, Scratch, key, plain_bytes};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{
-    Acks, ErrorReason, ProduceRequest, ProduceResponse, ReadPosition, RecordPosition,
+    Acks, ErrorReason, FetchRequest, Position, ProduceRequest, ProduceResponse, RecordPosition,
 };
+use tokio::time::{Instant, sleep};
 
 use super::produce::{ValidatedRequest, produce_to_partition};
+use super::{fetch, position};
+use crate::consume::records::records_at;
 use crate::gate::Caller;
+use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness};
 
@@ -25,6 +32,14 @@ const SHARD_BUDGETS: [usize; 4] = [256 << 10, 1 << 20, 4 << 20, 16 << 20];
 const SCAN_BYTES_MAX: usize = 64 << 20;
 /// The key in the metadata of an error for [`ProduceResponse::scanned_bytes`].
 const SCANNED_BYTES: &str = "scanned_bytes";
+
+/// The pause while a search waits for records from the bucket.
+const BUCKET_POLL: Duration = Duration::from_millis(20);
+
+/// Returns true if a request is a conditional append.
+pub fn has_condition(request: &ProduceRequest) -> bool {
+    request.unchanged_since.is_some() || request.if_absent
+}
 
 /// Serves a Produce request with a condition.
 pub async fn produce(
@@ -37,7 +52,20 @@ pub async fn produce(
     caller.check(&Need::new(Permission::Read, Object::Name, &request.topic)).await?;
     // The refusal must reach the client before its deadline, or the outcome would be unknown.
     caller.throttle().wait_to_read(call.time_left() / 2).await?;
-    let partition = place(context, &mut request).await?;
+    let key = common_key(context, request.batch.clone()).await?;
+    let partition = place(context, &mut request, key.as_ref()).await?;
+    let offset = match (request.unchanged_since.take(), &key) {
+        (Some(position), _) => match position.offsets.get(&partition) {
+            Some(offset) => *offset,
+            None => return Err(rejected(Conflict::MissingPartition(partition)).into()),
+        },
+        (None, Some(key)) => search(context, caller, &request, partition, key, call).await?,
+        (None, None) => return Err(no_key()),
+    };
+    let offsets = [(partition, offset)].into();
+    request.unchanged_since = Some(Position { offsets, key, ..Position::default() });
+    request.if_absent = false;
+    request.partition = Some(partition);
     let stored = produce_to_partition(context, request, call).await;
     let scanned_bytes = match &stored {
         Ok(stored) => stored.scanned_bytes,
@@ -51,32 +79,31 @@ pub async fn produce(
     Ok(ProduceResponse { positions: positions.collect(), ..stored })
 }
 
-/// Validates the condition, and completes the request with its partition and the key of its batch.
-async fn place(context: &Context, request: &mut ProduceRequest) -> Result<u32, Error> {
+/// Validates the condition, and returns the partition of the batch.
+async fn place(
+    context: &Context,
+    request: &mut ProduceRequest,
+    key: Option<&Bytes>,
+) -> Result<u32, Error> {
     if request.acks() == Acks::None {
         return Err(Error::field("acks", "ACKS_QUORUM, because there is a condition"));
     }
-    let key = common_key(context, request.batch.clone()).await?;
-    let position = request.unchanged_since.get_or_insert_default();
-    if position.offsets.is_empty() || (position.key.is_some() && position.key != key) {
-        return Err(Error::field(
-            "unchanged_since",
-            "the position of a reader that has read this key",
-        ));
+    if let Some(position) = &request.unchanged_since {
+        if request.if_absent {
+            return Err(Error::field("if_absent", "false, because `unchanged_since` is given"));
+        }
+        if position.offsets.is_empty() {
+            let expected = "the position of a reader; for a new key, use `if_absent` instead";
+            return Err(Error::field("unchanged_since", expected));
+        }
+        position::check_key("unchanged_since", position, key)?;
+        position::check_history(context, &request.topic, position).await?;
+        if !position.topic_id.is_empty() {
+            request.topic_id.clone_from(&position.topic_id);
+        }
     }
-    if position.includes_lost_records {
-        // Not a failed condition, because catching up and retrying cannot repair the state.
-        return Err(Error::Precondition(
-            "the reader has seen records that were lost in a recovery, a failover or a restore: \
-             discard the state that you built from them, and replay the topic from its start"
-                .into(),
-        ));
-    }
-    if !position.topic_id.is_empty() {
-        request.topic_id.clone_from(&position.topic_id);
-    }
-    let partition = match (request.partition, &key) {
-        (Some(partition), _) => partition,
+    match (request.partition, key) {
+        (Some(partition), _) => Ok(partition),
         (None, Some(key)) => {
             // With an outdated number of partitions, two writers would check different logs.
             context.state(Freshness::Recent).await?;
@@ -89,25 +116,86 @@ async fn place(context: &Context, request: &mut ProduceRequest) -> Result<u32, E
                     request.topic
                 )));
             }
-            key::partition_of(key, found.topic().partitions.len() as u32)
+            // The search and the append must refer to the same topic.
+            request.topic_id = found.id().to_string();
+            Ok(key::partition_of(key, found.topic().partitions.len() as u32))
         }
-        (None, None) => match Vec::from_iter(position.offsets.keys())[..] {
-            [only] => *only,
-            _ => {
-                return Err(Error::field(
-                    "unchanged_since",
-                    "a position in one partition, because the records have no key",
-                ));
-            }
-        },
-    };
-    position.offsets.retain(|other, _| *other == partition);
-    if position.offsets.is_empty() {
-        return Err(rejected(Conflict::MissingPartition(partition)).into());
+        (None, None) => {
+            let position = request.unchanged_since.as_ref().ok_or_else(no_key)?;
+            let [only] = Vec::from_iter(position.offsets.keys())[..] else {
+                let expected = "a position in one partition, because the records have no key";
+                return Err(Error::field("unchanged_since", expected));
+            };
+            Ok(*only)
+        }
     }
-    position.key = key;
-    request.partition = Some(partition);
-    Ok(partition)
+}
+
+fn no_key() -> Error {
+    Error::field("batch", "records with a key, because `if_absent` is set")
+}
+
+/// Reads a whole partition, and returns the offset from which a key must be unchanged to be absent.
+///
+/// If the key exists, that is the offset of its last record. The leader then rejects the append,
+/// unless it recognizes a retry of the very request that has stored the key.
+async fn search(
+    context: &Context,
+    caller: &Caller,
+    request: &ProduceRequest,
+    partition: u32,
+    key: &Bytes,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let give_up_at = Instant::now() + call.time_left() / 2;
+    let mut read = FetchRequest {
+        topic: request.topic.clone(),
+        topic_id: request.topic_id.clone(),
+        partition,
+        // A follower may still show a key that was deleted before the call.
+        leader_only: true,
+        ..FetchRequest::default()
+    };
+    let mut last_record = None;
+    while Instant::now() < give_up_at {
+        let found = match fetch::fetch(context, read.clone(), call, &Disconnect::new()).await {
+            Ok(found) => found,
+            Err(error) => {
+                match error.log_start() {
+                    Some(log_start) if log_start > read.offset => read.offset = log_start,
+                    _ if fetch::waits_for_bucket(&error) => sleep(BUCKET_POLL).await,
+                    _ => return Err(error),
+                }
+                continue;
+            }
+        };
+        let stored_bytes = found.batches.iter().map(|stored| stored.payload().len()).sum();
+        caller.throttle().count_read(stored_bytes);
+        let bytes = found.batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
+        let offsets = read.offset..found.next_offset;
+        let key = key.clone();
+        let examine = move |scratch: &mut Scratch| {
+            for stored in &found.batches {
+                for (offset, record) in records_at(stored, offsets.clone(), scratch)? {
+                    if record.key == Some(&key) {
+                        // A tombstone deletes the key.
+                        last_record = record.value.is_some().then_some(offset);
+                    }
+                }
+            }
+            Ok(last_record)
+        };
+        last_record = context.compute(bytes, examine).await?;
+        if found.next_offset >= found.high_watermark {
+            return Ok(last_record.unwrap_or(found.next_offset));
+        }
+        read.offset = found.next_offset;
+    }
+    Err(Error::Precondition(format!(
+        "{}/{partition} cannot be searched for the key within the deadline; replay the key, and \
+         pass that position as `unchanged_since`",
+        request.topic
+    )))
 }
 
 async fn common_key(context: &Context, batch: Bytes) -> Result<Option<Bytes>, Error> {
@@ -126,12 +214,12 @@ async fn common_key(context: &Context, batch: Bytes) -> Result<Option<Bytes>, Er
     key.await
 }
 
-/// Appends a batch to the local replica if its condition holds. [`place`] has made `position`.
+/// Appends a batch to the local replica if its condition holds. [`produce`] has made `position`.
 pub(super) async fn append(
     context: &Context,
     handle: &Handle,
     checked: &ValidatedRequest,
-    position: &ReadPosition,
+    position: &Position,
 ) -> Result<ProduceResponse, Error> {
     context.check_has_skipped(handle)?;
     let mut condition = Condition {

@@ -8,6 +8,7 @@
 //! | batches for other nodes | `leader_streams` |
 //! | Fetch | `fetch`, `fit` |
 //! | ListOffsets | `offsets`, `time_search` |
+//! | conditional appends, and positions of readers | `conditional`, `position` |
 //! | InitProducer | `init_producer`, `producer_ids` |
 
 pub(crate) mod by_key;
@@ -18,6 +19,7 @@ pub mod init_producer;
 pub(crate) mod leader_streams;
 pub mod offsets;
 mod oversized;
+pub(crate) mod position;
 pub mod produce;
 pub mod produce_stream;
 mod producer_ids;

@@ -296,7 +296,8 @@ pub(super) fn check_message_id(request: &ProduceRequest, records: u32) -> Result
     if request.producer.is_some() {
         return Err(Error::field("message_id", "missing, because `producer` is given"));
     }
-    if records != 1 {
+    // Without a condition, the records of a request could go to several partitions.
+    if records != 1 && request.unchanged_since.is_none() {
         return Err(Error::field("batch", "a single record, because `message_id` is given"));
     }
     Ok(())

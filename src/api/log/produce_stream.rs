@@ -34,6 +34,7 @@ use quipu_protocol::types::LogId;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::timeout_at;
 
+use super::conditional;
 use super::leader_streams::LeaderStreams;
 use super::oversized;
 use super::produce::{ValidatedRequest, check, check_for, no_partition};
@@ -288,9 +289,9 @@ impl ProduceStream {
         let Some(produce) = produce else {
             return self.push(None, info.failed(Error::field("produce", "given")));
         };
-        if produce.unchanged_since.is_some() {
-            return self
-                .push(None, info.failed(Error::field("unchanged_since", "missing in a stream")));
+        if conditional::has_condition(&produce) {
+            let expected = "missing in a stream, like `if_absent`";
+            return self.push(None, info.failed(Error::field("unchanged_since", expected)));
         }
         let Some(partition) = produce.partition else {
             return self.push(None, info.failed(no_partition()));

@@ -54,6 +54,7 @@ fn all_errors() -> Vec<Error> {
         AccessError::UnknownUser("u".into()).into(),
         AccessError::UserExists("u".into()).into(),
         Error::Precondition("p".into()),
+        Error::StalePosition("s".into()),
         Error::WrongGroupMode("g".into()),
         Error::Unexpected("u"),
         MetadataRejection::TopicExists("t".into()).into(),

@@ -34,6 +34,7 @@ use crate::counters::add;
 use crate::group::offsets::{CheckedCommits, check_commits};
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::log::by_key::requests_of;
+use crate::log::conditional;
 use crate::log::produce::{ValidatedRequest, check_for, no_partition, store};
 use crate::lookup::PartitionRef;
 use crate::peer::RequestContext;
@@ -247,7 +248,7 @@ fn check_records(request: &ProduceRequest) -> Result<(), Error> {
     if request.acks != 0 {
         return Err(Error::field("records.acks", unused));
     }
-    if request.unchanged_since.is_some() || request.is_lookup {
+    if conditional::has_condition(request) || request.is_lookup {
         return Err(Error::field("records.unchanged_since", unused));
     }
     if request.producer.is_some() {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quipu::client::{
-    Client, ConsumerConfig, Error, Event, NewTopic, OffsetSpec, ProducerRecord, ReadPosition,
+    Append, Client, Condition, ConsumerConfig, Error, Event, NewTopic, OffsetSpec, Position,
+    ProducerRecord,
 };
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateGroupRequest, CreateTopicRequest, OffsetCommit, WriteRequest,
@@ -80,7 +81,8 @@ async fn withdraw(
             value: Some(value.as_bytes()),
             ..ProducerRecord::default()
         };
-        match client.send_if_unchanged(TOPIC, &[event], &position).await {
+        let condition = Some(Condition::UnchangedSince(&position));
+        match client.append(Append { condition, ..Append::new(TOPIC, &[event]) }).await {
             Err(Error::OutcomeUnknown(_)) => {}
             outcome => outcomes.push((id, outcome.is_ok())),
         }
@@ -89,7 +91,7 @@ async fn withdraw(
 }
 
 /// Returns the withdrawals that each event of an account lists.
-async fn read(client: &Client, account: &'static str) -> (Vec<Vec<String>>, ReadPosition) {
+async fn read(client: &Client, account: &'static str) -> (Vec<Vec<String>>, Position) {
     let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
     let config = ConsumerConfig { key: Some(account.into()), ..config };
     let mut replay = client.replay(config.clone());

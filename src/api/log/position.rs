@@ -1,0 +1,89 @@
+//! Checks the position of a reader against the history of its topic.
+//!
+//! An application that stores a position also stores state that it built from the records before
+//! it. If the topic no longer has that history, or lacks records after it, reading on would leave
+//! the state wrong without an error. These checks run on the node, so that no client needs them.
+
+use bytes::Bytes;
+use quipu_protocol::proto::v1::{ConsumeGap, ErrorReason, PartitionOffset, Position};
+use quipu_protocol::skips;
+
+use crate::{Context, Error};
+
+const LOST: &str =
+    "records that the reader has seen were lost in a recovery, a failover or a restore";
+
+/// Fails if the reader has read only another key than `key`. `None` stands for all keys, or for
+/// records without one.
+pub(crate) fn check_key(
+    field: &'static str,
+    position: &Position,
+    key: Option<&Bytes>,
+) -> Result<(), Error> {
+    match &position.key {
+        Some(read) if Some(read) != key => {
+            let read = read.escape_ascii();
+            Err(Error::field(field, format!("used with the key `{read}`, the only one it covers")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails if the topic was recreated, or if the reader was told that it has seen lost records.
+pub(crate) async fn check_history(
+    context: &Context,
+    topic: &str,
+    position: &Position,
+) -> Result<(), Error> {
+    if position.includes_lost_records {
+        return Err(Error::StalePosition(LOST.to_owned()));
+    }
+    match context.lookup(topic, &position.topic_id).await {
+        Ok(_) => Ok(()),
+        Err(error) if error.reason() == Some(ErrorReason::UnknownTopicId) => {
+            Err(Error::StalePosition(format!(
+                "it belongs to another topic, or {topic} was deleted after it was read"
+            )))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Examines the result of looking up the offsets of a position at the leaders of its partitions.
+pub(crate) fn check_starts(
+    topic: &str,
+    position: &Position,
+    starts: Result<Vec<PartitionOffset>, Error>,
+) -> Result<Vec<PartitionOffset>, Error> {
+    let starts = match starts {
+        Err(error) if error.reason() == Some(ErrorReason::OffsetOutOfRange) => {
+            return Err(Error::StalePosition(error.detail().message));
+        }
+        starts => starts?,
+    };
+    for start in &starts {
+        // Only lost records had offsets inside a skip.
+        let is_lost =
+            skips::next(&start.skips, start.offset).is_some_and(|skip| skip.start < start.offset);
+        if is_lost && position.offsets.contains_key(&start.partition) {
+            return Err(Error::StalePosition(format!("{topic}/{}: {LOST}", start.partition)));
+        }
+    }
+    Ok(starts)
+}
+
+/// Fails if a gap in a stream without a group breaks the history that the reader has seen.
+pub(crate) fn check_gap(topic: &str, gap: &ConsumeGap) -> Result<(), Error> {
+    let ConsumeGap { assignment_id: partition, from_offset, to_offset, .. } = gap;
+    if gap.follows_lost_records {
+        return Err(Error::StalePosition(format!("{topic}/{partition}: {LOST}")));
+    }
+    if !gap.is_skip {
+        return Err(Error::StalePosition(format!(
+            "{topic}/{partition}: the records from offset {from_offset} to {} were deleted before \
+             they were read",
+            to_offset - 1
+        )));
+    }
+    Ok(())
+}
