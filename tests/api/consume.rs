@@ -116,6 +116,51 @@ async fn small_compressed_batches_share_a_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_batches_with_an_accepted_codec_stay_compressed() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let mut client = cluster.nodes[0].client().await;
+    let sent = [Codec::Zstd, Codec::Lz4].map(|codec| batch_of(0..10, 500, codec));
+    for batch in sent.clone() {
+        client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
+    }
+    let assign = ConsumeAssign {
+        end: start_at(latest()),
+        stored_batches: true,
+        decompress: true,
+        accepted_codecs: vec![api::Codec::Zstd.into()],
+        ..assign_from(earliest())
+    };
+    let (_requests, mut responses) = consume(&mut client, assign).await;
+    let mut received = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        if let Some(ToClient::Data(data)) = response.message {
+            received.extend(data.batches.into_iter().map(|stored| stored.batch));
+        }
+    }
+    assert_eq!(received, [sent[0].clone(), batch_of(0..10, 500, Codec::None)]);
+}
+
+/// At the limit of HTTP/2, the client's gRPC library would wait without an error.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_above_the_limit_of_a_connection_are_refused_and_leave_room_for_calls() {
+    let limits = Limits { streams_per_connection_max: 10, ..Limits::default() };
+    let cluster = Cluster::start(1, limits).await;
+    cluster.topic("t", 1).await;
+    let mut client = cluster.nodes[0].client().await;
+    let mut streams = Vec::new();
+    for _ in 0..9 {
+        streams.push(consume(&mut client, assign_from(earliest())).await);
+    }
+    let assign = || tokio_stream::once(to_request(ToServer::Assign(assign_from(earliest()))));
+    assert_eq!(reason(client.consume(assign()).await), ErrorReason::LimitReached);
+    let batch = batch_of([0], 10, Codec::None);
+    client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
+    streams.pop();
+    wait_for("a free stream", async || client.clone().consume(assign()).await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_returns_the_records_between_its_start_and_its_end() {
     let cluster = Cluster::single_node().await;
     cluster.topic("t", 1).await;

@@ -101,6 +101,15 @@ impl Assignments {
         true
     }
 
+    /// Notes that the member begins at an offset of its own choice. Records that it reads again
+    /// count as uncommitted, so that a revocation waits for them.
+    pub(super) fn on_started(&mut self, number: u64, next_offset: u64) {
+        if let Some(assigned) = self.by_number.get_mut(&number) {
+            assigned.delivered = next_offset;
+            assigned.committed = next_offset;
+        }
+    }
+
     /// Notes that records below `next_offset` were sent to the client.
     pub(super) fn on_delivered(&mut self, number: u64, next_offset: u64) {
         if let Some(assigned) = self.by_number.get_mut(&number) {

@@ -1,7 +1,7 @@
 //! A member of a group: follows the group's metadata, and commits and releases what the client
 //! processes.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,6 +86,10 @@ pub(super) struct Member {
     _session: Session,
     groups: watch::Receiver<Option<Arc<Group>>>,
     resume: Vec<api::ResumePosition>,
+    /// True if new assignments wait for `start`.
+    has_manual_start: bool,
+    /// The assignments that wait for `start`, with the offsets at which they begin by default.
+    unstarted: BTreeMap<u64, Position>,
     assignments: Assignments,
     fencings: FuturesUnordered<Fencing>,
     queue: VecDeque<Queued>,
@@ -140,6 +144,8 @@ impl Member {
             _session: session,
             groups: group_updates,
             resume: join.positions,
+            has_manual_start: join.manual_start,
+            unstarted: BTreeMap::new(),
             assignments: Assignments::default(),
             fencings: FuturesUnordered::new(),
             queue: VecDeque::new(),
@@ -245,6 +251,29 @@ impl Member {
         self.enqueue(commit);
         self.run_queue();
         Ok(())
+    }
+
+    /// Begins to read an assignment, unless it has started or ended.
+    pub(super) fn on_start(&mut self, start: api::ConsumeStart) {
+        let api::ConsumeStart { assignment_id, next_offset } = start;
+        let Some(mut position) = self.unstarted.remove(&assignment_id) else { return };
+        if let Some(next_offset) = next_offset {
+            position.next_offset = next_offset;
+            self.assignments.on_started(assignment_id, next_offset);
+        }
+        self.read(assignment_id, position);
+    }
+
+    fn read(&mut self, assignment_id: u64, position: Position) {
+        let assigned = self.assignments.get(assignment_id).expect("an active assignment exists");
+        let topic = assigned.topic.clone();
+        self.outputs.push(Output::Read { assignment_id, topic, target: assigned.target, position });
+    }
+
+    /// Sends no more records of an assignment.
+    fn stop(&mut self, assignment_id: u64) {
+        self.unstarted.remove(&assignment_id);
+        self.outputs.push(Output::Stop(assignment_id));
     }
 
     pub(super) fn on_credit(&mut self) {
@@ -391,12 +420,12 @@ impl Member {
             match action {
                 Action::Claim(assignment_id) => self.start_fencing(assignment_id),
                 Action::Revoke(assignment_id) => {
-                    self.outputs.push(Output::Stop(assignment_id));
+                    self.stop(assignment_id);
                     revoked.push(assignment_id);
                 }
                 Action::Lose(assignment_id, reason) => {
                     self.forget(assignment_id);
-                    self.outputs.push(Output::Stop(assignment_id));
+                    self.stop(assignment_id);
                     let assignment_ids = vec![assignment_id];
                     let lost = api::ConsumeLost { assignment_ids, reason: reason.into() };
                     self.outputs.push(Output::Send(Response::Lost(lost)));
@@ -494,11 +523,13 @@ impl Member {
             log_start_offset: position.log_start_offset,
             end_offset: None,
         };
-        let topic = assignment.topic.clone();
-        let target = activated.target;
         let assigned = api::ConsumeAssigned { assignments: vec![assignment] };
         self.outputs.push(Output::Send(Response::Assigned(assigned)));
-        self.outputs.push(Output::Read { assignment_id, topic, target, position });
+        if self.has_manual_start && !is_resumed {
+            self.unstarted.insert(assignment_id, position);
+        } else {
+            self.read(assignment_id, position);
+        }
         Ok(())
     }
 

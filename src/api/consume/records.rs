@@ -11,8 +11,8 @@ use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use quipu_protocol::batch::{
-    PlainBatch, RecordView, Scratch, Splitter, Verified, decompressed_bytes, payload_crc,
-    plain_bytes, verify_stored,
+    Codec, PlainBatch, RecordView, Scratch, Splitter, Verified, codec_of, payload_crc, plain_bytes,
+    verify_stored,
 };
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1::{Header, LogRecord, StoredBatch, StoredRecord};
@@ -41,8 +41,8 @@ pub(crate) enum Form {
     Records { accepted_bytes: usize },
     /// Batches as the log stores them.
     StoredBatches,
-    /// Batches that are neither compressed nor compacted.
-    PlainBatches,
+    /// Batches that are not compacted, and compressed only with a codec that the client accepts.
+    PlainBatches { accepts_lz4: bool, accepts_zstd: bool },
 }
 
 /// Collects the single records of one message.
@@ -129,8 +129,17 @@ pub(crate) fn is_to_convert(stored: &StoredBatch, offsets: &Range<u64>, form: Fo
     if stored.base_offset < offsets.start || end_offset > offsets.end {
         return true;
     }
-    let is_plain = stored.compacted.is_empty() && decompressed_bytes(&stored.batch).is_none();
-    form != Form::StoredBatches && !is_plain
+    let (accepts_lz4, accepts_zstd) = match form {
+        Form::StoredBatches => return false,
+        Form::PlainBatches { accepts_lz4, accepts_zstd } => (accepts_lz4, accepts_zstd),
+        Form::Records { .. } => (false, false),
+    };
+    let is_accepted = match codec_of(&stored.batch) {
+        Codec::None => true,
+        Codec::Lz4 => accepts_lz4,
+        Codec::Zstd => accepts_zstd,
+    };
+    !stored.compacted.is_empty() || !is_accepted
 }
 
 /// Returns the matching records of a batch at some offsets, in uncompressed batches for
@@ -261,7 +270,7 @@ mod tests {
             let mut value: Vec<u8> = (0..len as u64 / 10).map(noise).collect();
             value.resize(len, b'x');
             value[..8].copy_from_slice(&number.to_le_bytes());
-            let headers = [("n", &b"1"[..])];
+            let headers = [("n", Some(&b"1"[..]))];
             let record = Record {
                 key: Some(b"k"),
                 value: Some(&value),

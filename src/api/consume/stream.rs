@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::lifetime::{End, Lifetime, Messages, StreamContext};
 use crate::limits::quota::{RECHECK_INTERVAL, Throttle};
 use crate::limits::read_buffer::Disconnect;
+use crate::log::position;
 use crate::peer::{CallSource, RequestContext};
 use crate::silence::Silence;
 
@@ -69,6 +70,8 @@ struct Running {
     topic: String,
     /// Selects the only key that a stream without a group reads.
     key_filter: Option<Arc<Filter>>,
+    /// True if a gap in the history of the client ends the stream.
+    continues_position: bool,
     /// The partitions that are added to `topic` while the stream runs.
     additions: BoxStream<'static, Result<Assigned, Error>>,
     /// Responses that wait for space in the queue of the connection.
@@ -134,7 +137,8 @@ impl Stream {
         origin: CallSource,
     ) -> Result<(), Error> {
         let mut feed = self.fetcher(origin, request.credit_bytes)?;
-        let form = form_of(request.stored_batches, request.decompress, origin);
+        let form =
+            form_of(request.stored_batches, request.decompress, &request.accepted_codecs, origin);
         let processing_timeout = match request.processing_timeout_ms {
             0 => self.context.limits().processing_timeout,
             ms => Duration::from_millis(ms.into()),
@@ -163,8 +167,12 @@ impl Stream {
         let call = RequestContext::with_default_timeout(origin);
         let assigned = assign::assign(&self.context, &request, call).await?;
         let additions = assign::additions(&self.context, &request, &assigned, origin);
-        let mut running =
-            Running::new(self, feed, form_of(request.stored_batches, request.decompress, origin));
+        let mut running = Running::new(
+            self,
+            feed,
+            form_of(request.stored_batches, request.decompress, &request.accepted_codecs, origin),
+        );
+        running.continues_position = assign::exact_position(&request).is_some();
         running.key_filter = request.key.map(|key| Arc::new(Filter::of_key(&key)));
         running.topic = request.topic;
         running.additions = additions;
@@ -184,6 +192,7 @@ impl Running {
             member: None,
             topic: String::new(),
             key_filter: None,
+            continues_position: false,
             additions: stream::pending().boxed(),
             outbox: VecDeque::new(),
             unsent: None,
@@ -377,6 +386,7 @@ impl Running {
             }
             (Request::Commit(commit), Some(member)) => member.on_commit(commit)?,
             (Request::RevokeAck(ack), Some(member)) => member.on_revoke_ack(ack.assignment_ids),
+            (Request::Start(start), Some(member)) => member.on_start(start),
             (Request::Leave(_), Some(member)) => {
                 member.on_leave();
                 // A member that leaves gets no more records, but still gets the answers to its
@@ -384,7 +394,10 @@ impl Running {
                 self.unsent = None;
                 self.outbox.retain(|response| !matches!(response, Response::Data(_)));
             }
-            (Request::Commit(_) | Request::RevokeAck(_) | Request::Leave(_), None) => {
+            (
+                Request::Commit(_) | Request::RevokeAck(_) | Request::Start(_) | Request::Leave(_),
+                None,
+            ) => {
                 return Err(Error::field("message", "a request that needs no group"));
             }
             (Request::Join(_) | Request::Assign(_), _) => {
@@ -439,13 +452,22 @@ impl Running {
                 self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
                 self.read_at = Instant::now();
             }
-            FetchEvent::Gap { from_offset, to_offset, is_skip } => {
+            FetchEvent::Gap { from_offset, to_offset, is_skip, follows_lost_records } => {
                 if let Some(group) = self.feed.group
                     && !is_skip
                 {
                     self.stream.context.counters().count_missed(group, to_offset - from_offset);
                 }
-                let gap = api::ConsumeGap { assignment_id, from_offset, to_offset, is_skip };
+                let gap = api::ConsumeGap {
+                    assignment_id,
+                    from_offset,
+                    to_offset,
+                    is_skip,
+                    follows_lost_records,
+                };
+                if self.continues_position {
+                    position::check_gap(&self.topic, &gap)?;
+                }
                 self.outbox.push_back(Response::Gap(gap));
             }
             FetchEvent::Failed(error) => return Err(error),
@@ -501,9 +523,13 @@ impl Running {
     }
 }
 
-fn form_of(stored_batches: bool, decompress: bool, origin: CallSource) -> Form {
+fn form_of(stored_batches: bool, decompress: bool, codecs: &[i32], origin: CallSource) -> Form {
     match (stored_batches, decompress) {
-        (true, true) => Form::PlainBatches,
+        // A newer client may accept codecs that this node does not know.
+        (true, true) => Form::PlainBatches {
+            accepts_lz4: codecs.contains(&api::Codec::Lz4.into()),
+            accepts_zstd: codecs.contains(&api::Codec::Zstd.into()),
+        },
         (true, false) => Form::StoredBatches,
         (false, _) => Form::Records { accepted_bytes: origin.accepted_bytes },
     }

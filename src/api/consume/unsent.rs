@@ -199,7 +199,7 @@ fn fill(
     records_max: usize,
 ) -> Result<(), Error> {
     let bytes = match form {
-        Form::StoredBatches | Form::PlainBatches => {
+        Form::StoredBatches | Form::PlainBatches { .. } => {
             while let Some(batch) = batches.pop_front_if(|batch| is_ready(batch)) {
                 data.batches.push(batch);
             }
