@@ -12,6 +12,7 @@ use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::Code;
 use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, now_ms};
+use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
 use super::error::Error;
@@ -246,6 +247,8 @@ pub struct OpenStream {
     counters: Arc<Counters>,
     method: Method,
     _permit: CallPermit,
+    /// The place among the streams of a client's connection.
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for OpenStream {
@@ -262,9 +265,14 @@ impl Counters {
     }
 
     /// Counts an open stream until the returned value is dropped.
-    pub fn open_stream(counters: &Arc<Self>, method: Method, permit: CallPermit) -> OpenStream {
+    pub fn open_stream(
+        counters: &Arc<Self>,
+        method: Method,
+        permit: CallPermit,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> OpenStream {
         add(&counters.methods[method].open_streams, 1);
-        OpenStream { counters: counters.clone(), method, _permit: permit }
+        OpenStream { counters: counters.clone(), method, _permit: permit, _slot: slot }
     }
 
     /// Counts a forwarded call.

@@ -8,7 +8,7 @@
 //! # Invariants
 //! * Every call takes a permit, so that no kind of call can flood the node or keep it from
 //!   stopping.
-//! * A request must arrive within a timeout, so that incomplete requests cannot hold on to memory
+//! * A request must keep arriving, so that incomplete requests cannot hold on to memory
 //!   and permits.
 //! * Users cannot be created without TLS. Otherwise, any client could make itself an administrator
 //!   before TLS is enabled.
@@ -22,13 +22,16 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use futures_util::future::{BoxFuture, FutureExt as _, select};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
+use http_body::Frame;
+use http_body_util::BodyExt as _;
 use quipu_api::access::audit::Change;
 use quipu_api::access::{Credential, Principal, user};
 use quipu_api::connection::{Connection, Listener};
@@ -63,6 +66,7 @@ use quipu_protocol::proto::v1::{
     PullResponse,
 };
 use quipu_protocol::proto::{Method, UnaryRequest};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 use tokio_stream::Stream;
 use tonic::body::Body;
@@ -76,6 +80,9 @@ use crate::decode::BoundedProduce;
 
 /// The response to a call.
 pub type Answering = BoxFuture<'static, Response<Body>>;
+
+/// The bytes of an incomplete request that must arrive within each `limits.body_timeout`.
+const PROGRESS_BYTES_MIN: usize = 16 << 10;
 
 /// Serves the requests of Kafka clients that other nodes forward.
 #[derive(Clone)]
@@ -265,7 +272,7 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
         Method::RecoverPartition => unary!(call, topic::recover::recover),
         Method::Produce => call.unary(async |call, request: ProduceRequest| {
-            if request.unchanged_since.is_none() {
+            if !conditional::has_condition(&request) {
                 return produce::produce(&call.state, request, call.context).await;
             }
             Box::pin(conditional::produce(&call.state, &call.caller, request, call.context)).await
@@ -463,6 +470,7 @@ impl Call {
             let opening = async {
                 state.check_available(availability)?;
                 let (caller, permit) = admit(&gate, port, method, &mut request).await?;
+                let slot = stream_slot(&state, port, &request)?;
                 // A stream ends in order when its token expires, so that clients open it again with
                 // their next token.
                 let lifetime = caller.user().and_then(Principal::lifetime);
@@ -480,7 +488,7 @@ impl Call {
                         .unwrap_or_default(),
                     share: client.share(),
                     holder: permit.holder().clone(),
-                    _counted: Counters::open_stream(&counters, method, permit),
+                    _counted: Counters::open_stream(&counters, method, permit, slot),
                 };
                 Ok((caller.clone(), open(state, caller, request, stream).await?))
             };
@@ -790,19 +798,50 @@ fn checked<Q: Guarded + Send + 'static>(
     requests.and_then(check).boxed()
 }
 
-/// Waits for the only message of a request, for a limited time: a client that never completes its
-/// request must not keep its memory. Also returns the rest of the request, which counts the memory
-/// of the message until it is dropped.
+/// Reserves a place among the streams of a client's connection.
+///
+/// At the limit of HTTP/2, the gRPC library of the client would hold back all further calls without
+/// an error. So streams, which can stay open forever, are refused before they reach that limit.
+fn stream_slot(
+    state: &Context,
+    port: Listener,
+    request: &Request<Body>,
+) -> Result<Option<OwnedSemaphorePermit>, Error> {
+    let (Listener::Clients, Some(connection)) = (port, connection(request)) else {
+        return Ok(None);
+    };
+    match connection.open_streams.clone().try_acquire_owned() {
+        Ok(slot) => Ok(Some(slot)),
+        Err(_) => Err(Error::LimitReached {
+            limit: "readers, consumers and other streams on one connection",
+            max: state.limits().open_streams_max() as u64,
+        }),
+    }
+}
+
+/// Waits for the only message of a request, for as long as it makes progress: the network may be
+/// slow, but a client that never completes its request must not keep its memory. Also returns the
+/// rest of the request, which counts the memory of the message until it is dropped.
 async fn receive(
     request: Request<Body>,
     bytes_max: usize,
     state: &Context,
 ) -> Result<(BytesList, Streaming<BytesList>), Error> {
     let share = Some(account(&request).share());
+    let arrived_bytes = Arc::new(AtomicUsize::new(0));
+    let counter = arrived_bytes.clone();
+    let count = move |frame: &Frame<Bytes>| {
+        counter.fetch_add(frame.data_ref().map_or(0, Bytes::len), Ordering::Relaxed);
+    };
+    let request = request.map(|body| Body::new(body.inspect_frame(count)));
     let mut messages = stream::requests(request, bytes_max, share)?.into_inner();
-    let received = timeout(state.limits().body_timeout, messages.message()).await;
-    let Ok(received) = received else {
-        return Err(Status::deadline_exceeded("the request did not arrive in time").into());
+    let received = loop {
+        if let Ok(received) = timeout(state.limits().body_timeout, messages.message()).await {
+            break received;
+        }
+        if arrived_bytes.swap(0, Ordering::Relaxed) < PROGRESS_BYTES_MIN {
+            return Err(Status::deadline_exceeded("the request did not arrive in time").into());
+        }
     };
     match received {
         Ok(message) => {

@@ -3,8 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use prost::Message as _;
 use quipu::api::Limits;
-use quipu::proto::v1::FetchRequest;
+use quipu::batch::Codec;
+use quipu::proto::v1::{FetchRequest, ProduceRequest};
 use quipu_testing::http2::{
     ACK, DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame, kinds_of,
 };
@@ -12,7 +14,7 @@ use quipu_testing::{TIMEOUT, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, batch_of, request};
 
 async fn connect(cluster: &Cluster) -> TcpStream {
     let mut stream = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
@@ -88,6 +90,27 @@ async fn incomplete_unary_calls_time_out_but_idle_streams_do_not() {
     let is_open = receives(&mut stream, |kind, payload| kind == PING && payload == b"12345678");
     assert!(is_open.await, "the connection must stay open");
     assert_responsive(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_request_does_not_time_out_while_it_makes_progress() {
+    const PARTS: usize = 30;
+    let limits = Limits { body_timeout: Duration::from_secs(1), ..Limits::default() };
+    let cluster = Cluster::start(1, limits).await;
+    cluster.topic("t", 1).await;
+    let batch = batch_of([0], PARTS * 16_000, Codec::None);
+    let message = ProduceRequest { batch, ..request("t", 0, 0) }.encode_to_vec();
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let mut stream = connect(&cluster).await;
+    // The large windows of the server apply once the client has acknowledged its settings.
+    assert!(receives(&mut stream, |kind, _| kind == SETTINGS).await);
+    stream.write_all(&frame(SETTINGS, ACK, 0, &[])).await.unwrap();
+    stream.write_all(&call(1, "Produce")).await.unwrap();
+    for part in body.chunks(16_000) {
+        stream.write_all(&frame(DATA, 0, 1, part)).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(receives(&mut stream, |kind, _| kind == DATA).await, "the call must succeed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -339,7 +339,7 @@ async fn write_in_transaction(client: &Client) {
 async fn delay_record(client: &Client) {
     client.create_topic(NewTopic::new("reminders")).await.unwrap();
     let (name, time) = deliver_at(SystemTime::now() + Duration::from_secs(3_600));
-    let headers = [(name, time.as_bytes())];
+    let headers = [(name, Some(time.as_bytes()))];
     let record = batch::Record { headers: &headers, ..batch::Record::default() };
     let producer = client.producer(ProducerConfig::new("reminders")).await.unwrap();
     producer.send(&record).await.unwrap().await.unwrap();
@@ -363,7 +363,7 @@ async fn push_to_closed_port(cluster: &Servers) {
     client.create_topic(NewTopic::new("pushed")).await.unwrap();
     let producer = client.producer(ProducerConfig::new("pushed")).await.unwrap();
     let (name, value) = expires_at(SystemTime::now());
-    for headers in [&[(name, value.as_bytes())][..], &[]] {
+    for headers in [&[(name, Some(value.as_bytes()))][..], &[]] {
         producer
             .send(&batch::Record { headers, ..Default::default() })
             .await

@@ -53,6 +53,8 @@ pub struct Connection {
     pub open_calls: Arc<Semaphore>,
     /// The permits for unread responses, until the client has shown a token.
     pub open_responses: Arc<Semaphore>,
+    /// The permits for streams.
+    pub open_streams: Arc<Semaphore>,
     pub is_long_distance: Arc<AtomicBool>,
 }
 

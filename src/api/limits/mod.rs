@@ -109,6 +109,14 @@ pub struct Limits {
     pub bucket: BucketConfig,
 }
 
+impl Limits {
+    /// Returns the maximum number of streams on the connection of a client. It leaves room for
+    /// unary calls.
+    pub fn open_streams_max(&self) -> usize {
+        (self.streams_per_connection_max as usize * 9).div_ceil(10)
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
