@@ -139,7 +139,7 @@ impl Clusters {
         for _ in 0..RECORDS {
             drop(producer.send(&record).await.unwrap());
         }
-        producer.flush().await;
+        producer.flush(Duration::MAX).await.unwrap();
         let produced = started.elapsed();
         self.pause(false).await;
         // The new topic is created first.

@@ -93,7 +93,7 @@ fn measure_change_of_leader(board: &mut Scoreboard, runtime: &Runtime, nodes: &m
         for _ in 0..=OPEN_RECORDS {
             drop(producer.send(&Record::default()).await.unwrap());
         }
-        producer.close().await;
+        producer.close(Duration::MAX).await.unwrap();
         let mut open = 0;
         while open < OPEN_RECORDS {
             open += receive(1_000, Duration::from_secs(3_600)).await;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu::client::{Client, NewTopic, ReadPosition};
+use quipu::client::{Append, Client, Condition, NewTopic, Position};
 use quipu::proto::v1::ProduceRequest;
 use quipu_benches::comparison::{Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
@@ -43,16 +43,18 @@ async fn write(client: &Client, key: u8, is_conditional: bool) -> u64 {
     let batch = batch.build(Codec::None).unwrap();
     let plain =
         ProduceRequest { topic: TOPIC.into(), partition: Some(0), batch, ..Default::default() };
-    let mut position = ReadPosition::default();
+    let mut position = Position::default();
     let mut count = 0;
     let started = Instant::now();
     while started.elapsed() < LAP {
-        let stored = if is_conditional && count > 0 {
-            client.send_if_unchanged(TOPIC, &[record], &position).await
+        let offset = if is_conditional && count > 0 {
+            let condition = Some(Condition::UnchangedSince(&position));
+            let stored = client.append(Append { condition, ..Append::new(TOPIC, &[record]) }).await;
+            stored.unwrap()[0].offset
         } else {
-            client.call(plain.clone()).await
+            client.call(plain.clone()).await.unwrap().base_offset
         };
-        position.offsets.insert(0, stored.unwrap().base_offset + 1);
+        position.offsets.insert(0, offset + 1);
         count += 1;
     }
     count

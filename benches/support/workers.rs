@@ -78,7 +78,7 @@ impl Workers {
                 producer.send(&Record { value: Some(&value), ..Record::default() }).await.unwrap(),
             );
         }
-        producer.close().await;
+        producer.close(Duration::MAX).await.unwrap();
         let started = Instant::now();
         let progress = Arc::new((AtomicU64::new(records), Notify::new()));
         let workers: Vec<_> =

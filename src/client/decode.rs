@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quipu_protocol::batch::{Codec, Scratch, verify_stored};
+use quipu_protocol::batch::{self, Codec, Scratch, verify_stored};
 use quipu_protocol::proto::v1::StoredBatch;
 
 use super::{Error, Header, Record};
@@ -47,8 +47,10 @@ impl Decoder {
             let own = |bytes: &[u8]| {
                 if is_plain { payload.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
             };
-            let header =
-                |(name, value): (&str, &[u8])| Header { name: name.into(), value: own(value) };
+            let header = |(name, value): batch::Header<'_>| Header {
+                name: name.into(),
+                value: value.map(own),
+            };
             for view in verified.records().skip_to(from.saturating_sub(base_offset)) {
                 take(Record {
                     topic: topic.clone(),
@@ -74,14 +76,14 @@ mod samples;
 #[cfg(test)]
 mod tests {
     use quipu_protocol::batch::compact::PlacedBatch;
-    use quipu_protocol::batch::{self, BatchBuilder, Limits, payload_crc};
+    use quipu_protocol::batch::{BatchBuilder, Limits, payload_crc};
 
     use super::*;
 
     fn stored(codec: Codec) -> StoredBatch {
         let mut builder = BatchBuilder::new(Limits::default());
         for n in 0..100_u8 {
-            let headers: &[(&str, &[u8])] = &[("h", b"1")];
+            let headers: &[batch::Header<'_>] = &[("h", Some(b"1")), ("null", None)];
             let key = [n];
             let record = batch::Record {
                 key: Some(&key),
@@ -119,7 +121,10 @@ mod tests {
                 append_time_ms: 5,
                 key: Some(vec![key].into()),
                 value: Some(vec![7; 50].into()),
-                headers: vec![Header { name: "h".into(), value: "1".into() }],
+                headers: vec![
+                    Header { name: "h".into(), value: Some("1".into()) },
+                    Header { name: "null".into(), value: None },
+                ],
                 event_time_ms: Some(-1),
             };
             assert_eq!(records, [expected(1098, 98), expected(1099, 99)]);

@@ -29,6 +29,10 @@ pub enum Error {
     /// The key of a conditional append has changed, or may have. Reread it before retrying.
     #[error("{0}")]
     ConditionFailed(Arc<ErrorDetail>),
+    /// The topic cannot continue a position. Discard the position and the state built from it, and
+    /// read from the earliest record.
+    #[error("{0}")]
+    StalePosition(Arc<ErrorDetail>),
     /// Another member joined the group with the same instance id. Stop this one.
     #[error("{0}")]
     Fenced(Arc<ErrorDetail>),
@@ -63,6 +67,18 @@ pub enum Error {
         /// The reason.
         source: batch::Error,
     },
+    /// Some records of a producer are not stored. Each [`DeliveryFuture`](crate::DeliveryFuture)
+    /// has the outcome of its record.
+    #[error("{}", undelivered(*failed, *pending, cause.as_deref()))]
+    Undelivered {
+        /// The number of records that have failed since the last flush.
+        failed: u64,
+        /// The number of records that had no outcome at the deadline. They may still be stored.
+        pending: u64,
+        /// The error of a failed record. It is [`Error::OutcomeUnknown`] if any of them may be
+        /// stored.
+        cause: Option<Box<Self>>,
+    },
     /// The producer was closed before the record was sent, or the worker is closed.
     #[error("the producer or worker is closed")]
     Closed,
@@ -86,6 +102,8 @@ impl Error {
             | Self::FailedPrecondition(_)
             | Self::Fenced(_)
             | Self::ConditionFailed(_)
+            | Self::StalePosition(_)
+            | Self::Undelivered { .. }
             | Self::OffsetOutOfRange(_)
             | Self::OutcomeUnknown(_)
             | Self::DataLoss(_)
@@ -116,12 +134,14 @@ impl Error {
             | Self::FailedPrecondition(failure)
             | Self::Fenced(failure)
             | Self::ConditionFailed(failure)
+            | Self::StalePosition(failure)
             | Self::OffsetOutOfRange(failure)
             | Self::Unavailable(failure)
             | Self::ResourceExhausted(failure)
             | Self::OutcomeUnknown(failure)
             | Self::DataLoss(failure)
             | Self::Internal(failure) => Some(failure),
+            Self::Undelivered { cause, .. } => cause.as_ref()?.failure(),
             Self::Record(_) | Self::CorruptBatch { .. } | Self::Closed => None,
         }
     }
@@ -146,6 +166,7 @@ impl From<ErrorDetail> for Error {
         match failure.reason {
             ErrorReason::OffsetOutOfRange => return Self::OffsetOutOfRange(failure),
             ErrorReason::ConditionFailed => return Self::ConditionFailed(failure),
+            ErrorReason::StalePosition => return Self::StalePosition(failure),
             ErrorReason::FencedInstanceId => return Self::Fenced(failure),
             _ => {}
         }
@@ -309,6 +330,15 @@ impl From<api::ErrorDetail> for ErrorDetail {
             code: Code::from_i32(error.code),
             is_not_stored: error.is_not_stored,
         }
+    }
+}
+
+fn undelivered(failed: u64, pending: u64, cause: Option<&Error>) -> String {
+    let late = format!("{pending} of the records were not acknowledged in time");
+    match cause {
+        None => late,
+        Some(cause) if pending == 0 => format!("{failed} of the records failed: {cause}"),
+        Some(cause) => format!("{late}, and {failed} failed: {cause}"),
     }
 }
 

@@ -26,8 +26,9 @@
 //! `consumer/` and `group/`.
 
 mod admin;
+mod append;
 mod call;
-mod conditional;
+
 mod connection;
 mod consumer;
 mod credit;
@@ -47,6 +48,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub use admin::GroupStart;
+pub use append::{Append, Condition};
 use connection::Nodes;
 pub use connection::check_address;
 pub use consumer::{Consumer, ConsumerConfig, Event, OffsetSpec, Replay};
@@ -60,8 +62,9 @@ pub use producer::{
 };
 pub use queue::{Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 pub use quipu_protocol::batch::{Codec, Record as ProducerRecord};
+pub use quipu_protocol::proto::InvalidPosition;
 use quipu_protocol::proto::v1::ProducerSequence;
-pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason, ReadPosition};
+pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason, Position};
 pub use quipu_protocol::tls::{Tls, TlsError, Token};
 pub use quipu_protocol::types::TraceContext;
 pub use record::{Gap, Header, Record, deliver_at, expires_at};
@@ -135,7 +138,7 @@ struct Shared {
     nodes: Nodes,
     budget: Mutex<Budget>,
     retried: watch::Sender<Option<Arc<ErrorDetail>>>,
-    /// The producer ids for conditional appends, each with its next epoch.
+    /// The producer ids for [`Client::append`], each with its next epoch.
     idle_producers: Mutex<Vec<ProducerSequence>>,
 }
 

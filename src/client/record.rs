@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use quipu_protocol::skips;
+use quipu_protocol::proto::v1::ConsumeGap;
 use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, unix_ms};
 
 /// A record from a partition.
@@ -31,9 +31,9 @@ pub struct Record {
 }
 
 impl Record {
-    /// Returns the value of the first header with this name.
+    /// Returns the value of the last header with this name, unless that value is null.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
+        self.headers.iter().rfind(|header| header.name == name)?.value.as_ref()
     }
 }
 
@@ -42,8 +42,15 @@ impl Record {
 pub struct Header {
     /// The name.
     pub name: String,
-    /// The value.
-    pub value: Bytes,
+    /// The value. A null value is not the same as an empty one.
+    pub value: Option<Bytes>,
+}
+
+impl Header {
+    /// Returns the header as [`ProducerRecord::headers`](crate::ProducerRecord) contains it.
+    pub fn as_pair(&self) -> (&str, Option<&[u8]>) {
+        (&self.name, self.value.as_deref())
+    }
 }
 
 /// Returns a header that makes queues deliver the record at this time. Other readers receive it
@@ -53,7 +60,7 @@ pub struct Header {
 /// # use quipu_client::{ProducerRecord, deliver_at};
 /// # use std::time::{Duration, SystemTime};
 /// let (name, value) = deliver_at(SystemTime::now() + Duration::from_secs(60));
-/// let headers = [(name, value.as_bytes())];
+/// let headers = [(name, Some(value.as_bytes()))];
 /// let reminder =
 ///     ProducerRecord { value: Some(b"tea"), headers: &headers, ..ProducerRecord::default() };
 /// ```
@@ -82,12 +89,14 @@ pub struct Gap {
     /// True if the partition has skipped these offsets after a recovery, a failover or a
     /// restore. Records previously stored at these offsets may have been lost.
     pub is_skip: bool,
+    /// True if the reader has read records that the partition lost before this skip. State that was
+    /// built from those records no longer matches the log.
+    pub follows_lost_records: bool,
 }
 
 impl Gap {
-    /// Returns true if the reader was already inside a skip, because it has read records that are
-    /// now lost. State that was built from those records no longer matches the log.
-    pub fn follows_lost_records(&self) -> bool {
-        self.is_skip && skips::follows_lost_records(self.from_offset..self.to_offset)
+    pub(crate) fn new(topic: Arc<str>, partition: u32, gap: &ConsumeGap) -> Self {
+        let ConsumeGap { from_offset, to_offset, is_skip, follows_lost_records, .. } = *gap;
+        Self { topic, partition, from_offset, to_offset, is_skip, follows_lost_records }
     }
 }

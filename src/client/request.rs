@@ -86,8 +86,7 @@ impl Requester {
         let (sender, mut receiver) = mpsc::channel(count.max(1));
         locked(&self.waiting, |waiting| waiting.insert(id.clone(), sender))?;
         let wait = Wait { id, waiting: &self.waiting };
-        let own: [(&str, &[u8]); 2] =
-            [(REPLY_TO, self.reply_to.as_bytes()), (CORRELATION_ID, &wait.id)];
+        let own = [(REPLY_TO, Some(self.reply_to.as_bytes())), (CORRELATION_ID, Some(&*wait.id))];
         let headers: Vec<_> = request.headers.iter().copied().chain(own).collect();
         let request = ProducerRecord { headers: &headers, ..*request };
         let stored = async { self.producer.send(&request).await?.await };
@@ -170,7 +169,7 @@ impl ReplyTo {
     }
 
     /// Returns the header that a reply needs.
-    pub fn header(&self) -> (&'static str, &[u8]) {
-        (CORRELATION_ID, &self.correlation_id)
+    pub fn header(&self) -> (&'static str, Option<&[u8]>) {
+        (CORRELATION_ID, Some(&self.correlation_id))
     }
 }

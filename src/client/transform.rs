@@ -343,7 +343,10 @@ fn check(outputs: &[Output]) -> Result<usize, Error> {
 /// Splits the outputs for a partition into batches that each topic accepts.
 fn batches(outputs: &[Output]) -> impl Iterator<Item = &[Output]> {
     let size = |output: &Output| {
-        let headers = output.headers.iter().map(|header| header.name.len() + header.value.len());
+        let headers = output
+            .headers
+            .iter()
+            .map(|header| header.name.len() + header.value.as_ref().map_or(0, Bytes::len));
         let parts = output.key.iter().chain(&output.value).map(Bytes::len).chain(headers);
         parts.map(|bytes| bytes + FIELD_BYTES).sum::<usize>() + FIELD_BYTES
     };
@@ -363,8 +366,7 @@ fn build(outputs: &[Output], codec: Codec) -> Result<Bytes, Error> {
     let uncompressed_bytes_max = 2 * BATCH_BYTES_MAX as u32;
     let mut builder = BatchBuilder::new(Limits { uncompressed_bytes_max, ..Limits::default() });
     for output in outputs {
-        let headers: Vec<_> =
-            output.headers.iter().map(|header| (header.name.as_str(), &*header.value)).collect();
+        let headers: Vec<_> = output.headers.iter().map(Header::as_pair).collect();
         builder.append(&batch::Record {
             key: output.key.as_deref(),
             value: output.value.as_deref(),

@@ -48,7 +48,7 @@ async fn produce(address: &str) {
         let record = ProducerRecord { value: Some(b"rust"), ..ProducerRecord::default() };
         producer.send_to(partition, &record).await.unwrap().await.unwrap();
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
 }
 
 /// Stores a record in each partition, as a generated client does.

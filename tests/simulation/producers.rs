@@ -170,9 +170,9 @@ async fn an_idle_producer_learns_of_added_partitions() {
         let record = Record { key: Some(key.as_bytes()), ..Record::default() };
         let expected = new.send(&record).await.unwrap().await.unwrap();
         let mut delivery = old.send(&record).await.unwrap();
-        old.flush().await;
+        old.flush(Duration::MAX).await.unwrap();
         assert_eq!(delivery.try_outcome().unwrap().unwrap().partition, expected.partition);
     }
-    old.clone().close().await;
+    old.clone().close(Duration::MAX).await.unwrap();
     assert!(matches!(old.send_to(4, &Record::default()).await, Err(Error::Closed)));
 }

@@ -41,7 +41,7 @@ pub async fn send(client: &Client, numbers: std::ops::Range<u64>) {
         let record = batch::Record { key, value: key, ..Default::default() };
         drop(producer.send(&record).await.unwrap());
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
 }
 
 /// Waits until there are records, and receives some.
@@ -81,7 +81,7 @@ pub async fn reject_one(client: &Client) {
 pub async fn send_one(client: &Client, topic: &str, key: &str, value: &str, delay: Duration) {
     let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
     let (name, time) = deliver_at(SystemTime::now() + delay);
-    let headers = [(name, time.as_bytes())];
+    let headers = [(name, Some(time.as_bytes()))];
     let record = batch::Record {
         key: Some(key.as_bytes()),
         value: Some(value.as_bytes()),

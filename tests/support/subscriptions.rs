@@ -23,7 +23,8 @@ pub async fn send_with(client: &Client, topic: &str, numbers: Range<u64>, header
     for n in numbers {
         let key = (n % KEYS).to_string();
         let value = format!(r#"{{"n": {n}}}"#);
-        let headers = &[("region", if n % 3 == 0 { &b"eu"[..] } else { b"us" }), header];
+        let region = if n % 3 == 0 { &b"eu"[..] } else { b"us" };
+        let headers = &[("region", Some(region)), (header.0, Some(header.1))];
         let record = ProducerRecord {
             key: Some(key.as_bytes()),
             value: Some(value.as_bytes()),

@@ -32,7 +32,7 @@ use super::call::Target;
 use super::decode::Decoder;
 use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, Gap, Record};
-use crate::ReadPosition;
+use crate::Position;
 
 /// The maximum number of partitions of a subscription.
 const PARTITIONS_MAX: usize = 1000;
@@ -65,6 +65,10 @@ pub struct ConsumerConfig {
     pub partitions: Vec<(u32, OffsetSpec)>,
     /// The start offset if `partitions` is empty.
     pub start: OffsetSpec,
+    /// Continues an earlier read: see [`Consumer::position`]. Partitions that the position lacks
+    /// begin at their start offsets above. Instead of a gap in the history that the application has
+    /// seen, the consumer then returns [`Error::StalePosition`]. Default: none.
+    pub position: Option<Position>,
     /// Read only the records with this key. The server still scans all records. Default: none.
     pub key: Option<Bytes>,
     /// The number of bytes that the server may send ahead, 64 KiB to 64 MiB. Default: 8 MiB.
@@ -78,9 +82,15 @@ impl ConsumerConfig {
             topic: topic.into(),
             partitions: Vec::new(),
             start,
+            position: None,
             key: None,
             credit_bytes: 8 << 20,
         }
+    }
+
+    /// Returns the configuration that continues at a position in all partitions of a topic.
+    pub fn at_position(topic: impl Into<String>, position: Position) -> Self {
+        Self { position: Some(position), ..Self::new(topic, OffsetSpec::Earliest) }
     }
 }
 
@@ -95,7 +105,7 @@ pub enum Event {
 
 /// The offsets of a partition in the latest message of the server.
 #[derive(Debug, Clone, Copy, Default)]
-struct Position {
+struct Offsets {
     next_offset: u64,
     high_watermark: u64,
     log_start_offset: u64,
@@ -114,7 +124,7 @@ pub struct Consumer {
     topic_id: String,
     /// True for a [`Replay`].
     has_end: bool,
-    positions: BTreeMap<u32, Position>,
+    positions: BTreeMap<u32, Offsets>,
     has_read_lost_records: bool,
     subscription: Option<Subscription>,
     /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
@@ -200,20 +210,26 @@ impl Consumer {
     /// Returns the offset after the last received record of a partition. A new consumer can
     /// continue there after [`Consumer::try_next`] has returned all received records. `None` before
     /// the subscription has started.
-    pub fn position(&self, partition: u32) -> Option<u64> {
+    pub fn next_offset(&self, partition: u32) -> Option<u64> {
         self.positions.get(&partition).map(|position| position.next_offset)
     }
 
-    /// Returns the position after the returned records, for [`Client::send_if_unchanged`].
-    pub fn read_position(&self) -> ReadPosition {
+    /// Returns the position after the returned records, for [`ConsumerConfig::position`] and
+    /// [`Condition::UnchangedSince`](crate::Condition). To store it, use `to_string` and `parse`,
+    /// or serde.
+    pub fn position(&self) -> Position {
+        let start = self.config.position.clone().unwrap_or_default();
+        if self.positions.is_empty() {
+            return start;
+        }
         let received = self.positions.iter().map(|(partition, at)| (*partition, at.next_offset));
         // The waiting events belong to one partition.
         let waiting = self.events.front().map(|event| match event {
             Event::Record(record) => (record.partition, record.offset),
             Event::Gap(gap) => (gap.partition, gap.from_offset),
         });
-        ReadPosition {
-            offsets: received.chain(waiting).collect(),
+        Position {
+            offsets: start.offsets.into_iter().chain(received).chain(waiting).collect(),
             includes_lost_records: self.has_read_lost_records,
             topic_id: self.topic_id.clone(),
             key: self.config.key.clone(),
@@ -227,7 +243,7 @@ impl Consumer {
     }
 
     fn has_received_all(&self) -> bool {
-        let is_at_end = |at: &Position| at.end_offset.is_some_and(|end| at.next_offset >= end);
+        let is_at_end = |at: &Offsets| at.end_offset.is_some_and(|end| at.next_offset >= end);
         !self.positions.is_empty() && self.positions.values().all(is_at_end)
     }
 
@@ -269,15 +285,8 @@ impl Consumer {
                 let partition = gap.assignment_id as u32;
                 let position = self.position_mut(partition);
                 position.next_offset = gap.to_offset;
-                let gap = Gap {
-                    topic: self.topic.clone(),
-                    partition,
-                    from_offset: gap.from_offset,
-                    to_offset: gap.to_offset,
-                    is_skip: gap.is_skip,
-                };
-                self.has_read_lost_records |= gap.follows_lost_records();
-                self.events.push_back(Event::Gap(gap));
+                self.has_read_lost_records |= gap.follows_lost_records;
+                self.events.push_back(Event::Gap(Gap::new(self.topic.clone(), partition, &gap)));
                 Ok(())
             }
             Message::Heartbeat(heartbeat) => {
@@ -309,7 +318,7 @@ impl Consumer {
             let reason = ErrorReason::InvalidField;
             return Err(ErrorDetail::local(Code::InvalidArgument, reason, message).into());
         }
-        let position = |assignment: &Assignment| Position {
+        let position = |assignment: &Assignment| Offsets {
             next_offset: assignment.next_offset,
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
@@ -340,40 +349,43 @@ impl Consumer {
         Ok(())
     }
 
-    fn position_mut(&mut self, partition: u32) -> &mut Position {
+    fn position_mut(&mut self, partition: u32) -> &mut Offsets {
         self.positions.entry(partition).or_default()
     }
 
     /// Returns the first request of a subscription: the configured start offsets, or the current
     /// offsets after a reconnect.
     fn assign(&self) -> ConsumeAssign {
-        let at = |partition, start| PartitionStart {
-            partition,
-            start: Some(api::OffsetSpec::from(start)),
-            end: self
-                .positions
-                .get(&partition)
-                .and_then(|at| at.end_offset)
-                .map(|end| OffsetSpec::Offset(end).into()),
-        };
-        let resumed = self
-            .positions
-            .iter()
-            .map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
-        let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s));
-        let partitions =
-            if self.positions.is_empty() { configured.collect() } else { resumed.collect() };
+        let has_started = !self.positions.is_empty();
+        let mut start = self.config.start;
+        let mut partitions = Vec::new();
+        if !has_started {
+            for &(partition, start) in &self.config.partitions {
+                partitions.push(PartitionStart { partition, start: Some(start.into()), end: None });
+            }
+        } else if self.has_end || !self.config.partitions.is_empty() {
+            for (&partition, at) in &self.positions {
+                let end = at.end_offset.map(|end| OffsetSpec::Offset(end).into());
+                partitions.push(PartitionStart { partition, start: None, end });
+            }
+        } else {
+            // This applies to partitions that were added while the consumer was disconnected.
+            start = OffsetSpec::Earliest;
+        }
+        let is_exact = self.config.position.is_some();
         ConsumeAssign {
             topic: self.config.topic.clone(),
             topic_id: self.topic_id.clone(),
             partitions,
-            start: Some(self.config.start.into()),
+            start: Some(start.into()),
             credit_bytes: self.config.credit_bytes,
             end: self.has_end.then(|| OffsetSpec::Latest.into()),
             key: self.config.key.clone(),
             decompress: self.config.key.is_some(),
             stored_batches: true,
-            add_new_partitions: self.config.partitions.is_empty() && !self.has_end,
+            accepted_codecs: Vec::new(),
+            position: (has_started || is_exact).then(|| self.position()),
+            allow_gaps: !is_exact,
         }
     }
 

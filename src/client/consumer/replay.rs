@@ -1,7 +1,7 @@
 //! Reads the records that a topic has now, and then ends.
 
 use super::{Consumer, ConsumerConfig, Event};
-use crate::{Client, Error, ReadPosition};
+use crate::{Client, Error, Position};
 
 /// A reader that ends after the records that were acknowledged before its first call.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ impl Replay {
         self.0
     }
 
-    /// Returns the position after the returned records, for [`Client::send_if_unchanged`].
-    pub fn position(&self) -> ReadPosition {
-        self.0.read_position()
+    /// Returns the position after the returned records, like [`Consumer::position`].
+    pub fn position(&self) -> Position {
+        self.0.position()
     }
 }

@@ -228,9 +228,14 @@ impl Commits {
         unreported
     }
 
-    fn on_success(&mut self, key: PartitionKey, entry: Entry) {
+    /// Notes that the group has committed this offset. Commits of earlier offsets then succeed.
+    pub(super) fn note_committed(&mut self, key: PartitionKey, next_offset: u64) {
         let committed = self.committed.entry(key).or_default();
-        *committed = entry.request.next_offset.max(*committed);
+        *committed = next_offset.max(*committed);
+    }
+
+    fn on_success(&mut self, key: PartitionKey, entry: Entry) {
+        self.note_committed(key, entry.request.next_offset);
         entry.resolve(&Ok(()));
         self.backoff = Backoff::default();
         self.not_before = None;

@@ -36,7 +36,7 @@ pub struct GroupConsumerConfig {
     pub rack: String,
     /// The number of bytes that the server may send ahead, 64 KiB to 64 MiB. Default: 8 MiB.
     pub credit_bytes: u32,
-    /// How offsets are committed. Default: automatically, every second.
+    /// How offsets are committed. Default: automatically, every 100 ms.
     pub commit: Commit,
     /// The time limit for processing a record. If it is exceeded, the member leaves the group. It
     /// rejoins when the application calls [`GroupConsumer::next`](super::GroupConsumer::next).
@@ -57,7 +57,7 @@ impl GroupConsumerConfig {
             client_id: "quipu-rust".to_owned(),
             rack: String::new(),
             credit_bytes: 8 << 20,
-            commit: Commit::Auto(Duration::from_secs(1)),
+            commit: Commit::Auto(Duration::from_millis(100)),
             processing_timeout: None,
         }
     }

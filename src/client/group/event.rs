@@ -33,7 +33,7 @@ pub struct Assigned {
     pub partition: u32,
     /// The generation of the assignment.
     pub generation: u64,
-    /// The offset of the first record that the member receives.
+    /// The offset of the first record that the member receives, unless it chooses another one.
     pub next_offset: u64,
     /// The metadata that was committed with the offset.
     pub metadata: String,
@@ -41,6 +41,13 @@ pub struct Assigned {
     pub log_start_offset: u64,
     /// The first offset that is not committed in the log.
     pub high_watermark: u64,
+}
+
+impl Assigned {
+    /// Returns the topic and the index of the partition.
+    pub fn name(&self) -> TopicPartition {
+        TopicPartition { topic: self.topic.clone(), partition: self.partition }
+    }
 }
 
 /// Partitions that move to other members.
@@ -69,7 +76,8 @@ pub enum GroupEvent {
     Record(Record),
     /// Records were removed by retention or a deletion before the group read them.
     Gap(Gap),
-    /// Partitions are assigned to the member. Their records follow.
+    /// Partitions are assigned to the member. Until the application requests the next event, it can
+    /// choose their offsets with [`GroupConsumer::start_at`](super::GroupConsumer::start_at).
     Assigned(Vec<Assigned>),
     /// Partitions move to other members. The member releases them after the application requests
     /// the next event and all commits before it have an outcome.
@@ -82,8 +90,9 @@ pub enum GroupEvent {
 /// [`GroupConsumer::on_rebalance`](super::GroupConsumer::on_rebalance) sets.
 #[derive(Debug)]
 pub enum Rebalance<'a> {
-    /// Partitions are assigned to the member. Their records follow.
-    Assigned(&'a [Assigned]),
+    /// Partitions are assigned to the member. The callback can change [`Assigned::next_offset`],
+    /// for example to the offset that it has stored in a database.
+    Assigned(&'a mut [Assigned]),
     /// Partitions move to other members as soon as the callback returns.
     Revoked(RevokedPartitions<'a>),
     /// Partitions are no longer assigned to the member.

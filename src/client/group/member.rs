@@ -15,7 +15,7 @@ use super::buffer::{Buffer, FetchedRecords, Taken};
 use super::commits::{CommitRequest, Commits, Waiter};
 use super::config::{CREDIT_BYTES_MIN, Commit, GroupConsumerConfig};
 use super::event::{Assigned, GroupEvent, Lost, Revoked, TopicPartition};
-use super::partitions::{PartitionKey, PartitionState, Partitions, RevocationPhase};
+use super::partitions::{PartitionKey, PartitionState, Partitions, RevocationPhase, StartPhase};
 use super::session::Session;
 use crate::{Error, ErrorDetail, ErrorReason, Event, LostReason};
 
@@ -34,6 +34,7 @@ pub(super) enum Notification {
 #[derive(Debug)]
 enum Delivered {
     Record { key: PartitionKey, next_offset: u64, leader_epoch: u64 },
+    Assigned(Vec<(PartitionKey, TopicPartition)>),
     Revoked(Vec<PartitionKey>),
 }
 
@@ -118,6 +119,8 @@ impl Member {
             processing_timeout_ms: u32::MAX,
             stored_batches: true,
             decompress: false,
+            accepted_codecs: Vec::new(),
+            manual_start: true,
             topics: self.config.topics.clone(),
             start: None,
         }
@@ -125,10 +128,11 @@ impl Member {
 
     // Calls of the application.
 
-    /// Marks the last event as processed. Returns true if partitions can now be released.
+    /// Marks the last event as processed. Returns true if partitions can now be started or
+    /// released.
     pub(super) fn finish(&mut self, now: Instant) -> bool {
         self.delivered_at = None;
-        let mut has_released = false;
+        let mut has_request = false;
         while let Some(delivered) = self.in_hand.pop() {
             match delivered {
                 Delivered::Record { key, next_offset, leader_epoch } => {
@@ -139,13 +143,41 @@ impl Member {
                         state.done_leader_epoch = leader_epoch;
                     }
                 }
+                Delivered::Assigned(assigned) => {
+                    for (key, _) in assigned {
+                        if let Some(state) = self.partitions.get_mut(key) {
+                            state.start_phase = StartPhase::Due;
+                        }
+                    }
+                    has_request = true;
+                }
                 Delivered::Revoked(keys) => {
                     self.release(now, &keys);
-                    has_released = true;
+                    has_request = true;
                 }
             }
         }
-        has_released
+        has_request
+    }
+
+    /// Sets the first offset of a partition whose assignment is the last event.
+    pub(super) fn start_at(&mut self, at: &TopicPartition, next_offset: u64) -> Result<(), Error> {
+        let assigned = match self.in_hand.last() {
+            Some(Delivered::Assigned(assigned)) => assigned.as_slice(),
+            _ => &[],
+        };
+        let Some(&(key, _)) = assigned.iter().find(|(_, name)| name == at) else {
+            let message = format!("cannot start {at}: the last event did not assign it");
+            return Err(ErrorDetail::invalid(message).into());
+        };
+        // If the partition is already lost, the next event says so.
+        if let Some(state) = self.partitions.get_mut(key) {
+            state.next_offset = next_offset;
+            state.position = next_offset;
+            state.done = next_offset;
+            self.commits.note_committed(key, state.start);
+        }
+        Ok(())
     }
 
     /// Commits the processed records of revoked partitions. The partitions are released after that.
@@ -192,6 +224,8 @@ impl Member {
             match self.notifications.pop_front()? {
                 Notification::Assigned(assigned) if assigned.is_empty() => {}
                 Notification::Assigned(assigned) => {
+                    let names = assigned.iter().map(|(key, assigned)| (*key, assigned.name()));
+                    self.in_hand.push(Delivered::Assigned(names.collect()));
                     let assigned = assigned.into_iter().map(|(_, assigned)| assigned);
                     return Some(GroupEvent::Assigned(assigned.collect()));
                 }
@@ -492,6 +526,10 @@ impl Member {
         let mut releasing = Vec::new();
         for (key, state) in self.partitions.iter() {
             match state.phase {
+                // The next stream would resume it before the application has chosen the offset.
+                RevocationPhase::Assigned if state.start_phase == StartPhase::Open => {
+                    revoked.push(key);
+                }
                 RevocationPhase::Assigned => {}
                 RevocationPhase::Revoked(_) => revoked.push(key),
                 RevocationPhase::Releasing(_) => releasing.push(key),

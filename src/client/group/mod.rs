@@ -186,7 +186,7 @@ impl GroupConsumer {
         loop {
             let notice = self.shared.member().next_notice();
             if let Some(notice) = notice {
-                self.finish_rebalance(&notice);
+                self.finish_rebalance(notice);
                 continue;
             }
             let mut wait = Duration::ZERO;
@@ -229,11 +229,21 @@ impl GroupConsumer {
         self.take()
     }
 
+    /// Begins a partition at another offset than the group's, for example at the one that the
+    /// application has stored in a database. Call it right after [`GroupEvent::Assigned`].
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if the last event did not assign the partition. If the offset is
+    /// beyond the end of the partition, [`GroupConsumer::next`] fails.
+    pub fn start_at(&mut self, at: &TopicPartition, next_offset: u64) -> Result<(), Error> {
+        self.shared.member().start_at(at, next_offset)
+    }
+
     /// Marks the last returned event as processed. [`GroupConsumer::next`] does the same. Call this
     /// method for the last event before [`GroupConsumer::close`].
     pub fn mark_processed(&mut self) {
-        let has_released = self.shared.member().finish(Instant::now());
-        if has_released {
+        let has_request = self.shared.member().finish(Instant::now());
+        if has_request {
             self.shared.to_driver.notify_one();
         }
     }
@@ -247,15 +257,23 @@ impl GroupConsumer {
             {
                 return Some(event);
             }
-            self.finish_rebalance(&event);
+            self.finish_rebalance(event);
         }
     }
 
-    fn finish_rebalance(&mut self, event: &GroupEvent) {
+    fn finish_rebalance(&mut self, mut event: GroupEvent) {
         if let Some(callback) = &mut self.callback {
-            match event {
+            match &mut event {
                 GroupEvent::Record(_) | GroupEvent::Gap(_) => {}
-                GroupEvent::Assigned(assigned) => callback(Rebalance::Assigned(assigned)),
+                GroupEvent::Assigned(assigned) => {
+                    let names = Vec::from_iter(assigned.iter().map(Assigned::name));
+                    callback(Rebalance::Assigned(assigned));
+                    for chosen in assigned.iter().filter(|chosen| names.contains(&chosen.name())) {
+                        let started =
+                            self.shared.member().start_at(&chosen.name(), chosen.next_offset);
+                        started.expect("the last event has assigned the partition");
+                    }
+                }
                 GroupEvent::Revoked(revoked) => {
                     let shared = &self.shared;
                     callback(Rebalance::Revoked(RevokedPartitions { revoked, shared }));
@@ -415,7 +433,7 @@ impl GroupConsumer {
 
     /// Returns the offset after the last returned record of a partition. `None` if the partition is
     /// not assigned to the member.
-    pub fn position(&self, at: &TopicPartition) -> Option<u64> {
+    pub fn next_offset(&self, at: &TopicPartition) -> Option<u64> {
         let member = self.shared.member();
         let key = member.key(at).ok()?;
         member.partitions.get(key).map(|state| state.position)

@@ -99,7 +99,7 @@ impl Member {
                 && is_kept
                 && let Some(key) = existing
             {
-                self.partitions.confirm(key, &assignment);
+                self.partitions.resume(key, &assignment);
                 continue;
             }
             self.lose(existing.as_slice(), LostReason::Reassigned);
@@ -138,13 +138,11 @@ impl Member {
     }
 
     fn on_gap(&mut self, gap: ConsumeGap) {
-        let ConsumeGap { assignment_id: assignment, from_offset, to_offset, is_skip } = gap;
-        let Some(FetchSource { key, topic, partition, .. }) = self.source(assignment) else {
+        let Some(FetchSource { key, topic, partition, .. }) = self.source(gap.assignment_id) else {
             return;
         };
-        let gap = Gap { topic, partition, from_offset, to_offset, is_skip };
-        let events = VecDeque::from([Event::Gap(gap)]);
-        self.on_chunk(FetchedRecords { key, events, next_offset: to_offset, cost_bytes: 0 });
+        let events = VecDeque::from([Event::Gap(Gap::new(topic, partition, &gap))]);
+        self.on_chunk(FetchedRecords { key, events, next_offset: gap.to_offset, cost_bytes: 0 });
     }
 
     fn on_positions(&mut self, heartbeat: ConsumeHeartbeat) {

@@ -21,6 +21,16 @@ pub(super) enum RevocationPhase {
     Releasing(Instant),
 }
 
+/// The progress of starting an assignment. The server sends no records until it is started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StartPhase {
+    /// The application can still choose the offset.
+    Open,
+    /// The offset is fixed, and the server has not been told.
+    Due,
+    Started,
+}
+
 /// An assigned partition.
 ///
 /// * `done <= position <= next_offset`.
@@ -39,10 +49,11 @@ pub(super) struct PartitionState {
     /// The offset after the last processed record.
     pub(super) done: u64,
     pub(super) done_leader_epoch: u64,
-    /// The offset of the first record.
+    /// The offset at which the group stood when the partition was assigned.
     pub(super) start: u64,
     pub(super) high_watermark: u64,
     pub(super) log_start_offset: u64,
+    pub(super) start_phase: StartPhase,
     pub(super) phase: RevocationPhase,
     pub(super) is_paused: bool,
     /// The state of `is_paused` that was last sent on the open stream.
@@ -119,6 +130,7 @@ impl Partitions {
             start: at,
             high_watermark: assigned.high_watermark,
             log_start_offset: assigned.log_start_offset,
+            start_phase: StartPhase::Open,
             phase: RevocationPhase::Assigned,
             is_paused: false,
             is_sent_paused: false,
@@ -128,8 +140,13 @@ impl Partitions {
         self.last_key
     }
 
+    /// Continues a partition of an earlier stream. The server starts it by itself.
+    pub(super) fn resume(&mut self, key: PartitionKey, assigned: &Assignment) {
+        self.confirm(key, assigned).start_phase = StartPhase::Started;
+    }
+
     /// Sets the assignment id of a partition on the open stream.
-    pub(super) fn confirm(&mut self, key: PartitionKey, assigned: &Assignment) {
+    fn confirm(&mut self, key: PartitionKey, assigned: &Assignment) -> &mut PartitionState {
         let state = self.states.get_mut(&key).expect("only existing partitions are confirmed");
         state.assignment = Some(assigned.assignment_id);
         state.generation = assigned.generation;
@@ -137,6 +154,7 @@ impl Partitions {
         state.log_start_offset = assigned.log_start_offset;
         state.is_sent_paused = false;
         self.by_assignment.insert(assigned.assignment_id, key);
+        state
     }
 
     pub(super) fn remove(&mut self, key: PartitionKey) -> Option<PartitionState> {

@@ -5,10 +5,11 @@ use std::time::Instant;
 use quipu_protocol::proto::v1::consume_request::Message;
 use quipu_protocol::proto::v1::{
     ConsumeCredit, ConsumeHeartbeat, ConsumeLeave, ConsumePause, ConsumeResume, ConsumeRevokeAck,
+    ConsumeStart,
 };
 
 use super::member::{Intent, Member};
-use super::partitions::RevocationPhase;
+use super::partitions::{RevocationPhase, StartPhase};
 use crate::LostReason;
 
 impl Member {
@@ -45,10 +46,25 @@ impl Member {
         if let Some(acknowledgement) = self.next_revoke_ack() {
             return Some(acknowledgement);
         }
+        if let Some(start) = self.next_start() {
+            return Some(start);
+        }
         if let Some(change) = self.next_pause_or_resume() {
             return Some(change);
         }
         self.next_credit()
+    }
+
+    /// Starts an assignment whose offset the application has chosen or accepted.
+    fn next_start(&mut self) -> Option<Message> {
+        for (_, state) in self.partitions.iter_mut() {
+            if let (StartPhase::Due, Some(assignment_id)) = (state.start_phase, state.assignment) {
+                state.start_phase = StartPhase::Started;
+                let next_offset = Some(state.next_offset);
+                return Some(Message::Start(ConsumeStart { assignment_id, next_offset }));
+            }
+        }
+        None
     }
 
     /// Ends the session, and returns the request to leave unless the member keeps its place.
@@ -86,7 +102,11 @@ impl Member {
         let mut pauses = false;
         let mut assignment_ids = Vec::new();
         for (_, state) in self.partitions.iter_mut() {
-            let Some(assignment) = state.assignment else { continue };
+            // The server would ignore a pause before the start.
+            let (Some(assignment), StartPhase::Started) = (state.assignment, state.start_phase)
+            else {
+                continue;
+            };
             if state.is_paused == state.is_sent_paused {
                 continue;
             }

@@ -5,6 +5,7 @@
 //! * [`partitions`]: the accumulators of all partitions, also of those that are added later.
 //! * [`sender`]: one task per partition sends the batches to the partition's leader.
 //! * [`stream`]: all sender tasks for the same node share one stream.
+//! * [`window`]: limits the unanswered bytes of a stream to what the network carries in a second.
 //! * [`in_flight`]: the state of the batches without an outcome.
 //!
 //! Memory is bounded. A record reserves buffer space before it is copied, and releases it when its
@@ -16,6 +17,8 @@ mod partitioner;
 mod partitions;
 mod sender;
 mod stream;
+mod tally;
+mod window;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,10 +30,12 @@ use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::TRACEPARENT;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use self::partitions::{Partition, Partitions};
 use self::sender::PartitionSender;
 use self::stream::NodeStreams;
+use self::tally::Tally;
 use super::{Acks, Client, Error, ErrorDetail};
 
 /// The maximum number of in-flight batches per partition. A server remembers this many batches of a
@@ -65,8 +70,8 @@ pub struct ProducerConfig {
     pub batches_in_flight: usize,
     /// The buffer space in bytes for pending records, at least 8 MiB. Default: 32 MiB.
     pub buffer_bytes: usize,
-    /// The timeout for sending a record, including retries. It restarts whenever a quota delays the
-    /// producer. Default: 60 s.
+    /// The timeout for sending a record, including retries. It restarts whenever a quota or a slow
+    /// network delays the producer. Default: 60 s.
     pub delivery_timeout: Duration,
     /// Whether batches carry sequence numbers, so that each is stored once even if it is retried.
     /// Without them, only one batch per partition is in flight at a time. Default: true.
@@ -164,6 +169,9 @@ struct Inner {
     buffer: Arc<Semaphore>,
     /// The producer id for all partitions. It is requested with the first batch.
     producer_id: Arc<OnceCell<u64>>,
+    tally: Arc<Tally>,
+    /// Ends the sender tasks after the deadline of `close`.
+    abandon: CancellationToken,
 }
 
 impl Client {
@@ -181,6 +189,8 @@ impl Client {
                 streams: Arc::default(),
                 buffer: Arc::new(Semaphore::new(config.buffer_bytes)),
                 producer_id: Arc::default(),
+                tally: Arc::default(),
+                abandon: CancellationToken::new(),
                 config,
             }),
         })
@@ -230,7 +240,7 @@ impl Producer {
             return self.take(partition, record).await;
         }
         let trace = trace.to_string();
-        let headers = [record.headers, &[(TRACEPARENT, trace.as_bytes())]].concat();
+        let headers = [record.headers, &[(TRACEPARENT, Some(trace.as_bytes()))]].concat();
         self.take(partition, &Record { headers: &headers, ..*record }).await
     }
 
@@ -247,31 +257,51 @@ impl Producer {
         let (waiter, outcome) = oneshot::channel();
         partition.accumulator.append(record, reserved_bytes, waiter)?;
         permit.forget();
+        inner.tally.on_accepted();
         inner.start_sender(&partition);
         Ok(DeliveryFuture { outcome })
     }
 
-    /// Sends all open batches without lingering, and waits until their records have an outcome. The
-    /// [`DeliveryFuture`] of each record returns it.
+    /// Sends all open batches without lingering, and waits until their records have an outcome, for
+    /// at most `timeout`. With [`Duration::MAX`], only the delivery timeout limits the wait.
+    ///
+    /// # Errors
+    /// [`Error::Undelivered`] if records have failed since the last flush of any clone, or if the
+    /// time is over. The producer continues to send the pending records.
     ///
     /// # Cancel safety
     /// If this method is cancelled, the records are sent anyway.
-    pub async fn flush(&self) {
+    pub async fn flush(&self, timeout: Duration) -> Result<(), Error> {
         let accumulators = self.inner.partitions.accumulators();
         let closed: Vec<_> = accumulators.iter().map(|one| one.close_batch()).collect();
-        for (accumulator, batches) in accumulators.iter().zip(closed) {
-            accumulator.wait_done(batches).await;
-        }
+        let finishing = async {
+            for (accumulator, batches) in accumulators.iter().zip(closed) {
+                accumulator.wait_done(batches).await;
+            }
+        };
+        let is_late = tokio::select! {
+            biased;
+            () = finishing => false,
+            () = self.inner.abandon.cancelled() => true,
+            () = tokio::time::sleep(timeout) => true,
+        };
+        self.inner.tally.report(is_late)
     }
 
-    /// Closes the producer with all its clones, and waits until all records have an outcome.
-    /// Further calls of [`Producer::send`] fail.
+    /// Closes the producer with all its clones, and then flushes it. Further calls of
+    /// [`Producer::send`] fail.
+    ///
+    /// # Errors
+    /// Like [`Producer::flush`], but the producer gives up the pending records. Their deliveries
+    /// fail with [`Error::OutcomeUnknown`].
     ///
     /// # Cancel safety
     /// If this method is cancelled, the producer is closed and the records are sent anyway.
-    pub async fn close(self) {
+    pub async fn close(self, timeout: Duration) -> Result<(), Error> {
         self.inner.partitions.end();
-        self.flush().await;
+        let flushed = self.flush(timeout).await;
+        self.inner.abandon.cancel();
+        flushed
     }
 }
 
@@ -281,7 +311,8 @@ impl Inner {
         if !partition.accumulator.claim_sender() {
             return;
         }
-        tokio::spawn(PartitionSender::new(self, partition).run());
+        let sender = PartitionSender::new(self, partition);
+        tokio::spawn(sender.run(self.abandon.clone()));
     }
 
     fn unknown_partition(&self, partition: u32) -> Error {

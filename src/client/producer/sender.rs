@@ -22,11 +22,13 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::accumulator::{Accumulator, Next, PendingBatch};
 use super::in_flight::{AckAction, Batch, BatchFailure, BatchRequest, Done, InFlightBatches};
 use super::partitions::Partition;
 use super::stream::{self, BatchResponse, NodeStreams, StreamHandle};
+use super::tally::Tally;
 use super::{Inner, ProducerConfig, RecordMetadata};
 use crate::call::Target;
 use crate::connection::Topology;
@@ -54,6 +56,7 @@ pub(super) struct PartitionSender {
     /// The free bytes of the buffer that all partitions of the producer share.
     buffer: Arc<Semaphore>,
     producer_id: Arc<OnceCell<u64>>,
+    tally: Arc<Tally>,
     /// The accumulator returned [`Next::End`].
     has_ended: bool,
     failures: Failures,
@@ -80,6 +83,7 @@ impl PartitionSender {
             in_flight,
             buffer: producer.buffer.clone(),
             producer_id: producer.producer_id.clone(),
+            tally: producer.tally.clone(),
             has_ended: false,
             failures: Failures::default(),
             names_leader: false,
@@ -89,8 +93,17 @@ impl PartitionSender {
         }
     }
 
-    /// Runs until the producer is closed and all its records have an outcome.
-    pub(super) async fn run(mut self) {
+    /// Runs until the producer is closed and all its records have an outcome, or are abandoned.
+    pub(super) async fn run(mut self, abandon: CancellationToken) {
+        if abandon.run_until_cancelled(self.send_until_closed()).await.is_none() {
+            // Dropping a batch ends the wait of its deliveries.
+            while !self.has_ended {
+                self.has_ended = matches!(self.accumulator.next().await, Next::End);
+            }
+        }
+    }
+
+    async fn send_until_closed(&mut self) {
         while self.has_work().await {
             if let Err(failure) = self.connect_and_send().await {
                 self.recover(failure).await;
@@ -256,9 +269,9 @@ impl PartitionSender {
         deadline.min(heard_at + RESPONSE_TIMEOUT)
     }
 
-    /// Returns the time at which the oldest batch fails. A quota must only slow a producer down, so
-    /// the delivery timeout starts again with each response that a quota has delayed, until this
-    /// partition fails for another reason.
+    /// Returns the time at which the oldest batch fails. A quota or a slow network must only slow a
+    /// producer down, so the delivery timeout starts again with each response that they have
+    /// delayed, until this partition fails for another reason.
     fn deadline(&self) -> Option<Instant> {
         let deadline = self.in_flight.deadline()?;
         let Some(throttled_at) = self.streams.throttled_at() else { return Some(deadline) };
@@ -322,6 +335,7 @@ impl PartitionSender {
                 });
             }
             Err(error) => {
+                self.tally.on_failed(waiters.len(), &Error::Record(error));
                 for waiter in waiters {
                     // The caller may have dropped its `DeliveryFuture`.
                     let _ = waiter.send(Err(Error::Record(error)));
@@ -419,6 +433,7 @@ impl PartitionSender {
         let Batch { waiters, reserved_bytes, .. } = done.batch;
         match done.result {
             Ok(base_offset) => {
+                self.tally.on_stored(waiters.len());
                 for (offset, waiter) in (base_offset..).zip(waiters) {
                     // The caller may have dropped its `DeliveryFuture`.
                     let _ = waiter.send(Ok(RecordMetadata { partition, offset, received }));
@@ -427,6 +442,7 @@ impl PartitionSender {
             }
             Err(failure) => {
                 let error = error_of(failure);
+                self.tally.on_failed(waiters.len(), &error);
                 for waiter in waiters {
                     let _ = waiter.send(Err(error.clone()));
                 }

@@ -8,17 +8,22 @@
 //! reason.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 
+use futures_util::future::OptionFuture;
+use futures_util::stream::{StreamExt as _, TryStreamExt as _, once};
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1::produce_stream_response::Outcome;
 use quipu_protocol::proto::v1::{ProduceStreamRequest, ProduceStreamResponse};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
+use tokio::time::sleep_until;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::window::Window;
 use crate::ErrorDetail;
 use crate::connection::Route;
 
@@ -33,8 +38,8 @@ pub(super) struct NodeStreams {
     throttled_at: ThrottledAt,
 }
 
-/// The last time at which a node has said that it slows down a stream, because the user is above
-/// its quota.
+/// The last time at which a stream made progress while it was slowed down: by a node, because the
+/// user is above its quota, or by its [`Window`].
 type ThrottledAt = Arc<Mutex<Option<Instant>>>;
 
 /// The open streams by address and [`Route::is_direct`].
@@ -119,7 +124,7 @@ impl NodeStreams {
         StreamHandle { requests, responses: Responses { partition, queue, stream } }
     }
 
-    /// Returns the last time at which a node has slowed down one of the streams.
+    /// Returns the last time at which a quota or the network has slowed down one of the streams.
     pub(super) fn throttled_at(&self) -> Option<Instant> {
         *self.throttled_at.lock().expect("no thread panics with the lock")
     }
@@ -217,21 +222,41 @@ pub(super) fn number(partition: u32, request_id: u32) -> u64 {
     u64::from(partition) << 32 | u64::from(request_id)
 }
 
-/// Reads responses until the stream ends.
+/// Passes on requests as far as the window allows, and reads responses until the stream ends.
 async fn read(
     route: Route,
-    queue: mpsc::Receiver<ProduceStreamRequest>,
+    mut queue: mpsc::Receiver<ProduceStreamRequest>,
     listeners: Arc<Listeners>,
 ) {
-    let mut responses = match route.open(Method::ProduceStream, ReceiverStream::new(queue)).await {
-        Ok(responses) => responses,
-        Err(status) => return listeners.end(status.into()),
-    };
+    let (outgoing, admitted) = mpsc::channel::<ProduceStreamRequest>(QUEUE_MAX);
+    let opening = route
+        .open::<_, ProduceStreamResponse>(Method::ProduceStream, ReceiverStream::new(admitted));
+    let mut responses = pin!(once(opening).try_flatten());
+    let mut window = Window::default();
     let end = loop {
-        match responses.message().await {
-            Ok(Some(response)) => listeners.dispatch(response),
-            Ok(None) => break ErrorDetail::cut("the server ended the stream"),
-            Err(status) => break status.into(),
+        let blocked_until = window.blocked_until(Instant::now());
+        let next_request = async {
+            let permit = outgoing.reserve().await.ok()?;
+            Some((permit, queue.recv().await?))
+        };
+        tokio::select! {
+            biased;
+            response = responses.next() => match response {
+                Some(Ok(mut response)) => {
+                    window.on_response(response.request_id, Instant::now());
+                    let is_stored = matches!(response.outcome, Some(Outcome::Produced(_)));
+                    response.throttled |= is_stored && blocked_until.is_some();
+                    listeners.dispatch(response);
+                }
+                Some(Err(status)) => break status.into(),
+                None => break ErrorDetail::cut("the server ended the stream"),
+            },
+            Some((permit, request)) = next_request, if blocked_until.is_none() => {
+                let bytes = request.produce.as_ref().map_or(0, |produce| produce.batch.len());
+                window.on_sent(request.request_id, bytes, Instant::now());
+                permit.send(request);
+            }
+            Some(()) = OptionFuture::from(blocked_until.map(|at| sleep_until(at.into()))) => {}
         }
     };
     listeners.end(end);

@@ -267,10 +267,7 @@ impl Job {
             ..
         } = delivery;
         let record = record.unwrap_or_default();
-        let header = |header: api::Header| Header {
-            name: header.name,
-            value: header.value.unwrap_or_default(),
-        };
+        let header = |header: api::Header| Header { name: header.name, value: header.value };
         let record = Record {
             topic: topic.into(),
             partition,

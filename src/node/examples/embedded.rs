@@ -1,5 +1,7 @@
 //! Runs a durable queue inside this process: starts a node, sends a job, works on it, and stops.
 
+use std::time::Duration;
+
 use quipu::client::{
     Client, ClientConfig, Error, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord, WorkerConfig,
 };
@@ -37,7 +39,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let producer = client.producer(ProducerConfig::new("emails")).await?;
     let email = ProducerRecord { value: Some(b"welcome, alice"), ..Default::default() };
     producer.send(&email).await?.await?;
-    producer.close().await;
+    producer.close(Duration::from_secs(10)).await?;
 
     let worker = client.worker(WorkerConfig::new("emails"));
     let job = worker.next().await?;

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use quipu::client::{Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec};
-use quipu::proto::v1::offset_spec::Spec;
 use quipu_testing::fake::{FakeCluster, TOPIC};
 
 fn consumer(fake: &FakeCluster, start: OffsetSpec) -> Consumer {
@@ -34,11 +33,7 @@ fn offsets(events: &[Event], wanted: u32) -> Vec<u64> {
 fn requested_offsets(fake: &FakeCluster, partition: usize) -> Vec<Option<u64>> {
     let state = fake.state();
     let offset = |start: &quipu::proto::v1::ConsumeAssign| {
-        let start = start.partitions.get(partition)?.start.clone()?;
-        match start.spec? {
-            Spec::Offset(offset) => Some(offset),
-            _ => None,
-        }
+        start.position.as_ref()?.offsets.get(&(partition as u32)).copied()
     };
     state.assigns.iter().map(offset).collect()
 }
@@ -56,7 +51,7 @@ async fn a_broken_subscription_continues_at_the_next_offset() {
     let requested = requested_offsets(&fake, 0);
     assert_eq!(requested, [None, Some(30), Some(30), Some(100), Some(110)]);
     assert!(fake.state().assigns[1..].iter().all(|start| !start.topic_id.is_empty()));
-    assert_eq!(consumer.position(0), Some(200));
+    assert_eq!(consumer.next_offset(0), Some(200));
     assert_eq!(consumer.high_watermark(1), Some(100));
 }
 
@@ -109,7 +104,14 @@ async fn deleted_records_are_reported_as_a_gap() {
     let topic = TOPIC.into();
     assert_eq!(
         events[0],
-        Event::Gap(Gap { topic, partition: 0, from_offset: 20, to_offset: 60, is_skip: false })
+        Event::Gap(Gap {
+            topic,
+            partition: 0,
+            from_offset: 20,
+            to_offset: 60,
+            is_skip: false,
+            follows_lost_records: false
+        })
     );
     assert_eq!(offsets(&events, 0), (60..100).collect::<Vec<_>>());
 }

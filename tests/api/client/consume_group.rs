@@ -42,7 +42,10 @@ async fn next_record(consumer: &mut GroupConsumer) -> Record {
 
 /// Waits for an assignment. Returns the partitions and their start offsets.
 async fn next_assigned(consumer: &mut GroupConsumer) -> Vec<(u32, u64)> {
-    match next(consumer).await {
+    let event = next(consumer).await;
+    // Until then, the application could choose other offsets.
+    consumer.mark_processed();
+    match event {
         GroupEvent::Assigned(assigned) => {
             assigned.iter().map(|assigned| (assigned.partition, assigned.next_offset)).collect()
         }
@@ -269,7 +272,8 @@ async fn gaps_are_reported_in_order() {
     let mut cluster = GroupCluster::start().await;
     let (mut consumer, mut session) = member(&mut cluster, auto()).await;
     session.send_records(1, 0..1).await;
-    let gap = api::ConsumeGap { assignment_id: 1, from_offset: 1, to_offset: 50, is_skip: false };
+    let gap =
+        api::ConsumeGap { assignment_id: 1, from_offset: 1, to_offset: 50, ..Default::default() };
     session.send(ToClient::Gap(gap)).await;
     session.send_records(1, 50..51).await;
     assert_eq!(next_record(&mut consumer).await.offset, 0);

@@ -10,6 +10,7 @@ use quipu::batch::{Codec, Record};
 use quipu::client::{
     Client, ClientConfig, DeliveryFuture, Error, ErrorReason, Producer, ProducerConfig,
 };
+use quipu_testing::TIMEOUT;
 use quipu_testing::fake::{FakeCluster, Fault, TOPIC, decode};
 
 /// Returns a configuration with small batches.
@@ -92,7 +93,7 @@ async fn records_with_the_same_key_stay_together() {
         let record = Record { key, value: Some(value.as_bytes()), ..Default::default() };
         producer.send(&record).await.unwrap();
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
     let mut all = Vec::new();
     for partition in 0..3 {
         let state = fake.state();
@@ -118,7 +119,7 @@ async fn partitions_of_a_node_share_a_stream() {
     for partition in 0..300 {
         send_to(&producer, partition, &numbered(partition as usize)).await;
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
     (0..300).for_each(|partition| assert_eq!(fake.stored(partition), [numbered(partition)]));
     assert_eq!(fake.state().streams, 1);
 }
@@ -203,7 +204,7 @@ async fn a_producer_follows_leadership_changes() {
         let partition = &mut state.partitions[0];
         partition.leader = 3 - partition.leader;
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
     assert_eq!(fake.stored(0), numbers(300));
     assert_one_sequence_per_record(&fake);
 }
@@ -298,6 +299,32 @@ async fn a_record_fails_after_its_delivery_timeout() {
 }
 
 #[tokio::test]
+async fn a_flush_reports_each_failed_record_once() {
+    let fake = FakeCluster::start(1).await;
+    fake.state().faults = [Fault::Reject(ErrorReason::RecordTooLarge)].into();
+    let producer = producer(&fake).await;
+    drop(send(&producer, "a").await);
+    let flushed = producer.flush(TIMEOUT).await;
+    assert!(
+        matches!(flushed, Err(Error::Undelivered { failed: 1, pending: 0, .. })),
+        "{flushed:?}"
+    );
+    drop(send(&producer, "b").await);
+    producer.flush(TIMEOUT).await.unwrap();
+    assert_eq!(fake.stored(0), ["b"]);
+}
+
+#[tokio::test]
+async fn close_ends_at_its_deadline_and_reports_the_pending_records() {
+    let fake = FakeCluster::start(1).await;
+    fake.state().default_fault = Some(Fault::Reject(ErrorReason::LeaderNotAvailable));
+    let producer = producer(&fake).await;
+    drop(send(&producer, "a").await);
+    let closed = producer.close(Duration::from_millis(100)).await;
+    assert!(matches!(closed, Err(Error::Undelivered { failed: 0, pending: 1, .. })), "{closed:?}");
+}
+
+#[tokio::test]
 async fn retries_of_all_partitions_share_one_budget() {
     const PARTITIONS: usize = 200;
     let fake = FakeCluster::start(PARTITIONS).await;
@@ -308,7 +335,7 @@ async fn retries_of_all_partitions_share_one_budget() {
     for partition in 0..PARTITIONS as u32 {
         producer.send_to(partition, &record).await.unwrap();
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap_err();
     let retries = fake.state().received.len() - PARTITIONS;
     // 100 immediately, 10 per second, and one for every ten successful calls.
     assert!((50..200).contains(&retries), "{retries} retries");
@@ -332,7 +359,7 @@ async fn a_closed_producer_rejects_records() {
     let fake = FakeCluster::start(1).await;
     let producer = producer(&fake).await;
     let clone = producer.clone();
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
     let record = Record { value: Some(b"late"), ..Default::default() };
     assert!(matches!(clone.send(&record).await, Err(Error::Closed)));
     let error = fake.client().producer(ProducerConfig::new("unknown")).await.unwrap_err();

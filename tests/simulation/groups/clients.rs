@@ -54,7 +54,7 @@ async fn send(client: &Client, numbers: std::ops::Range<u64>) {
             drop(producer.send_to(partition, &record).await.unwrap());
         }
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await.unwrap();
 }
 
 /// The number of deliveries of each record, by partition and offset.

@@ -64,7 +64,7 @@ async fn store(client: &Client, topic: &str, partition: u32, records: usize) {
     for _ in 0..records {
         drop(producer.send_to(partition, &ProducerRecord::default()).await.unwrap());
     }
-    producer.close().await;
+    producer.close(std::time::Duration::MAX).await.unwrap();
 }
 
 #[apply(simulated)]

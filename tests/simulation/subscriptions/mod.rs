@@ -75,7 +75,7 @@ async fn a_filter_is_not_applied_while_the_metadata_cannot_confirm_it() {
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
     let record = ProducerRecord {
         value: Some(br#"{"n": 0}"#),
-        headers: &[("region", b"eu")],
+        headers: &[("region", Some(b"eu"))],
         ..Default::default()
     };
     producer.send(&record).await.unwrap().await.unwrap();

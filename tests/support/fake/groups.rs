@@ -136,6 +136,8 @@ impl Session {
                 Ok(Some(api::ConsumeRequest { message: Some(ToServer::Heartbeat(_)) })) => {
                     self.heartbeats += 1;
                 }
+                // The tests decide when records are sent.
+                Ok(Some(api::ConsumeRequest { message: Some(ToServer::Start(_)) })) => {}
                 Ok(Some(request)) => return request.message,
                 Ok(None) | Err(_) => return None,
             }

@@ -64,9 +64,11 @@ fn begin(node: &Node, start: api::ConsumeAssign) -> Session {
         true => (0..state.partitions.len() as u32).map(|p| (p, start.start.clone())).collect(),
         false => start.partitions.iter().map(|p| (p.partition, p.start.clone())).collect(),
     };
+    let resumed = start.position.clone().unwrap_or_default().offsets;
     let offset = |(partition, start): (u32, Option<api::OffsetSpec>)| {
         let log = &state.partitions[partition as usize];
-        (partition, resolve(log, start.and_then(|start| start.spec).as_ref()))
+        let first = resolve(log, start.and_then(|start| start.spec).as_ref());
+        (partition, resumed.get(&partition).copied().unwrap_or(first))
     };
     let offsets = wanted.into_iter().map(offset).collect();
     let credit_bytes = i64::from(start.credit_bytes);
@@ -108,6 +110,7 @@ impl Session {
                 *offset = to_offset;
                 let assignment_id = u64::from(*partition);
                 return Some(ToClient::Gap(api::ConsumeGap {
+                    follows_lost_records: false,
                     is_skip: false,
                     assignment_id,
                     from_offset,

@@ -75,7 +75,7 @@ impl Clusters {
             let record = ProducerRecord { value: Some(&value), ..ProducerRecord::default() };
             drop(producer.send(&record).await?);
         }
-        producer.flush().await;
+        producer.flush(Duration::MAX).await.unwrap();
         let mut copied = 0;
         while copied < (bytes / value.len()) as u64 {
             let poll = async || {

@@ -87,7 +87,8 @@ async fn send(shared: &Arc<Shared>, kind: Kind, producer: Producer, until: Insta
         while bursts.try_join_next().is_some() {}
         shared.think(Duration::from_millis(rng.between(4, 40))).await;
     }
-    producer.close().await;
+    // Records may fail under faults, and the history has the outcome of each one.
+    let _ = producer.close(Duration::MAX).await;
     bursts.join_all().await;
 }
 
