@@ -3,7 +3,7 @@
 //! The nodes call each other on free ports of the loopback interface that only they know. So no
 //! other server joins the cluster, and its nodes join no other.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -43,6 +43,9 @@ pub(super) struct Args {
     /// Start from the newest backup in this bucket, like s3://acme/prod. The bucket is not modified
     #[arg(long, value_name = "URL")]
     restore: Option<String>,
+    /// Also stop at the end of standard input, so that the cluster cannot outlive a test
+    #[arg(long)]
+    stop_with_input: bool,
 }
 
 const AFTER_HELP: &str = "\
@@ -87,6 +90,14 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
     // Registered before the temporary directory exists, so that a signal never leaves it behind.
     let registered = runtime.block_on(async { shutdown.on_signals() });
     registered.context("cannot register signal handlers")?;
+    if args.stop_with_input {
+        let shutdown = shutdown.clone();
+        std::thread::spawn(move || {
+            // An error ends the input, too.
+            drop(io::copy(&mut io::stdin(), &mut io::sink()));
+            shutdown.stop();
+        });
+    }
     let data = DataRoot::open(args.data_dir.as_deref())?;
     let served = runtime.block_on(async {
         tokio::select! {
@@ -334,7 +345,7 @@ mod tests {
     use super::*;
 
     fn args(nodes: Option<u16>) -> Args {
-        Args { nodes, data_dir: None, port: 7401, restore: None }
+        Args { nodes, data_dir: None, port: 7401, restore: None, stop_with_input: false }
     }
 
     #[test]

@@ -350,6 +350,8 @@ fn remote_exit_code(error: &client::Error) -> u8 {
         E::FailedPrecondition(_) | E::AlreadyExists(_) | E::Fenced(_) | E::ConditionFailed(_) => {
             EXIT_PRECONDITION
         }
+        E::StalePosition(_) => EXIT_PRECONDITION,
+        E::Undelivered { cause, .. } => cause.as_deref().map_or(EXIT_UNAVAILABLE, remote_exit_code),
         E::InvalidRequest(_) | E::DataLoss(_) | E::Internal(_) => EXIT_FAILED,
         E::Record(_) | E::CorruptBatch { .. } | E::Closed => EXIT_FAILED,
     }

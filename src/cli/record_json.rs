@@ -6,14 +6,16 @@
 
 use bytes::Bytes;
 use quipu_client::Record;
-use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, split_schema_id};
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, from_hex, split_schema_id};
 use quipu_protocol::types::text::time;
 use serde::{Deserialize, Deserializer};
 
 /// Returns the line of a record.
 pub(super) fn line(record: &Record) -> RecordLine<'_> {
-    let headers =
-        record.headers.iter().map(|h| HeaderLine { name: &h.name, value: HexOrText(&h.value) });
+    let headers = record
+        .headers
+        .iter()
+        .map(|h| HeaderLine { name: &h.name, value: h.value.as_deref().map(HexOrText) });
     let value = record.value.as_deref().map(split_schema_id);
     RecordLine {
         topic: &record.topic,
@@ -57,8 +59,8 @@ pub(super) struct InputLine {
 #[serde(deny_unknown_fields)]
 pub(super) struct InputHeader {
     pub(super) name: String,
-    #[serde(deserialize_with = "bytes")]
-    pub(super) value: Bytes,
+    #[serde(deserialize_with = "optional_bytes")]
+    pub(super) value: Option<Bytes>,
 }
 
 impl InputLine {
@@ -100,20 +102,6 @@ fn optional_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<B
     value.map(TextOrHex::into_bytes).transpose()
 }
 
-fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-    TextOrHex::deserialize(deserializer)?.into_bytes()
-}
-
-fn from_hex(hex: &str) -> Option<Bytes> {
-    let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
-    let pairs = hex.as_bytes().chunks(2);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
-        _ => None,
-    };
-    pairs.map(byte).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use quipu_client::Header;
@@ -129,7 +117,7 @@ mod tests {
             append_time_ms: 0,
             key: None,
             value: Some(vec![0xff, 0x0a].into()),
-            headers: vec![Header { name: "h".into(), value: "v".into() }],
+            headers: vec![Header { name: "h".into(), value: Some("v".into()) }],
             event_time_ms: Some(3),
         }
     }
@@ -159,7 +147,7 @@ mod tests {
             let read = InputLine::parse(&written).unwrap();
             assert_eq!((read.key, read.value), (record.key, record.value));
             assert_eq!((read.partition, read.event_time_ms), (Some(1), Some(3)));
-            assert_eq!(read.headers, [InputHeader { name: "h".into(), value: "v".into() }]);
+            assert_eq!(read.headers, [InputHeader { name: "h".into(), value: Some("v".into()) }]);
         }
     }
 

@@ -25,9 +25,9 @@ use quipu_protocol::proto::stream::{self, Client, Share};
 use quipu_protocol::proto::v1::consume_response::Message;
 use quipu_protocol::proto::v1::{
     Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
-    ErrorReason, ReadPosition, StoredRecord, consume_request,
+    ErrorReason, Position, StoredRecord, consume_request,
 };
-use quipu_protocol::skips;
+
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -72,7 +72,7 @@ impl Format {
         text
     }
 
-    fn position(self, next: &ReadPosition) -> Vec<u8> {
+    fn position(self, next: &Position) -> Vec<u8> {
         let text = match self {
             Self::Lines => format!("{{\"next\":\"{next}\"}}\n"),
             // Browsers send the last id when they connect again.
@@ -95,8 +95,6 @@ impl Format {
 #[derive(Debug, Clone)]
 pub(super) struct Selection {
     pub format: Format,
-    /// The position of an earlier response that this one continues.
-    pub from: ReadPosition,
     /// The ends of the acknowledged records before the response began. Only an open transaction
     /// keeps the later high watermark of a leader below these ends. `None` if they are unknown.
     pub acknowledged: Option<BTreeMap<u32, u64>>,
@@ -148,7 +146,7 @@ pub(super) struct Reader {
     lacking: BTreeMap<u32, usize>,
     /// The ends that the partitions had when the response began.
     ends: BTreeMap<u32, u64>,
-    next: ReadPosition,
+    next: Position,
     /// The bytes of records since the last position.
     unmarked: usize,
     /// The time for the next position, once it has changed.
@@ -182,6 +180,7 @@ impl Reader {
         threads: TextThreads,
     ) -> Result<Self, Status> {
         let topic = request.topic.clone();
+        let mut next = request.position.clone().unwrap_or_default();
         let request = ConsumeRequest { message: Some(consume_request::Message::Assign(request)) };
         let requests = call::with_head(head, tokio_stream::once(Ok(request)));
         let path = Method::Consume.path();
@@ -192,12 +191,8 @@ impl Reader {
             return Err(Status::internal("the stream did not begin with its partitions"));
         };
         let assigned = assigned.assignments;
-        let next = ReadPosition {
-            offsets: assigned.iter().map(|a| (a.partition, a.next_offset)).collect(),
-            topic_id: assigned.first().map(|a| a.topic_id.clone()).unwrap_or_default(),
-            includes_lost_records: selection.from.includes_lost_records,
-            key: None,
-        };
+        next.offsets.extend(assigned.iter().map(|a| (a.partition, a.next_offset)));
+        next.topic_id = assigned.first().map(|a| a.topic_id.clone()).unwrap_or_default();
         let mut reader = Self {
             messages,
             topic,
@@ -222,10 +217,6 @@ impl Reader {
                 reader.lacking.insert(partition, count);
             }
             reader.put_held_back(partition, next_offset.max(high_watermark));
-            let from_offset = reader.selection.from.offsets.get(&partition).copied();
-            if let Some(from_offset) = from_offset.filter(|from| *from < next_offset) {
-                reader.put_gap(partition, from_offset, next_offset, false);
-            }
         }
         reader.check_ends();
         if reader.selection.follows && reader.mark_at.is_none() {
@@ -310,13 +301,13 @@ impl Reader {
                 let records = data.records.into_iter();
                 self.unwritten = Some(Unwritten { partition, records, bytes, next_offset });
             }
-            Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset, is_skip })) => {
+            Some(Message::Gap(gap)) => {
+                let ConsumeGap { assignment_id, from_offset, to_offset, is_skip, .. } = gap;
                 // The stream has no group, so the id of an assignment is the number of its
                 // partition.
                 let partition = assignment_id as u32;
                 self.put_gap(partition, from_offset, to_offset, is_skip);
-                self.next.includes_lost_records |=
-                    is_skip && skips::follows_lost_records(from_offset..to_offset);
+                self.next.includes_lost_records |= gap.follows_lost_records;
                 self.advance(partition, to_offset);
                 self.check_ends();
             }
@@ -372,7 +363,7 @@ impl Reader {
         }
         let headers = record.headers.iter().map(|header| HeaderLine {
             name: &header.name,
-            value: HexOrText(header.value.as_deref().unwrap_or_default()),
+            value: header.value.as_deref().map(HexOrText),
         });
         let value = record.value.as_deref().map(split_schema_id);
         let line = RecordLine {

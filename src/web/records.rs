@@ -18,7 +18,7 @@ use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
     ConsumeAssign, ListOffsetsRequest, LogBoundary, OffsetSpec, PartitionOffset, PartitionStart,
-    ProduceRequest, ProduceResponse, ReadPosition,
+    Position, ProduceRequest, ProduceResponse,
 };
 use quipu_protocol::types::parse_time;
 use quipu_protocol::{proto, skips};
@@ -78,13 +78,16 @@ async fn produce(
     head: &Parts,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let query =
-        Query::of(&head.uri, &["key", "partition", "header", "tombstone", "unchanged_since"])?;
+    let query = Query::of(
+        &head.uri,
+        &["key", "partition", "header", "null_header", "tombstone", "unchanged_since", "if_absent"],
+    )?;
     let unchanged_since = query
         .get("unchanged_since")
         .map(str::parse)
         .transpose()
         .map_err(|_| Error::field("unchanged_since", "a position, such as 0:42,1:7"))?;
+    let if_absent = query.flag("if_absent")?;
     let is_tombstone = query.flag("tombstone")?;
     let message_id = head
         .headers
@@ -96,25 +99,28 @@ async fn produce(
         .to_owned();
     let partition = query.number("partition")?;
     let key = query.get("key").map(str::to_owned);
-    let mut headers: Vec<(String, String)> = Vec::new();
+    let mut headers: Vec<(String, Option<String>)> = Vec::new();
     for header in query.all("header") {
-        let Some((name, value)) = header.split_once('=') else {
-            return Err(Error::field("header", "NAME=VALUE").into());
-        };
-        headers.push((name.to_owned(), value.to_owned()));
+        headers.push(match header.split_once('=') {
+            Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
+            None => return Err(Error::field("header", "NAME=VALUE").into()),
+        });
     }
+    headers.extend(query.all("null_header").map(|name| (name.to_owned(), None)));
     for name in STORED_HEADERS {
         let value = head.headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(value) = value.filter(|value| !DEFAULT_TYPES.contains(value))
             && headers.iter().all(|(other, _)| other != name)
         {
-            headers.push((name.to_owned(), value.to_owned()));
+            headers.push((name.to_owned(), Some(value.to_owned())));
         }
     }
     let request = async move {
         let (value, _held) = receive(body, &client, RECORD_BYTES_MAX as usize).await?;
-        let headers: Vec<_> =
-            headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_deref().map(str::as_bytes)))
+            .collect();
         let key = key.as_deref().map(str::as_bytes);
         if is_tombstone && !value.is_empty() {
             return Err(Error::field("tombstone", "left out, because there is a body").into());
@@ -130,6 +136,7 @@ async fn produce(
             batch,
             message_id,
             unchanged_since,
+            if_absent,
             ..Default::default()
         };
         Ok(BytesList::encode(request, None))
@@ -152,8 +159,10 @@ enum Start {
     /// So many of the newest ones.
     Newest(usize),
     At(Spec),
-    /// A position of an earlier response.
-    Next(ReadPosition),
+    /// A position that the client has stored.
+    Stored(Position),
+    /// The last position of a response whose connection was lost.
+    Resumed(Position),
 }
 
 impl Start {
@@ -163,7 +172,7 @@ impl Start {
         if let Some(id) = header.get(LAST_EVENT_ID) {
             // A browser that lost its connection sends the same URL again, so the header must
             // override the query string.
-            let position = id.to_str().ok().and_then(|id| id.parse().ok()).map(Self::Next);
+            let position = id.to_str().ok().and_then(|id| id.parse().ok()).map(Self::Resumed);
             return position.ok_or_else(|| Error::field(LAST_EVENT_ID, "a position"));
         }
         let newest = query.number("last")?;
@@ -183,8 +192,8 @@ impl Start {
         if from == "latest" {
             return Ok(Self::At(Spec::Boundary(LogBoundary::Latest.into())));
         }
-        if let Ok(position) = from.parse::<ReadPosition>() {
-            return Ok(Self::Next(position));
+        if let Ok(position) = from.parse::<Position>() {
+            return Ok(Self::Stored(position));
         }
         if let Ok(offset) = from.parse::<u64>() {
             return Ok(Self::At(Spec::Offset(offset)));
@@ -231,8 +240,6 @@ async fn consume(
         }
         start => start,
     };
-    let from = if let Start::Next(next) = &start { next.clone() } else { ReadPosition::default() };
-    let add_new_partitions = follows && partitions.is_empty();
     let acknowledged = if follows {
         Some(BTreeMap::new())
     } else {
@@ -243,7 +250,6 @@ async fn consume(
         if follows || acknowledged.is_none() { None } else { Some(convert::OffsetSpec::Readable) };
     let selection = Selection {
         format,
-        from,
         acknowledged,
         newest,
         records_max: records_max.unwrap_or(u64::MAX),
@@ -254,12 +260,7 @@ async fn consume(
     let reader = loop {
         let request =
             assign(port.clone(), head, topic.clone(), partitions.clone(), start.clone()).await?;
-        let request = ConsumeAssign {
-            topic_id: selection.from.topic_id.clone(),
-            end: end.map(Into::into),
-            add_new_partitions,
-            ..request
-        };
+        let request = ConsumeAssign { end: end.map(Into::into), ..request };
         let selection = selection.clone();
         let opening =
             Reader::open(port.clone(), head, request, selection, client.clone(), threads.clone());
@@ -321,48 +322,26 @@ async fn assign(
     start: Start,
 ) -> Result<ConsumeAssign, Status> {
     let at = |spec| Some(OffsetSpec { spec: Some(spec), ..OffsetSpec::default() });
-    let from = |(partition, offset)| PartitionStart {
-        partition,
-        start: at(Spec::Offset(offset)),
-        ..PartitionStart::default()
+    let named = |partition: &u32| PartitionStart { partition: *partition, ..Default::default() };
+    let all = ConsumeAssign {
+        topic: topic.clone(),
+        partitions: partitions.iter().map(named).collect(),
+        ..Default::default()
     };
-    let look_up = async |partitions, boundary: LogBoundary| {
-        let topic = topic.clone();
-        let spec = at(Spec::Boundary(boundary.into()));
-        let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
-        Ok::<_, Status>(call::unary(port, head, request).await?.offsets)
-    };
-    let (partitions, start) = match start {
-        Start::At(spec) => {
-            let start = |partition| PartitionStart {
-                partition,
-                start: at(spec.clone()),
-                ..PartitionStart::default()
-            };
-            (partitions.into_iter().map(start).collect(), at(spec.clone()))
-        }
+    let position = match start {
+        Start::At(spec) => return Ok(ConsumeAssign { start: at(spec), ..all }),
+        Start::Stored(position) => return Ok(ConsumeAssign { position: Some(position), ..all }),
+        Start::Resumed(position) => position,
         Start::Newest(count) => {
-            let ends = look_up(partitions, LogBoundary::Latest).await?;
+            let spec = at(Spec::Boundary(LogBoundary::Latest.into()));
+            let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
+            let ends = call::unary(port, head, request).await?.offsets;
             let first = |end: &PartitionOffset| {
                 let first = skips::rewind(&end.skips, end.offset, count as u64);
-                from((end.partition, first.max(end.log_start_offset)))
+                (end.partition, first.max(end.log_start_offset))
             };
-            (ends.iter().map(first).collect(), None)
-        }
-        Start::Next(ReadPosition { offsets: mut next, .. }) => {
-            if !partitions.is_empty() {
-                next.retain(|partition, _| partitions.contains(partition));
-            }
-            // The topic can have new partitions, and retention can have deleted the next records.
-            let starts = look_up(partitions, LogBoundary::Earliest).await?;
-            let starts = starts.iter().map(|start| (start.partition, start.offset));
-            let mut first: BTreeMap<_, _> = starts.collect();
-            for (partition, offset) in next {
-                let start = first.entry(partition).or_default();
-                *start = offset.max(*start);
-            }
-            (first.into_iter().map(from).collect(), None)
+            Position { offsets: ends.iter().map(first).collect(), ..Position::default() }
         }
     };
-    Ok(ConsumeAssign { topic, partitions, start, ..Default::default() })
+    Ok(ConsumeAssign { position: Some(position), allow_gaps: true, ..all })
 }

@@ -93,7 +93,7 @@ async fn fill(client: &Client, topic: &str, partitions: u32) -> anyhow::Result<(
     for delivery in last {
         delivery.await?;
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await?;
     Ok(())
 }
 

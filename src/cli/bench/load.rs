@@ -135,7 +135,7 @@ impl Worker {
         }
         self.await_acks(0, &mut sent).await;
         sent.took = self.started.elapsed();
-        self.producer.close().await;
+        self.producer.close(Duration::MAX).await?;
         Ok(sent)
     }
 

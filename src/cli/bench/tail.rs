@@ -79,7 +79,7 @@ async fn read_as_member(client: &Client, topic: &str, group: &str) -> anyhow::Re
 }
 
 fn has_reached(consumer: &Consumer, ends: &BTreeMap<u32, u64>) -> bool {
-    ends.iter().all(|(partition, end)| consumer.position(*partition) >= Some(*end))
+    ends.iter().all(|(partition, end)| consumer.next_offset(*partition) >= Some(*end))
 }
 
 fn count(event: &Event, records: &mut u64, bytes: &mut u64) {

@@ -232,7 +232,7 @@ impl Reader<'_> {
     /// Returns true if all partitions were read to their ends, and no more will be assigned.
     async fn is_at_end(&mut self) -> anyhow::Result<bool> {
         let Some(ends) = &mut self.ends else { return Ok(false) };
-        ends.retain(|at, end| self.consumer.position(at).is_some_and(|next| next < *end));
+        ends.retain(|at, end| self.consumer.next_offset(at).is_some_and(|next| next < *end));
         let member_id = self.consumer.member_id();
         if !ends.is_empty() || member_id.is_empty() {
             return Ok(false);

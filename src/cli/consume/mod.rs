@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use quipu_client::Position;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
 use quipu_protocol::batch::split_schema_id;
 use quipu_protocol::proto::v1::offset_spec::Spec;
@@ -32,9 +33,10 @@ pub(super) struct Args {
     /// Read only this partition; can be repeated
     #[arg(long = "partition", value_name = "N", conflicts_with = "group")]
     partitions: Vec<u32>,
-    /// First offset: earliest, latest, an offset, a time or an age like 2h
-    #[arg(long, value_name = "OFFSET", value_parser = parse_start, allow_hyphen_values = true)]
-    from: Option<OffsetSpec>,
+    /// First offset: earliest, latest, an offset, a time, an age like 2h, or the position of a
+    /// reader
+    #[arg(long, value_name = "OFFSET", value_parser = Start::parse, allow_hyphen_values = true)]
+    from: Option<Start>,
     #[command(flatten)]
     consent: Consent,
     /// Stop at the end offsets as of the start of the command, or when the queue is empty
@@ -68,6 +70,23 @@ pub(super) struct Args {
     work: queue::Work,
 }
 
+/// The place at which reading begins.
+#[derive(Debug, Clone)]
+enum Start {
+    At(OffsetSpec),
+    Position(Position),
+}
+
+impl Start {
+    fn parse(text: &str) -> Result<Self, String> {
+        if let Ok(position) = text.parse() {
+            return Ok(Self::Position(position));
+        }
+        let start = parse_start(text).map(Self::At);
+        start.map_err(|error| format!("{error}, or the position of a reader (0:42,1:7)"))
+    }
+}
+
 /// Selects records by their content.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Filter {
@@ -86,13 +105,13 @@ impl Filter {
     fn matches(&self, record: &Record) -> bool {
         let has_key = |key: &String| record.key.as_deref() == Some(key.as_bytes());
         let has_text = |text: &String| {
-            let headers = record.headers.iter().map(|header| &*header.value);
+            let headers = record.headers.iter().filter_map(|header| header.value.as_deref());
             let parts = record.key.as_deref().into_iter().chain(record.value.as_deref());
             let finds =
                 |part: &[u8]| part.windows(text.len()).any(|found| found == text.as_bytes());
             text.is_empty() || parts.chain(headers).any(finds)
         };
-        let headers = record.headers.iter().map(|header| (&*header.name, &*header.value));
+        let headers = record.headers.iter().map(quipu_client::Header::as_pair);
         self.condition.as_ref().is_none_or(|condition| {
             condition.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
         }) && self.key.as_ref().is_none_or(has_key)
@@ -102,6 +121,7 @@ impl Filter {
 
 const AFTER_HELP: &str = "\
 Without --from, reading starts at latest, or with --until and --until-end at earliest.
+--until-end prints its position to standard error. Pass it to --from to continue there.
 
 With --group, reading continues at the group's committed offsets until Ctrl-C.
 Offsets are committed after their records are written, every second and at the
@@ -210,7 +230,7 @@ async fn consume(
     }
     let progress = progress(ends.as_ref(), &started);
     let left = args.max_records.unwrap_or(u64::MAX);
-    let mut reader = Reader { consumer, ends, left, filter: args.filter.clone() };
+    let mut reader = Reader { consumer, ends: ends.clone(), left, filter: args.filter.clone() };
     while let Some(event) = reader.next(output).await? {
         match event {
             Event::Record(record) => printer.print(&record, output)?,
@@ -219,6 +239,16 @@ async fn consume(
         progress.inc(1);
     }
     progress.finish_and_clear();
+    if args.until_end {
+        let mut position = reader.consumer.position();
+        // The consumer may have returned records after the end, which were not printed.
+        for (partition, start) in started {
+            let end = ends.as_ref().and_then(|ends| ends.get(&partition)).copied().unwrap_or(0);
+            position.offsets.entry(partition).and_modify(|next| *next = end.clamp(start, *next));
+        }
+        output.flush()?;
+        eprintln!("position: {position}");
+    }
     Ok(())
 }
 
@@ -304,9 +334,14 @@ impl Args {
 
     fn config(&self, topic: &str) -> ConsumerConfig {
         let default = if self.end().is_some() { OffsetSpec::Earliest } else { OffsetSpec::Latest };
-        let start = self.consent.apply(self.from.unwrap_or(default));
+        let (start, position) = match self.from.clone() {
+            Some(Start::Position(position)) => (OffsetSpec::Earliest, Some(position)),
+            Some(Start::At(start)) => (self.consent.apply(start), None),
+            None => (default, None),
+        };
         let partitions = self.partitions.iter().map(|partition| (*partition, start)).collect();
-        ConsumerConfig { partitions, ..ConsumerConfig::new(topic, start) }
+        let key = self.filter.key.clone().map(Into::into);
+        ConsumerConfig { partitions, position, key, ..ConsumerConfig::new(topic, start) }
     }
 }
 
@@ -321,7 +356,7 @@ fn announce(topic: &str, started: &[(u32, u64)]) {
 }
 
 pub(super) fn announce_gap(gap: &Gap) {
-    let Gap { topic, partition, from_offset, to_offset, is_skip } = gap;
+    let Gap { topic, partition, from_offset, to_offset, is_skip, .. } = gap;
     if *is_skip {
         eprintln!(
             "warning: {topic}/{partition} continues at offset {to_offset} after a recovery, a \
@@ -400,7 +435,7 @@ impl Reader {
     /// Removes the partitions that were read to their ends. No event may be buffered.
     fn drop_ended(&mut self) {
         if let Some(ends) = &mut self.ends {
-            let position = |partition| self.consumer.position(partition).unwrap_or(0);
+            let position = |partition| self.consumer.next_offset(partition).unwrap_or(0);
             ends.retain(|partition, end| position(*partition) < *end);
         }
     }

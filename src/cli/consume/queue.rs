@@ -286,8 +286,7 @@ impl Drop for ProcessGroup {
 /// Runs the command. Returns its status and the last line of its errors, which are also printed.
 async fn run_command(command: &str, job: &Job) -> anyhow::Result<(ExitStatus, String)> {
     // A producer chooses the header, and a variable cannot have all bytes.
-    let trace = job.record.headers.iter().find(|header| header.name == "traceparent");
-    let trace = trace.and_then(|header| str::from_utf8(&header.value).ok());
+    let trace = job.record.header("traceparent").and_then(|value| str::from_utf8(value).ok());
     let trace = trace
         .filter(|trace| trace.len() <= 256 && trace.bytes().all(|byte| byte.is_ascii_graphic()));
     let mut child = Command::new("sh")

@@ -63,12 +63,15 @@ impl Template {
     }
 }
 
-/// Prints headers as `name=value`, separated by commas.
+/// Prints headers as `name=value`, separated by commas. A null header is only its name.
 fn print_headers(record: &Record, output: &mut Output) -> anyhow::Result<()> {
     for (n, header) in record.headers.iter().enumerate() {
         let comma = if n > 0 { "," } else { "" };
-        output.bytes(format!("{comma}{}=", header.name).as_bytes())?;
-        output.bytes(&header.value)?;
+        output.bytes(format!("{comma}{}", header.name).as_bytes())?;
+        if let Some(value) = &header.value {
+            output.bytes(b"=")?;
+            output.bytes(value)?;
+        }
     }
     Ok(())
 }

@@ -118,8 +118,7 @@ impl Sent {
 }
 
 pub(super) fn number_of(record: &Record) -> Option<u64> {
-    let header = record.headers.iter().find(|header| header.name == NUMBER)?;
-    Some(u64::from_le_bytes(header.value.as_ref().try_into().ok()?))
+    Some(u64::from_le_bytes(record.header(NUMBER)?.as_ref().try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -133,7 +132,7 @@ mod tests {
     fn record(offset: u64, number: u64, value: &'static str) -> Record {
         let value = Some(Bytes::from_static(value.as_bytes()));
         let number = Bytes::copy_from_slice(&number.to_le_bytes());
-        let headers = vec![Header { name: NUMBER.to_owned(), value: number }];
+        let headers = vec![Header { name: NUMBER.to_owned(), value: Some(number) }];
         Record { offset, value, headers, ..Record::default() }
     }
 

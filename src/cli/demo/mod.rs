@@ -251,11 +251,11 @@ async fn produce_all(
         let partition = n as u32 % producer.partitions();
         deliveries.push(send(&producer, ledger, partition, line).await?);
     }
-    producer.flush().await;
+    producer.flush(Duration::MAX).await?;
     for (delivery, number) in deliveries {
         ledger.acknowledge(&delivery.await?, number);
     }
-    producer.close().await;
+    producer.close(Duration::MAX).await?;
     let bytes = lines.iter().map(|line| line.len() as u64).sum();
     Ok((bytes, lines.len() as f64 / started.elapsed().as_secs_f64()))
 }

@@ -81,7 +81,7 @@ impl Senders {
         while let Some(ended) = self.tasks.join_next().await {
             ended??;
         }
-        self.producer.close().await;
+        self.producer.close(Duration::MAX).await?;
         Ok(())
     }
 }
@@ -117,7 +117,7 @@ pub(super) async fn send(
 ) -> anyhow::Result<(DeliveryFuture, u64)> {
     let number = ledger.number(partition, line.clone());
     let bytes = number.to_le_bytes();
-    let headers: [(&str, &[u8]); 1] = [(NUMBER, &bytes)];
+    let headers = [(NUMBER, Some(&bytes[..]))];
     let record = batch::Record { value: Some(line), headers: &headers, ..Default::default() };
     Ok((producer.send_to(partition, &record).await?, number))
 }

@@ -144,7 +144,7 @@ struct RecordLine {
     event_time_ms: Option<i64>,
     key: Option<Preview>,
     value: Option<Preview>,
-    headers: Vec<(String, Preview)>,
+    headers: Vec<(String, Option<Preview>)>,
 }
 
 /// The beginning of some bytes, as text if they are text.
@@ -208,7 +208,9 @@ impl<'a> Printer<'a> {
             value: record.value.map(|value| preview(value, bytes_max)),
             headers: record
                 .headers()
-                .map(|(name, value)| (name.to_owned(), preview(value, bytes_max)))
+                .map(|(name, value)| {
+                    (name.to_owned(), value.map(|value| preview(value, bytes_max)))
+                })
                 .collect(),
         };
         Ok(verified.records().map(line).collect())
@@ -267,7 +269,7 @@ fn record_text(record: &RecordLine) -> String {
     add("key", record.key.as_ref());
     add("value", record.value.as_ref());
     for (name, value) in &record.headers {
-        add(&format!("{}:", name.escape_debug()), Some(value));
+        add(&format!("{}:", name.escape_debug()), value.as_ref());
     }
     if let Some(ms) = record.event_time_ms {
         let _ = write!(text, "  at {}", time(ms));

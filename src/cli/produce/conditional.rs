@@ -1,23 +1,23 @@
-//! `quipu produce --unchanged-since`: stores all lines with one conditional append.
+//! `quipu produce --unchanged-since` and `--if-absent`: stores all lines with one conditional
+//! append.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use quipu_client::{Client, ProducerRecord, ReadPosition};
-use quipu_protocol::batch::Limits;
+use quipu_client::{Append, Client, ProducerRecord};
+use quipu_protocol::batch::{Header, Limits};
 
 use super::lines::split;
 use super::{LineFormat, Lines, Sent};
 use crate::connection::with_topic_hint;
 use crate::record_json::InputLine;
 
-/// Reads all lines, and stores them if their key is unchanged. Each record gets `common` headers.
+/// Reads all lines, and stores them as the records of `append`. Each record gets `common` headers.
 pub(super) async fn send(
     client: &Client,
-    topic: &str,
+    append: Append<'_>,
     mut lines: Lines,
     format: LineFormat<'_>,
-    common: &[(&str, &[u8])],
-    since: &ReadPosition,
+    common: &[Header<'_>],
 ) -> anyhow::Result<Sent> {
     let mut parsed = Vec::new();
     let mut bytes = 0;
@@ -25,13 +25,13 @@ pub(super) async fn send(
         bytes += lines.line.len() as u64;
         ensure!(
             bytes + lines.number <= Limits::LARGEST.batch_bytes_max.into(),
-            "nothing was stored: with --unchanged-since, all lines must fit into one batch"
+            "nothing was stored: with a condition, all lines must fit into one batch"
         );
         parsed.push(parse(&lines.line, format).with_context(|| format!("line {}", lines.number))?);
     }
     let mut headers: Vec<Vec<_>> = Vec::new();
     for line in &parsed {
-        let own = line.headers.iter().map(|header| (&*header.name, &*header.value));
+        let own = line.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
         headers.push(own.chain(common.iter().copied()).collect());
     }
     let records = parsed.iter().zip(&headers).map(|(line, headers)| ProducerRecord {
@@ -41,7 +41,8 @@ pub(super) async fn send(
         event_time_ms: line.event_time_ms,
     });
     let records = Vec::from_iter(records);
-    with_topic_hint(client, topic, client.send_if_unchanged(topic, &records, since)).await?;
+    with_topic_hint(client, append.topic, client.append(Append { records: &records, ..append }))
+        .await?;
     Ok(Sent { records: records.len() as u64, bytes })
 }
 

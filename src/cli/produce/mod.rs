@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::builder::NonEmptyStringValueParser;
-use quipu_protocol::proto::v1::ReadPosition;
+use quipu_client::{Append, Condition, Position};
 use serde::Serialize;
 
 mod conditional;
@@ -51,10 +51,14 @@ pub(super) struct Args {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
     /// Store all lines atomically, unless a record with their key exists at or after this position,
-    /// such as 0:42,1:7; without a key, any record there fails the condition
+    /// which `quipu consume --until-end` prints; without a key, any record there fails the
+    /// condition
     #[arg(long, value_name = "POSITION")]
-    #[arg(conflicts_with_all = ["partition", "delay", "ttl", "acks", "codec"])]
-    unchanged_since: Option<ReadPosition>,
+    #[arg(conflicts_with_all = ["delay", "ttl", "acks", "codec"])]
+    unchanged_since: Option<Position>,
+    /// Store all lines atomically, unless their key exists
+    #[arg(long, conflicts_with_all = ["unchanged_since", "delay", "ttl", "acks", "codec"])]
+    if_absent: bool,
     #[command(flatten)]
     sending: Sending,
 }
@@ -143,7 +147,7 @@ pub(super) fn run(
     };
     let lines = Lines::open(args.file.as_deref(), is_json)?;
     let headers: Vec<_> =
-        args.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        args.headers.iter().map(|(name, value)| (name.as_str(), Some(value.as_bytes()))).collect();
     let placement = args.partition.map_or(Placement::ByKey, Placement::Fixed);
     if args.ttl.is_some_and(|ttl| ttl <= args.delay.unwrap_or_default()) {
         connection::usage_error(
@@ -154,8 +158,14 @@ pub(super) fn run(
     let config =
         ProducerConfig { delivery_timeout: remote.timeout(), ..args.sending.config(&args.topic) };
     let sent = remote.run(async |client| {
-        if let Some(since) = &args.unchanged_since {
-            return conditional::send(&client, &args.topic, lines, format, &headers, since).await;
+        let condition = match &args.unchanged_since {
+            Some(position) => Some(Condition::UnchangedSince(position)),
+            None => args.if_absent.then_some(Condition::KeyAbsent),
+        };
+        if condition.is_some() {
+            let append =
+                Append { condition, partition: args.partition, ..Append::new(&args.topic, &[]) };
+            return conditional::send(&client, append, lines, format, &headers).await;
         }
         let producer = with_topic_hint(&client, &args.topic, client.producer(config)).await?;
         if let Some(delay) = args.delay {

@@ -54,7 +54,7 @@ pub(crate) struct Sender<'a> {
     format: LineFormat<'a>,
     placement: Placement,
     /// Headers that every record gets.
-    headers: Vec<(&'a str, &'a [u8])>,
+    headers: Vec<quipu_protocol::batch::Header<'a>>,
     /// Time after which queues deliver the records.
     delay: Option<Duration>,
     /// Time after which queues drop the records.
@@ -74,7 +74,7 @@ impl<'a> Sender<'a> {
         producer: Producer,
         format: LineFormat<'a>,
         placement: Placement,
-        headers: Vec<(&'a str, &'a [u8])>,
+        headers: Vec<quipu_protocol::batch::Header<'a>>,
         progress: ProgressBar,
     ) -> Self {
         let deliveries = VecDeque::new();
@@ -106,7 +106,8 @@ impl<'a> Sender<'a> {
     pub(crate) async fn run(mut self, lines: Lines) -> anyhow::Result<Sent> {
         // Reading blocks this thread only. The producer runs on others.
         let read = self.send_lines(lines).await;
-        self.producer.flush().await;
+        // The deliveries below report each failure with its line.
+        drop(self.producer.flush(Duration::MAX).await);
         let stored = if self.has_failed { Ok(()) } else { self.await_acks(0).await };
         self.progress.finish_and_clear();
         // A line that was not stored comes before a line that could not be sent.
@@ -157,8 +158,10 @@ impl<'a> Sender<'a> {
         let deliver_at = self.delay.map(|delay| deliver_at(SystemTime::now() + delay));
         let expires_at =
             self.ttl.and_then(|ttl| SystemTime::now().checked_add(ttl)).map(expires_at);
-        let times =
-            deliver_at.iter().chain(&expires_at).map(|(name, value)| (*name, value.as_bytes()));
+        let times = deliver_at
+            .iter()
+            .chain(&expires_at)
+            .map(|(name, value)| (*name, Some(value.as_bytes())));
         let common = self.headers.iter().copied().chain(times);
         let delivery = match self.format {
             LineFormat::Text { key_separator } => {
@@ -170,7 +173,8 @@ impl<'a> Sender<'a> {
             }
             LineFormat::Json => {
                 let line = InputLine::parse(&lines.line)?;
-                let own = line.headers.iter().map(|header| (&*header.name, &*header.value));
+                let own =
+                    line.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
                 let headers: Vec<_> = own.chain(common).collect();
                 let record = Record {
                     key: line.key.as_deref(),

@@ -62,7 +62,8 @@ async fn lines_are_produced_and_consumed() {
 
     let raw = quipu(&fake, &["consume", TOPIC, "--until-end"], "").await;
     assert_eq!(out(&raw), "first\nsecond\nthird\n");
-    assert_eq!(text(&raw.stderr), "reading orders, partition 0 at 0\n");
+    let notes = text(&raw.stderr);
+    assert!(notes.starts_with("reading orders, partition 0 at 0\nposition: 0:3@"), "{notes}");
 
     let template = "%t/%p %o %k=%v %h %T\\n";
     let args = ["consume", TOPIC, "--from", "1", "--until-end", "-o", template];
@@ -272,6 +273,18 @@ async fn a_topic_is_exported_and_imported() {
     let small = FakeCluster::start(1).await;
     let output = quipu(&small, &["topic", "import", TOPIC, file], "").await;
     assert!(text(&output.stderr).contains("the topic has 1 partition"), "{output:?}");
+}
+
+#[tokio::test]
+async fn null_and_empty_stay_distinct_through_an_import_and_an_export() {
+    let fake = FakeCluster::start(1).await;
+    let headers = serde_json::json!([{"name": "a", "value": null}, {"name": "b", "value": ""}]);
+    let line = serde_json::json!({"partition": 0, "key": "", "value": null, "headers": headers});
+    out(&quipu(&fake, &["topic", "import", TOPIC, "-"], &line.to_string()).await);
+    let exported = json(&quipu(&fake, &["topic", "export", TOPIC, "-"], "").await);
+    for field in ["key", "value", "headers"] {
+        assert_eq!(exported[field], line[field]);
+    }
 }
 
 #[tokio::test]

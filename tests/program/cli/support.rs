@@ -135,7 +135,7 @@ fn batch(index: u64) -> Bytes {
     let text = Record {
         key: Some(key.as_bytes()),
         value: Some(value.as_bytes()),
-        headers: &[("trace", b"abc")],
+        headers: &[("trace", Some(b"abc"))],
         event_time_ms: Some(TIME_MS),
     };
     builder.append(&text).unwrap();
