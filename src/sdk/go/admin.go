@@ -197,4 +197,11 @@ func kindOf(mode pb.GroupMode) string {
 
 func setOf(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
+func checkPartition(partition int) error {
+	if !isUint32(int64(partition)) {
+		return newError(ErrInvalidArgument, "a partition must be 0 or above, not %d", partition)
+	}
+	return nil
+}
+
 func isUint32(number int64) bool { return 0 <= number && number <= math.MaxUint32 }

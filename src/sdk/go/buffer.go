@@ -16,9 +16,12 @@ type partition struct {
 	taken, returned, processed, committed, confirmed uint64
 	commitError                                      error
 	isRevoked, isPaused                              bool
-	messages                                         []*message
-	bytes                                            int
-	// lastArrival is the number of its latest message, counted over all partitions.
+	// isStarted is false until the application has had the chance to choose the first offset.
+	// isAnnounced is true while the application knows of the assignment, and not of its end.
+	isStarted, isAnnounced bool
+	chunks                 []*chunk
+	bytes                  int
+	// lastArrival is the number of its latest chunk, counted over all partitions.
 	lastArrival uint64
 }
 
@@ -38,64 +41,67 @@ func namesOf(partitions []*partition) []TopicPartition {
 func (p *partition) markProcessed(nextOffset uint64) {
 	p.processed = max(p.processed, nextOffset)
 	if p.processed >= p.returned {
-		p.processed = p.taken
+		p.processed = max(p.processed, p.taken)
 	}
 }
 
-// message is a gap, or the records of one message that the application has not taken.
-type message struct {
-	records    []Record
-	bytes      int
-	nextOffset uint64
-	gap        *Gap
-}
-
-// buffer has the messages of all partitions, which take turns.
+// buffer has the chunks of all partitions, which take turns.
 type buffer struct {
 	count, bytes int
 	arrivals     uint64
-	// ready are the partitions that have messages.
+	// ready are the partitions that have chunks.
 	ready []*partition
 	// served is the partition whose records were taken last.
 	served *partition
+	// emptied are the chunks whose last records the application is processing.
+	emptied []*chunk
 }
 
-func (b *buffer) add(p *partition, added *message) {
-	if len(p.messages) == 0 {
+func (b *buffer) add(p *partition, added *chunk) {
+	if len(p.chunks) == 0 {
 		b.ready = append(b.ready, p)
 	}
 	b.arrivals++
 	p.lastArrival = b.arrivals
-	p.messages = append(p.messages, added)
+	p.chunks = append(p.chunks, added)
 	p.bytes += added.bytes
 	b.bytes += added.bytes
-	b.count += len(added.records)
+	b.count += added.count
 }
 
-// take removes up to count records from the first message of the first partition.
+// take removes up to count records from the first chunk of the first partition, which is decoded.
 func (b *buffer) take(count int) []Record {
 	p := b.ready[0]
 	b.served = p
-	first := p.messages[0]
-	count = min(count, len(first.records))
+	first := p.chunks[0]
+	count = min(count, first.count)
 	records := first.records[:count:count]
 	first.records = first.records[count:]
+	first.count -= count
 	b.count -= count
-	for i := range records {
-		records[i].source = p
-		p.returned = uint64(records[i].Offset) + 1
+	if count > 0 {
+		p.returned = uint64(records[count-1].Offset) + 1
 		p.taken = p.returned
 	}
-	if len(first.records) == 0 {
+	if first.count == 0 {
+		b.emptied = append(b.emptied, first)
 		p.taken = first.nextOffset
-		p.messages[0], p.messages = nil, p.messages[1:]
+		p.chunks[0], p.chunks = nil, p.chunks[1:]
 		p.bytes -= first.bytes
 		b.bytes -= first.bytes
-		if len(p.messages) == 0 {
+		if len(p.chunks) == 0 {
 			b.ready = b.ready[1:]
 		}
 	}
 	return records
+}
+
+// freeEmptied lets later chunks reuse the memory of those that the application has finished.
+func (b *buffer) freeEmptied() {
+	for _, c := range b.emptied {
+		c.free()
+	}
+	b.emptied = slices.Delete(b.emptied, 0, len(b.emptied))
 }
 
 // rotate gives the next partition its turn.
@@ -105,12 +111,12 @@ func (b *buffer) rotate() {
 	}
 }
 
-// drop removes the messages of a partition.
+// drop removes the chunks of a partition.
 func (b *buffer) drop(p *partition) {
 	b.ready = slices.DeleteFunc(b.ready, func(other *partition) bool { return other == p })
-	for _, dropped := range p.messages {
-		b.count -= len(dropped.records)
+	for _, dropped := range p.chunks {
+		b.count -= dropped.count
 	}
 	b.bytes -= p.bytes
-	p.messages, p.bytes = nil, 0
+	p.chunks, p.bytes = nil, 0
 }

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
@@ -28,6 +29,11 @@ const (
 	connectTimeout = 10 * time.Second
 	// attemptTimeout limits one attempt of a call. A node waits for a new leader until then.
 	attemptTimeout = 15 * time.Second
+	// bytesPerSecondMin is the slowest network for which the time limit of an attempt allows.
+	bytesPerSecondMin = 64 << 10
+	// stopTimeout is the time for which the client still waits for the cluster after a context has
+	// been cancelled, in order to finish its work.
+	stopTimeout = 10 * time.Second
 	// avoidFor is the time for which other nodes are preferred to a node that did not answer.
 	avoidFor = 15 * time.Second
 	// searchTimeout is the time for which a search for a node that serves waits for an answer.
@@ -61,6 +67,7 @@ type Client struct {
 	// refreshing starts refreshCounts with the first producer.
 	refreshing sync.Once
 
+	window      window
 	hasHadToken atomic.Bool
 	// idleProducers has the producer ids for conditional appends.
 	idleProducers chan *pb.ProducerSequence
@@ -99,6 +106,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 		config:        config,
 		idleProducers: make(chan *pb.ProducerSequence, 1024),
 		log:           config.logger,
+		window:        window{bytesMax: windowBytesMin},
 		producers:     map[*Producer]struct{}{},
 		shared:        map[string]*Producer{},
 		inboxes:       map[string]*inbox{},
@@ -109,7 +117,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	for _, i := range rand.Perm(len(addresses)) {
 		n, err := newNode(addresses[i], config)
 		if err != nil {
-			return nil, errors.Join(err, c.Close())
+			return nil, errors.Join(err, c.Close(ctx))
 		}
 		c.nodes = append(c.nodes, n)
 	}
@@ -119,7 +127,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	err = c.invoke(ctx, connecting, pb.ClusterService_GetTopology_FullMethodName,
 		&pb.GetTopologyRequest{}, &topology)
 	if err != nil {
-		return nil, errors.Join(err, c.Close())
+		return nil, errors.Join(err, c.Close(ctx))
 	}
 	if len(topology.Nodes) > len(addresses) {
 		c.tasks.Go(func() {
@@ -169,21 +177,25 @@ func (c *Client) topologyAt(n *node, timeout time.Duration) (*pb.GetTopologyResp
 }
 
 // Close stops all consumers, readers and workers, waits for the records of all producers, and
-// disconnects. It returns the errors of [Producer.Close].
+// disconnects. It treats the context as [Producer.Close] does, and returns the errors of
+// that method.
 //
 // Close does not wait for the handlers of workers. To let them finish, cancel the context of
 // [Client.Work], and wait until Work returns.
 //
-// Close does not wait for OnRevoke either, so a commit in that callback can fail. Cancel the context
-// of a consumer with ManualCommit, and wait until its loop ends, before you call Close.
-func (c *Client) Close() error {
+// Close does not wait for OnRevoke either, so a commit in that callback can fail. Cancel the
+// context of a consumer with ManualCommit, and wait until its loop ends, before you call Close.
+func (c *Client) Close(ctx context.Context) error {
+	ctx, cancel := closingContext(ctx)
+	defer cancel()
+	defer context.AfterFunc(ctx, c.disconnect)()
 	c.mu.Lock()
 	c.stop()
 	producers := slices.Collect(maps.Keys(c.producers))
 	c.mu.Unlock()
 	var failures []error
 	for _, producer := range producers {
-		failures = append(failures, producer.Close())
+		failures = append(failures, producer.close(ctx))
 	}
 	c.members.Wait()
 	c.disconnect()
@@ -272,9 +284,13 @@ func (c *Client) invoke(
 
 // hidesOutcome reports whether an earlier attempt may have stored the records despite a refusal.
 func hidesOutcome(request any, err error) bool {
+	return hasRecords(request) && err != nil && !isTemporary(err) && !isNotStored(err)
+}
+
+func hasRecords(request any) bool {
 	switch request.(type) {
 	case *pb.ProduceRequest, *pb.WriteRequest:
-		return err != nil && !isTemporary(err) && !isNotStored(err)
+		return true
 	}
 	return false
 }
@@ -305,17 +321,31 @@ var errClientClosed = newError(ErrClosed, "the client is closed")
 // attempt makes a unary call once.
 func (c *Client) attempt(
 	ctx context.Context, method string, request, response any, options ...grpc.CallOption,
-) error {
+) (err error) {
 	if c.open.Err() != nil {
 		return errClientClosed
+	}
+	bytes := 0
+	if hasRecords(request) {
+		bytes = proto.Size(request.(proto.Message))
+		upload := c.window.acquire(ctx, bytes)
+		defer func() { c.window.release(upload, err == nil) }()
+		if ctx.Err() != nil {
+			return newError(ErrUnavailable, "the network is busy with earlier records")
+		}
 	}
 	outgoing, err := c.withMetadata(ctx)
 	if err != nil {
 		return err
 	}
-	outgoing, cancel := context.WithTimeout(outgoing, attemptTimeout+waitOf(request))
+	transmission := time.Duration(bytes) * time.Second / bytesPerSecondMin
+	outgoing, cancel := context.WithTimeout(outgoing, attemptTimeout+waitOf(request)+transmission)
 	defer cancel()
 	n := c.node()
+	if bytes > c.window.limit() {
+		n.slowCalls.Add(1)
+		defer n.slowCalls.Add(-1)
+	}
 	if err := n.channel.Invoke(outgoing, method, request, response, options...); err != nil {
 		return c.noteFailure(ctx, n, err)
 	}
@@ -455,6 +485,34 @@ func (c *Client) whileRunning(ctx context.Context) (context.Context, context.Can
 	}
 }
 
+// afterStop returns a context for the last work of something that ctx stops. It ends stopTimeout
+// after ctx does.
+func afterStop(ctx context.Context) (context.Context, context.CancelFunc) {
+	last, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	unlink := context.AfterFunc(ctx, func() {
+		sleep(last, stopTimeout)
+		cancel()
+	})
+	return last, func() {
+		unlink()
+		cancel()
+	}
+}
+
+// closingContext is like afterStop, but keeps the deadline of ctx.
+func closingContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	last, cancel := afterStop(ctx)
+	deadline, hasDeadline := ctx.Deadline()
+	if !hasDeadline {
+		return last, cancel
+	}
+	last, cancelTimer := context.WithDeadline(last, deadline)
+	return last, func() {
+		cancelTimer()
+		cancel()
+	}
+}
+
 // start runs a goroutine for which Close waits.
 func (c *Client) start(group *sync.WaitGroup, run func()) error {
 	c.mu.Lock()
@@ -530,15 +588,19 @@ type stream struct {
 	call   grpc.BidiStreamingClient[pb.ConsumeRequest, pb.ConsumeResponse]
 	cancel context.CancelFunc
 	sentAt time.Time
+	// reuses is true if the application does not keep records.
+	reuses bool
 }
 
 // openStream begins a Consume call. The caller has to cancel it.
-func (c *Client) openStream(ctx context.Context, first *pb.ConsumeRequest) (*stream, error) {
+func (c *Client) openStream(
+	ctx context.Context, first *pb.ConsumeRequest, reuses bool,
+) (*stream, error) {
 	ctx, err := c.withMetadata(ctx)
 	if err != nil {
 		return nil, err
 	}
-	s := &stream{client: c, node: c.node()}
+	s := &stream{client: c, node: c.node(), reuses: reuses}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	codec := grpc.ForceCodecV2(responseCodec{encoding.GetCodecV2("proto")})
 	if s.call, err = pb.NewLogServiceClient(s.node.channel).Consume(s.ctx, codec); err != nil {
@@ -558,7 +620,7 @@ func (s *stream) send(request *pb.ConsumeRequest) {
 
 // receive returns the next message, or nil at the regular end of the call.
 func (s *stream) receive() (*response, error) {
-	response := &response{}
+	response := &response{reuses: s.reuses}
 	err := s.call.RecvMsg(response)
 	if err == io.EOF {
 		return nil, nil

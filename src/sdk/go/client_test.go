@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"iter"
@@ -28,6 +29,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"quipu"
+	"quipu/quiputest"
 	pb "quipu/v1"
 )
 
@@ -68,7 +70,7 @@ func setUp(t *testing.T) *fixture {
 	client, err := quipu.Connect(ctx, "")
 	f := &fixture{T: t, ctx: ctx, client: client}
 	f.must(err)
-	t.Cleanup(func() { f.must(client.Close()) })
+	t.Cleanup(func() { f.must(client.Close(context.Background())) })
 	f.topic = f.newTopic(1, nil)
 	return f
 }
@@ -109,12 +111,12 @@ func (f *fixture) fill(count int) {
 		_, err := producer.Send(f.ctx, text(strconv.Itoa(number)))
 		f.must(err)
 	}
-	f.must(producer.Close())
+	f.must(producer.Close(context.Background()))
 }
 
 func (f *fixture) replay(config quipu.ReaderConfig) []string {
 	var values []string
-	for record, err := range f.client.Replay(f.ctx, config) {
+	for record, err := range f.client.Replay(f.ctx, config).Records() {
 		f.must(err)
 		values = append(values, string(record.Value))
 	}
@@ -177,7 +179,7 @@ func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
 	f.fails(
 		errorOf(first(client.Replay(ctx, quipu.ReaderConfig{
 			Topic: f.topic, Start: quipu.AtOffset(-1),
-		}))),
+		}).Records())),
 		quipu.ErrInvalidArgument,
 		"-1",
 	)
@@ -192,7 +194,7 @@ func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
 	queue := quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}, ExistOK: true}
 	f.fails(client.CreateQueue(ctx, queue), quipu.ErrConflict, "consumer group")
 
-	f.must(client.Close())
+	f.must(client.Close(context.Background()))
 	f.fails(errorOf(client.Send(ctx, f.topic, text(""))), quipu.ErrClosed, "closed")
 	f.fails(errorOf(first(client.Consume(ctx, f.group()))), quipu.ErrClosed, "closed")
 }
@@ -210,7 +212,7 @@ func TestARecordComesBackAsItWasSent(t *testing.T) {
 		f.equal(position.Offset, int64(i))
 		found, err := first(f.client.Replay(f.ctx, quipu.ReaderConfig{
 			Topic: f.topic, Start: quipu.AtOffset(int64(i)),
-		}))
+		}).Records())
 		f.must(err)
 		record.Topic, record.Offset, record.Time = f.topic, int64(i), found.Time
 		f.equal(*found, record)
@@ -246,7 +248,7 @@ func TestAnIdleProducerLearnsOfNewPartitions(t *testing.T) {
 	f.equal(position.Partition, 4)
 }
 
-func TestAnInvalidRecordFailsAloneAndNoFlushMissesIt(t *testing.T) {
+func TestAnInvalidRecordFailsAloneAndIsReportedOnce(t *testing.T) {
 	f := setUp(t)
 	topic := f.newTopic(1, map[string]string{"max.record.bytes": "1024"})
 	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic})
@@ -259,8 +261,11 @@ func TestAnInvalidRecordFailsAloneAndNoFlushMissesIt(t *testing.T) {
 		deliveries = append(deliveries, delivery)
 	}
 	f.fails(errorOf(deliveries[1].Wait(f.ctx)), quipu.ErrInvalidArgument, "1024")
-	f.fails(producer.Flush(f.ctx), quipu.ErrInvalidArgument, "1 of the records")
-	f.fails(producer.Close(), quipu.ErrInvalidArgument, "1 of the records")
+	err = producer.Flush(f.ctx)
+	f.fails(err, quipu.ErrInvalidArgument, "1 of the records")
+	report, _ := errors.AsType[*quipu.DeliveryError](err)
+	f.equal(report.Failed[0].Record.Value, large.Value)
+	f.must(producer.Close(f.ctx))
 	position, err := deliveries[4].Wait(f.ctx)
 	f.must(err)
 	f.equal(position.Offset, int64(2))
@@ -305,7 +310,7 @@ func TestConcurrentSendersKeepTheOrderOfTheirKeys(t *testing.T) {
 	senders.Wait()
 	f.must(producer.Flush(f.ctx))
 	next := make([]byte, 8)
-	for record, err := range f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: topic}) {
+	for record, err := range f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: topic}).Records() {
 		f.must(err)
 		f.equal(record.Value[0], next[record.Key[0]])
 		next[record.Key[0]]++
@@ -370,12 +375,13 @@ func TestAReplayHasAStartAndAnEnd(t *testing.T) {
 	)
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: middle}), []string{"0", "1"})
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, End: middle}), []string{"0", "1", "2"})
-	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Position: quipu.PositionAt(map[int]int64{0: 4})}), []string{"1"})
+	fromPosition := quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtPosition("0:4")}
+	f.equal(f.replay(fromPosition), []string{"1"})
 
 	ctx, cancel := context.WithCancel(f.ctx)
 	defer cancel()
 	var last error
-	for _, last = range f.client.Replay(ctx, quipu.ReaderConfig{Topic: f.topic}) {
+	for _, last = range f.client.Replay(ctx, quipu.ReaderConfig{Topic: f.topic}).Records() {
 		cancel()
 	}
 	f.fails(last, context.Canceled, "")
@@ -387,7 +393,7 @@ func TestAFollowerBeginsAtTheCallAndNotAtTheLoop(t *testing.T) {
 	events := f.client.Follow(f.ctx, quipu.ReaderConfig{Topic: f.topic})
 	f.fill(2)
 	for offset := int64(3); offset < 5; offset++ {
-		record, err := first(events)
+		record, err := first(events.Records())
 		f.must(err)
 		f.equal(record.Offset, offset)
 	}
@@ -407,7 +413,7 @@ func TestAFunctionForTokensMayFailForAWhile(t *testing.T) {
 	}))
 	f.must(err)
 	f.must(client.CreateTopic(f.ctx, quipu.TopicConfig{Name: f.topic, ExistOK: true}))
-	f.must(client.Close())
+	f.must(client.Close(context.Background()))
 }
 
 func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
@@ -436,7 +442,7 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 		})
 		f.fails(err, quipu.ErrOutcomeUnknown, "refused")
 	}
-	f.must(client.Close())
+	f.must(client.Close(context.Background()))
 }
 
 // connectThrough returns a client whose calls of one method reach the cluster only if intercept
@@ -474,7 +480,7 @@ func (f *fixture) connectThrough(
 	f.Setenv("QUIPU_TOKEN", "")
 	client, err := quipu.Connect(f.ctx, listener.Addr().String())
 	f.must(err)
-	f.Cleanup(func() { f.must(client.Close()) })
+	f.Cleanup(func() { f.must(client.Close(context.Background())) })
 	return client
 }
 
@@ -508,7 +514,7 @@ func TestARepeatedBatchIsSplitOnlyIfItIsNotStored(t *testing.T) {
 			f.waitUntil(func() bool { return calls.Load() > 0 })
 		}
 		close(queued)
-		f.must(producer.Close())
+		f.must(producer.Close(context.Background()))
 		f.equal(f.replay(quipu.ReaderConfig{Topic: topic}), values)
 	}
 }
@@ -727,7 +733,7 @@ func TestNoKeyIsMisplacedInATopicThatIsCreatedAgain(t *testing.T) {
 			position, err = f.client.Send(f.ctx, f.topic, record)
 		}
 		f.must(err)
-		f.equal(position, quipu.Position{Partition: 4})
+		f.equal(position, quipu.RecordMetadata{Partition: 4})
 	}
 }
 
@@ -752,17 +758,138 @@ func TestATransformContinuesInATopicThatIsCreatedAgain(t *testing.T) {
 	f.equal(f.replay(quipu.ReaderConfig{Topic: results}), []string{"0"})
 }
 
-func TestAnAppendNeedsThePositionAfterTheLastRecordOfItsKey(t *testing.T) {
+func TestASnapshotWithItsPositionSurvivesJSON(t *testing.T) {
 	f := setUp(t)
 	f.fill(3)
 	event := quipu.Record{Key: []byte("alice"), Value: []byte("-1")}
-	history := quipu.ReaderConfig{Topic: f.topic, Key: event.Key, Position: &quipu.ReadPosition{}}
-	for round := range 3 {
-		f.equal(len(f.replay(history)), min(round, 1))
-		stored, err := f.client.SendIfUnchanged(f.ctx, f.topic, event, history.Position)
-		f.must(err)
-		f.equal(stored.Offset, int64(3+round))
-		_, err = f.client.SendIfUnchanged(f.ctx, f.topic, event, history.Position)
-		f.fails(err, quipu.ErrConditionFailed, fmt.Sprint("offset ", stored.Offset))
+	events := []quipu.Record{event, event}
+	var snapshot struct {
+		Events   int
+		Position quipu.Position
 	}
+	for round := range 3 {
+		history := f.client.Replay(f.ctx, quipu.ReaderConfig{
+			Topic: f.topic, Key: event.Key, Start: quipu.AtPosition(snapshot.Position),
+		})
+		for _, err := range history.Records() {
+			f.must(err)
+			snapshot.Events++
+		}
+		f.equal(snapshot.Events, 2*round)
+		snapshot.Position = history.Position()
+		saved, err := json.Marshal(snapshot)
+		f.must(err)
+		snapshot.Position = ""
+		f.must(json.Unmarshal(saved, &snapshot))
+		unchanged := quipu.UnchangedSince(snapshot.Position)
+		stored, err := f.client.Append(f.ctx, f.topic, events, unchanged)
+		f.must(err)
+		f.equal(stored[1].Offset, int64(4+2*round))
+		f.fails(errorOf(f.client.Append(f.ctx, f.topic, events, unchanged)), quipu.ErrConditionFailed, "")
+	}
+	f.fails(errorOf(f.client.Append(f.ctx, f.topic, events, quipu.IfAbsent())),
+		quipu.ErrConditionFailed, "")
+	other := quipu.ReaderConfig{
+		Topic: f.newTopic(1, nil), Key: event.Key, Start: quipu.AtPosition(snapshot.Position),
+	}
+	f.fails(errorOf(first(f.client.Replay(f.ctx, other).Records())), quipu.ErrStalePosition, "another")
+}
+
+func TestAPositionInTheLoopIncludesTheCurrentRecord(t *testing.T) {
+	f := setUp(t)
+	f.fill(3)
+	history := f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: f.topic})
+	for record, err := range history.Records() {
+		f.must(err)
+		f.equal(history.Position().Offsets(), map[int]int64{0: record.Offset + 1})
+	}
+}
+
+func TestCloseGivesUpAtItsDeadlineButSurvivesACancelledContext(t *testing.T) {
+	f := setUp(t)
+	var isDown atomic.Bool
+	client := f.connectThrough(pb.LogService_Produce_FullMethodName, func(forward func() error) error {
+		if isDown.Load() {
+			return status.Error(codes.Unavailable, "LEADER_NOT_AVAILABLE: no leader")
+		}
+		return forward()
+	})
+	for _, hasOutage := range []bool{false, true} {
+		producer, err := client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: f.topic})
+		f.must(err)
+		isDown.Store(hasOutage)
+		f.must(errorOf(producer.Send(f.ctx, text("cup"))))
+		if !hasOutage {
+			cancelled, cancel := context.WithCancel(f.ctx)
+			cancel()
+			f.must(producer.Close(cancelled))
+			continue
+		}
+		limited, cancel := context.WithTimeout(f.ctx, 100*time.Millisecond)
+		defer cancel()
+		report, _ := errors.AsType[*quipu.DeliveryError](producer.Flush(limited))
+		f.equal(report.PendingCount, 1)
+		report, _ = errors.AsType[*quipu.DeliveryError](producer.Close(limited))
+		f.equal(string(report.Failed[0].Record.Value), "cup")
+	}
+}
+
+func TestAClosedClientDoesNotLookLikeAnEmptyTopic(t *testing.T) {
+	f := setUp(t)
+	f.must(f.client.Close(f.ctx))
+	f.fails(errorOf(first(f.client.Consume(f.ctx, f.group()))), quipu.ErrClosed, "")
+	follower := f.client.Follow(f.ctx, quipu.ReaderConfig{Topic: f.topic})
+	f.fails(errorOf(first(follower.Records())), quipu.ErrClosed, "")
+}
+
+func TestAMemberChoosesItsOffsetAndLearnsOfALostPartition(t *testing.T) {
+	f := setUp(t)
+	f.fill(5)
+	ctx, stop := context.WithCancel(f.ctx)
+	defer stop()
+	var seen []string
+	config := f.group()
+	config.OnAssign = func(assigned []quipu.TopicPartition) (map[quipu.TopicPartition]int64, error) {
+		seen = append(seen, "assigned")
+		return map[quipu.TopicPartition]int64{assigned[0]: 4}, nil
+	}
+	config.OnLost = func([]quipu.TopicPartition) { seen = append(seen, "lost") }
+	config.OnRevoke = func([]quipu.TopicPartition) { seen = append(seen, "revoked") }
+	for record, err := range f.client.Consume(ctx, config) {
+		f.must(err)
+		if seen = append(seen, string(record.Value)); len(seen) > 2 {
+			stop()
+			continue
+		}
+		start := &pb.OffsetSpec{Spec: &pb.OffsetSpec_Offset{}}
+		reset := &pb.ResetOffsetsRequest{Group: f.topic, Target: start}
+		f.must(errorOf(pb.NewGroupServiceClient(f.client).ResetOffsets(f.ctx, reset)))
+	}
+	f.equal(seen, []string{"assigned", "4", "lost", "assigned", "4", "revoked"})
+}
+
+func TestReusedRecordsHaveTheirOwnContent(t *testing.T) {
+	const count = 200_000
+	f := setUp(t)
+	f.fill(count)
+	config := f.group()
+	config.ReuseRecords = true
+	next := 0
+	for record, err := range f.client.Consume(f.ctx, config) {
+		f.must(err)
+		f.equal(string(record.Value), strconv.Itoa(next))
+		if next++; next == count {
+			break
+		}
+	}
+	f.equal(f.progress().NextOffset, uint64(count-1))
+	values := f.replay(quipu.ReaderConfig{Topic: f.topic, ReuseRecords: true})
+	f.equal(values[count-1], strconv.Itoa(count-1))
+}
+
+func TestTheTestHelperStartsAnEmptyServer(t *testing.T) {
+	f := &fixture{T: t, ctx: t.Context(), client: quiputest.Connect(t)}
+	f.topic = f.newTopic(1, nil)
+	f.fill(1)
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"0"})
 }

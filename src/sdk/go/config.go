@@ -20,11 +20,11 @@ import (
 type Option func(*config)
 
 type config struct {
-	ca      string
-	tls     *tls.Config
-	token   func(context.Context) (string, error)
-	timeout time.Duration
-	logger  *slog.Logger
+	ca, certFile string
+	tls          *tls.Config
+	token        func(context.Context) (string, error)
+	timeout      time.Duration
+	logger       *slog.Logger
 }
 
 // WithCA enables TLS and trusts the given CA file, the cluster's ca.crt. Pass "system" to trust the
@@ -34,6 +34,11 @@ func WithCA(file string) Option { return func(c *config) { c.ca = file } }
 // WithTLS enables TLS with this configuration, for example to log in with a certificate. It
 // overrides QUIPU_CA, QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY.
 func WithTLS(configuration *tls.Config) Option { return func(c *config) { c.tls = configuration } }
+
+// WithoutTLS connects without TLS and without logging in, whatever the environment variables say.
+func WithoutTLS() Option {
+	return func(c *config) { c.ca, c.tls, c.token, c.certFile = "", nil, nil, "" }
+}
 
 // WithToken logs in with a token, or with a file containing one. The file is read for each call, so
 // that it can be rotated. The default is the QUIPU_TOKEN environment variable. A token implies TLS.
@@ -56,7 +61,11 @@ func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.time
 func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
 
 func newConfig(options []Option) (*config, error) {
-	c := &config{ca: os.Getenv("QUIPU_CA"), timeout: 30 * time.Second}
+	c := &config{
+		ca:       os.Getenv("QUIPU_CA"),
+		certFile: os.Getenv("QUIPU_CLIENT_CERT"),
+		timeout:  30 * time.Second,
+	}
 	if token := os.Getenv("QUIPU_TOKEN"); token != "" {
 		WithToken(token)(c)
 	}
@@ -74,7 +83,7 @@ func newConfig(options []Option) (*config, error) {
 }
 
 func (c *config) loadTLS() error {
-	certFile, keyFile := os.Getenv("QUIPU_CLIENT_CERT"), os.Getenv("QUIPU_CLIENT_KEY")
+	certFile, keyFile := c.certFile, os.Getenv("QUIPU_CLIENT_KEY")
 	// A token is never sent without TLS.
 	if c.ca == "" && c.token == nil && certFile == "" {
 		return nil

@@ -23,23 +23,33 @@ type ConsumerConfig struct {
 	MaxWait time.Duration
 	// ManualCommit turns automatic commits off: only [Client.Commit] commits records.
 	ManualCommit bool
-	// OnRevoke is called before partitions move to another member, and when the context ends. It
-	// runs in the goroutine of the loop, and should finish and commit pending records. It requires
-	// ManualCommit.
+	// OnAssign is called with new partitions, before their first records. It can return the offsets
+	// at which to begin. Other partitions begin at the group's committed offsets. An error ends the
+	// loop. Like all callbacks, it runs in the goroutine of the loop, between two records.
+	OnAssign func([]TopicPartition) (map[TopicPartition]int64, error)
+	// OnRevoke is called with partitions that move to another member, and when the context ends. It
+	// should finish and commit pending records.
 	OnRevoke func([]TopicPartition)
+	// OnLost is called instead of OnRevoke if other members may already have the partitions. It
+	// should discard pending records, which can no longer be committed.
+	OnLost func([]TopicPartition)
 	// ProcessingTimeout is the time that one record or batch may take. If it is exceeded, other
 	// members take over the partitions and reprocess the record. 0 means 5 minutes.
 	ProcessingTimeout time.Duration
 	// OnGap is called if records were deleted before the group read them. By default, the client
 	// logs a warning.
 	OnGap func(Gap)
+	// ReuseRecords lets each iteration overwrite the previous records with their keys, values and
+	// headers, which saves allocating them. Copy whatever you keep beyond an iteration.
+	ReuseRecords bool
 }
 
 // Consume returns an iterator over records, as a member of a consumer group. The members of a group
 // share its partitions, and each member receives the records of a partition in order.
 //
-// Each iteration commits the previous record, so each record is processed at least once. If the
-// loop ends with break or return, its last record is not committed.
+// Each iteration marks the previous record as processed, and the member commits it within 100 ms.
+// So each record is processed at least once. If the loop ends with break or return, its last record
+// is not committed.
 //
 // When the context ends or the client is closed, the loop ends without an error. The member then
 // waits for its last commits, and leaves the group. It waits while the cluster is unavailable, so
@@ -48,8 +58,16 @@ type ConsumerConfig struct {
 func (c *Client) Consume(ctx context.Context, config ConsumerConfig) iter.Seq2[*Record, error] {
 	config.MaxRecords = 1
 	return func(yield func(*Record, error) bool) {
-		yieldError(c, yield, c.consume(ctx, config, false, func(_ *member, records []Record) bool {
-			return yield(&records[0], nil)
+		yieldError(c, yield, c.consume(ctx, config, false, func(m *member, next step) bool {
+			if !yield(&next.records[0], nil) {
+				return false
+			}
+			for i := 0; ctx.Err() == nil && m.takeFollowing(next); i++ {
+				if !yield(&next.following[i], nil) {
+					return false
+				}
+			}
+			return true
 		}))
 	}
 }
@@ -61,8 +79,8 @@ func (c *Client) ConsumeBatches(
 ) iter.Seq2[[]Record, error] {
 	config.MaxRecords = cmp.Or(config.MaxRecords, batchRecordsMax)
 	return func(yield func([]Record, error) bool) {
-		yieldError(c, yield, c.consume(ctx, config, false, func(_ *member, records []Record) bool {
-			return yield(records, nil)
+		yieldError(c, yield, c.consume(ctx, config, false, func(_ *member, next step) bool {
+			return yield(next.records, nil)
 		}))
 	}
 }
@@ -78,8 +96,9 @@ func yieldError[T any](c *Client, yield func(T, error) bool, err error) {
 }
 
 // Commit commits records of a consumer with ManualCommit, together with all earlier records of
-// their partitions. It waits for the confirmation, for at most the client's timeout. Call it while
-// the loop runs, or in OnRevoke. It takes no context, because it must work during a shutdown.
+// their partitions. It waits for the confirmation, for at most the client's timeout, or 10 seconds
+// once the context of the loop has ended. Call it while the loop runs, or in OnRevoke. It takes no
+// context, because it must work during a shutdown.
 //
 // After [ErrConflict] (a partition has moved) or [ErrOutcomeUnknown], some records may be
 // redelivered. The others are committed, and the loop can continue.
@@ -106,8 +125,12 @@ func (c *Client) Commit(records ...Record) error {
 // consume passes records to process, until process returns false.
 func (c *Client) consume(
 	ctx context.Context, config ConsumerConfig, isTransactional bool,
-	process func(*member, []Record) bool,
+	process func(*member, step) bool,
 ) error {
+	if c.running.Err() != nil {
+		// An empty loop would look like an empty topic.
+		return errClientClosed
+	}
 	ctx, cancel := c.whileRunning(ctx)
 	defer cancel()
 	m, err := c.join(ctx, config, isTransactional)
@@ -120,8 +143,18 @@ func (c *Client) consume(
 		switch {
 		case err != nil:
 			return err
+		case next.lost != nil:
+			config.OnLost(namesOf(next.lost))
 		case next.revoked != nil:
-			config.OnRevoke(next.revoked)
+			config.OnRevoke(namesOf(next.revoked))
+		case next.assigned != nil:
+			offsets, err := config.OnAssign(namesOf(next.assigned))
+			if err == nil {
+				err = m.start(next.assigned, offsets)
+			}
+			if err != nil {
+				return unlessStopped(ctx, err)
+			}
 		case next.gap != nil && config.OnGap != nil:
 			config.OnGap(*next.gap)
 		case next.gap != nil:
@@ -132,12 +165,16 @@ func (c *Client) consume(
 			case <-time.After(next.wait):
 			case <-ctx.Done():
 			}
-		case !process(m, next.records):
+		case !process(m, next):
 			return nil
 		}
 	}
-	if remaining := m.stop(); config.OnRevoke != nil {
-		config.OnRevoke(remaining)
+	lost, remaining := m.stop()
+	if len(lost) > 0 {
+		config.OnLost(namesOf(lost))
+	}
+	if len(remaining) > 0 && config.OnRevoke != nil {
+		config.OnRevoke(namesOf(remaining))
 	}
 	return nil
 }

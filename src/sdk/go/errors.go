@@ -26,9 +26,13 @@ var (
 	// ErrConflict means that the state of the cluster does not allow the call. The call had no
 	// effect.
 	ErrConflict = errors.New("quipu: conflict")
-	// ErrConditionFailed means that the key of a conditional append has changed, or may have. The
-	// record was not stored. Reread the key before retrying.
+	// ErrConditionFailed means that the condition of an append does not hold, or that the node
+	// cannot verify it. No record was stored. Reread the key before retrying.
 	ErrConditionFailed = errors.New("quipu: condition failed")
+	// ErrStalePosition means that the topic cannot continue a position: it was recreated, it has
+	// lost records that the reader has seen, or records after the position were deleted. Discard
+	// the state that was built from the position, and replay the topic.
+	ErrStalePosition = errors.New("quipu: stale position")
 	// ErrUnavailable means that the cluster could not serve the call in time. The call had no
 	// effect.
 	ErrUnavailable = errors.New("quipu: unavailable")
@@ -63,6 +67,40 @@ func (e *Error) Is(target error) bool { return target == e.Kind }
 // Unwrap returns the underlying context error or gRPC status.
 func (e *Error) Unwrap() error { return e.cause }
 
+// DeliveryError reports the records that [Producer.Flush] or [Producer.Close] could not deliver.
+//
+// It wraps [ErrOutcomeUnknown] if any of them may be stored, and otherwise the error of the first.
+type DeliveryError struct {
+	// Topic is the topic of the producer.
+	Topic string
+	// Failed has the records that have failed. A producer that continues to fail keeps only the
+	// first 32 MiB of them until the next flush.
+	Failed []FailedRecord
+	// FailedCount is the number of records that have failed.
+	FailedCount int
+	// PendingCount is the number of records that the producer is still sending, because the context
+	// of Flush has ended. Do not send those again.
+	PendingCount int
+
+	cause error
+}
+
+// FailedRecord is a record that a producer has given up. It may be stored only if Err is
+// [ErrOutcomeUnknown].
+type FailedRecord struct {
+	Record Record
+	Err    error
+}
+
+// Error returns the message.
+func (e *DeliveryError) Error() string {
+	return fmt.Sprintf("quipu: %d of the records for %s failed, and %d are pending: %s",
+		e.FailedCount, e.Topic, e.PendingCount, describe(e.cause))
+}
+
+// Unwrap returns the error that stands for all records.
+func (e *DeliveryError) Unwrap() error { return e.cause }
+
 func newError(kind error, format string, arguments ...any) *Error {
 	return &Error{Kind: kind, Message: fmt.Sprintf(format, arguments...)}
 }
@@ -90,6 +128,8 @@ func fromStatus(err error, address string) *Error {
 		switch match[1] {
 		case "CONDITION_FAILED":
 			kind = ErrConditionFailed
+		case "STALE_POSITION":
+			kind = ErrStalePosition
 		case "OUTCOME_UNKNOWN":
 			kind = ErrOutcomeUnknown
 		}

@@ -14,7 +14,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer client.Close()
+	defer client.Close(ctx)
 	order := quipu.Record{Key: []byte("alice"), Value: []byte("2 cups")}
 	if _, err := client.Send(ctx, "orders", order); err != nil {
 		log.Fatal(err)

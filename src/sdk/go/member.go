@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -17,16 +18,17 @@ import (
 )
 
 const (
-	// turn is the time after which a busy member commits, and turns to its next partition.
+	// turn is the time after which a busy member turns to its next partition.
 	turn = 100 * time.Millisecond
+	// commitInterval is the minimum time between automatic commits. Each one is a write on all
+	// replicas of its partitions.
+	commitInterval = 100 * time.Millisecond
 	// creditBytes may be on their way from the node.
 	creditBytes = 4 << 20
 	// bufferBytes is the size of the buffer above which the node gets no credit.
 	bufferBytes = 32 << 20
 	// partitionBytes is the size at which a partition is paused, to leave room for the others.
 	partitionBytes = 2 << 20
-	// recordBytes is about the size of a Record without its content.
-	recordBytes = 168
 )
 
 var errMoved = newError(ErrConflict, "the partition is no longer assigned to this member")
@@ -46,6 +48,11 @@ type member struct {
 	// changed wakes the application, and idle wakes the goroutine when the application has finished
 	// its records.
 	changed, idle chan struct{}
+	// looping ends when the application stops its loop.
+	looping context.Context
+	// following is the number of records that the loop may still take without the mutex: see
+	// takeFollowing.
+	following atomic.Int64
 	// staying ends when the member begins to leave. done is closed when the goroutine has ended.
 	staying      context.Context
 	beginToLeave context.CancelFunc
@@ -63,9 +70,13 @@ type member struct {
 	usedCredit uint32
 	// inHand has the partitions of the records that the application is processing.
 	inHand []*partition
-	// Revoked partitions, before and after the application has been told.
-	revoked, releasing        []*partition
-	turnBeganAt, batchBeganAt time.Time
+	// offered is the value with which following began.
+	offered int
+	// The partitions for which a callback is due, and those for which OnRevoke is running.
+	unstarted, revoked, lost, releasing    []*partition
+	turnBeganAt, batchBeganAt, committedAt time.Time
+	// commitTimer is set while a commit waits for the end of commitInterval.
+	commitTimer *time.Timer
 	// If no message has arrived for the time of the lease, other members may have the partitions.
 	lease      time.Duration
 	receivedAt time.Time
@@ -83,8 +94,6 @@ func (c *Client) join(
 		return nil, newError(ErrInvalidArgument, "Topics is empty: name at least one topic")
 	case config.MaxRecords < 0 || config.MaxWait < 0:
 		return nil, newError(ErrInvalidArgument, "MaxRecords and MaxWait must be 0 or above")
-	case config.OnRevoke != nil && !config.ManualCommit:
-		return nil, newError(ErrInvalidArgument, "OnRevoke needs ManualCommit")
 	case config.ManualCommit && isTransactional:
 		return nil, newError(ErrInvalidArgument, "Transform commits by itself: remove ManualCommit")
 	}
@@ -111,6 +120,7 @@ func (c *Client) join(
 	m := &member{
 		client:          c,
 		config:          config,
+		looping:         ctx,
 		isTransactional: isTransactional,
 		changed:         make(chan struct{}, 1),
 		idle:            make(chan struct{}, 1),
@@ -123,6 +133,8 @@ func (c *Client) join(
 			CreditBytes:         creditBytes,
 			StoredBatches:       true,
 			Decompress:          true,
+			AcceptedCodecs:      acceptedCodecs,
+			ManualStart:         config.OnAssign != nil,
 			ClientId:            fmt.Sprintf("go-%s-%d", host, os.Getpid()),
 			ProcessingTimeoutMs: uint32(timeout.Milliseconds()),
 		},
@@ -138,8 +150,12 @@ func (c *Client) join(
 // step is the next thing for the application to do: one of these fields.
 type step struct {
 	records []Record
-	gap     *Gap
-	revoked []TopicPartition
+	// following are the next records of the same chunk, which a loop over single records can take
+	// with takeFollowing until the clock reaches followUntil.
+	following               []Record
+	followUntil             time.Duration
+	gap                     *Gap
+	assigned, revoked, lost []*partition
 	// wait is the time after which take is due even if no message arrives.
 	wait time.Duration
 }
@@ -149,33 +165,113 @@ func (m *member) take() (next step, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.finish()
-	for len(m.revoked)+len(m.releasing) > 0 {
-		m.release(m.releasing...)
-		m.releasing, m.revoked = m.revoked, nil
-		if len(m.releasing) > 0 && m.config.OnRevoke != nil {
-			return step{revoked: namesOf(m.releasing)}, nil
-		}
+	m.buffer.freeEmptied()
+	now := time.Now()
+	m.checkLease(now)
+	if next, isDue := m.nextCallback(); isDue {
+		return next, nil
 	}
 	if m.err != nil {
 		return step{}, m.err
 	}
-	now := time.Now()
-	m.checkLease(now)
 	next.wait = m.config.ProcessingTimeout / 4
+	isNewTurn := now.Sub(m.turnBeganAt) >= turn || m.config.MaxRecords > 1
+	if isNewTurn {
+		m.turnBeganAt = now
+		m.buffer.rotate()
+	}
 	if wait := m.timeUntilBatch(now); wait > 0 {
 		next.wait = min(next.wait, wait)
 	} else {
 		m.batchBeganAt = time.Time{}
-		next.records, next.gap = m.takeBuffered()
+		if next.records, next.gap, err = m.takeBuffered(); err != nil {
+			return step{}, err
+		}
 	}
-	if now.Sub(m.turnBeganAt) >= turn || m.config.MaxRecords > 1 || len(next.records) == 0 {
-		m.turnBeganAt = now
-		m.buffer.rotate()
-		m.commit()
+	if len(next.records) == 1 && m.config.MaxRecords == 1 && len(m.buffer.emptied) == 0 {
+		next.following = m.buffer.ready[0].chunks[0].records
+		next.followUntil = m.turnBeganAt.Sub(clockStart) + turn
+		m.offered = len(next.following)
+		m.following.Store(int64(m.offered))
+	}
+	m.commitWhenDue(now)
+	if isNewTurn || len(next.records) == 0 || m.usedCredit >= creditBytes/4 {
 		m.grantCredit()
 		wake(m.idle)
 	}
 	return next, nil
+}
+
+// takeFollowing takes the next record of step.following, unless the turn has ended. It marks the
+// previous record as processed. Unlike take, it needs no lock.
+func (m *member) takeFollowing(s step) bool {
+	// The clock also ends the turn after the process was frozen.
+	return time.Since(clockStart) < s.followUntil && m.following.Add(-1) >= 0
+}
+
+// endFollowing removes the records from the buffer that takeFollowing has taken, and prevents it
+// from taking more.
+func (m *member) endFollowing() {
+	count := m.offered - int(max(m.following.Swap(0), 0))
+	m.offered = 0
+	if count == 0 {
+		return
+	}
+	p := m.buffer.ready[0]
+	m.buffer.take(count)
+	if !m.config.ManualCommit {
+		// The last of the records is still in hand.
+		p.processed = p.returned - 1
+	}
+}
+
+// nextCallback releases the partitions of the last OnRevoke, and returns the callback that is due.
+func (m *member) nextCallback() (next step, isDue bool) {
+	m.release(m.releasing...)
+	m.releasing = nil
+	if m.config.OnRevoke == nil {
+		m.release(slices.Clone(m.revoked)...)
+	}
+	switch {
+	case len(m.lost) > 0:
+		next.lost, m.lost = m.lost, nil
+	case len(m.revoked) > 0:
+		next.revoked, m.releasing, m.revoked = m.revoked, m.revoked, nil
+		setAnnounced(next.revoked, false)
+	case len(m.unstarted) > 0:
+		next.assigned, m.unstarted = m.unstarted, nil
+		setAnnounced(next.assigned, true)
+	default:
+		return step{}, false
+	}
+	return next, true
+}
+
+func setAnnounced(partitions []*partition, isAnnounced bool) {
+	for _, p := range partitions {
+		p.isAnnounced = isAnnounced
+	}
+}
+
+// start begins to read new partitions, at the offsets that OnAssign has returned.
+func (m *member) start(partitions []*partition, offsets map[TopicPartition]int64) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range partitions {
+		if offset, isChosen := offsets[p.name()]; isChosen {
+			if offset < 0 {
+				return newError(ErrInvalidArgument,
+					"OnAssign must return offsets of 0 or above, not %d", offset)
+			}
+			p.taken, p.returned, p.processed = uint64(offset), uint64(offset), uint64(offset)
+		}
+		if id := p.assignment.AssignmentId; m.assigned[id] == p && !m.hasLeft {
+			p.isStarted = true
+			start := &pb.ConsumeStart{AssignmentId: id, NextOffset: new(p.taken)}
+			m.stream.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Start{Start: start}})
+		}
+	}
+	return nil
 }
 
 // checkLease drops the stream after a freeze of the process, because its records may be outdated.
@@ -195,18 +291,21 @@ func (m *member) timeUntilBatch(now time.Time) time.Duration {
 	return m.config.MaxWait - now.Sub(m.batchBeganAt)
 }
 
-func (m *member) takeBuffered() (records []Record, gap *Gap) {
+func (m *member) takeBuffered() (records []Record, gap *Gap, err error) {
 	for len(m.buffer.ready) > 0 && len(records) < m.config.MaxRecords {
 		p := m.buffer.ready[0]
-		gap := p.messages[0].gap
+		gap := p.chunks[0].gap
 		if len(records) > 0 && (gap != nil || m.isTransactional && p != m.inHand[0]) {
 			break
+		}
+		if err := p.chunks[0].decode(p); err != nil {
+			return nil, nil, err
 		}
 		taken := m.buffer.take(m.config.MaxRecords - len(records))
 		m.inHand = append(m.inHand, p)
 		switch {
 		case gap != nil:
-			return nil, gap
+			return nil, gap, nil
 		case len(records) > 0:
 			records = append(records, taken...)
 		case len(taken) > 0:
@@ -215,26 +314,30 @@ func (m *member) takeBuffered() (records []Record, gap *Gap) {
 			m.finish()
 		}
 	}
-	return records, nil
+	return records, nil, nil
 }
 
 // finish notes that the application has asked for more.
 func (m *member) finish() {
+	m.endFollowing()
 	for _, p := range m.inHand {
 		if !m.config.ManualCommit || p.processed >= p.returned {
-			p.processed = p.taken
+			p.processed = max(p.processed, p.taken)
 		}
 	}
 	m.inHand = m.inHand[:0]
 }
 
-// stop finishes the last step, and returns the partitions that the member still has.
-func (m *member) stop() []TopicPartition {
+// stop finishes the last step, and returns the partitions for the last callbacks.
+func (m *member) stop() (lost, remaining []*partition) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.finish()
 	m.release(m.releasing...)
-	return namesOf(append(slices.Collect(maps.Values(m.assigned)), m.former...))
+	remaining = append(slices.Collect(maps.Values(m.assigned)), m.former...)
+	return slices.Clone(m.lost), slices.DeleteFunc(remaining, func(p *partition) bool {
+		return !p.isAnnounced
+	})
 }
 
 // grantCredit asks for further records. Even without bytes, it shows that the application is alive.
@@ -245,7 +348,7 @@ func (m *member) grantCredit() {
 	isTopicFull := m.fullTopics()
 	pause, resume := &pb.ConsumePause{}, &pb.ConsumeResume{}
 	for id, p := range m.assigned {
-		isFull := m.buffer.count >= m.config.MaxRecords &&
+		isFull := p.isStarted && m.buffer.count >= m.config.MaxRecords &&
 			(p.bytes >= partitionBytes || isTopicFull[p.assignment.Topic])
 		if isFull && !p.isPaused {
 			pause.AssignmentIds = append(pause.AssignmentIds, id)
@@ -295,6 +398,7 @@ func (m *member) fullTopics() map[string]bool {
 func (m *member) markProcessed(p *partition, offset uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.endFollowing()
 	p.markProcessed(offset)
 	if p.commitError != nil && p.commitError != error(errMoved) {
 		// The failed commit is sent again.
@@ -304,6 +408,11 @@ func (m *member) markProcessed(p *partition, offset uint64) {
 
 // confirm sends the manual commits, and waits for the outcome in one partition.
 func (m *member) confirm(ctx context.Context, p *partition, offset uint64) error {
+	last, cancel := afterStop(m.looping)
+	defer cancel()
+	ctx, cancel = context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(last, cancel)
 	defer context.AfterFunc(ctx, func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -369,6 +478,28 @@ func (m *member) leave() {
 	<-m.done
 }
 
+// commitWhenDue commits now, or as soon as commitInterval has passed since the last commit.
+func (m *member) commitWhenDue(now time.Time) {
+	wait := commitInterval - now.Sub(m.committedAt)
+	isEarly := wait > 0
+	if !isEarly {
+		m.commit()
+		wait = commitInterval
+	}
+	// A slow record must not delay the commit of the earlier ones in its turn.
+	if m.commitTimer == nil && (isEarly || m.offered > 0) {
+		m.commitTimer = time.AfterFunc(wait, m.commitLater)
+	}
+}
+
+func (m *member) commitLater() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.commitTimer = nil
+	m.endFollowing()
+	m.commitWhenDue(time.Now())
+}
+
 // commit commits all processed records.
 func (m *member) commit() {
 	if m.stream == nil || m.hasLeft {
@@ -382,6 +513,7 @@ func (m *member) commit() {
 		}
 	}
 	if len(offsets) > 0 {
+		m.committedAt = time.Now()
 		commit := &pb.ConsumeCommit{Offsets: offsets}
 		if m.config.ManualCommit {
 			// The node responds only to a commit with a request id.
@@ -393,7 +525,12 @@ func (m *member) commit() {
 
 // release commits the processed records, and then lets other members have the partitions.
 func (m *member) release(partitions ...*partition) {
+	if len(partitions) == 0 {
+		return
+	}
+	m.endFollowing()
 	m.commit()
+	setAnnounced(partitions, false)
 	ack := &pb.ConsumeRevokeAck{}
 	for _, p := range partitions {
 		if id := p.assignment.AssignmentId; m.assigned[id] == p {
@@ -408,9 +545,23 @@ func (m *member) release(partitions ...*partition) {
 }
 
 func (m *member) lose(p *partition) {
-	m.buffer.drop(p)
+	m.drop(p)
+	isSame := func(other *partition) bool { return other == p }
+	m.unstarted = slices.DeleteFunc(m.unstarted, isSame)
+	m.revoked = slices.DeleteFunc(m.revoked, isSame)
+	if p.isAnnounced && m.config.OnLost != nil {
+		m.lost = append(m.lost, p)
+		wake(m.changed)
+	}
+	p.isAnnounced = false
 	p.commitError = errMoved
 	m.commitEnded.Broadcast()
+}
+
+// drop removes the records of a partition that the application has not taken.
+func (m *member) drop(p *partition) {
+	m.endFollowing()
+	m.buffer.drop(p)
 }
 
 func (m *member) loseFormer() {
@@ -430,13 +581,18 @@ func (m *member) run() {
 	}()
 	log := m.client.log.With("group", m.join.Group)
 	pauses := m.client.newRetries("group " + m.join.Group)
-	for {
+	for began := time.Now(); ; {
 		err := m.readStream(pauses)
 		if err == nil {
 			return
 		}
-		if m.staying.Err() == nil && !isTemporary(err) {
+		cannotJoin := m.groupID == "" && time.Since(began) > m.client.config.timeout
+		if cannotJoin && isTemporary(err) {
+			err = m.client.giveUp(m.staying, "joining "+pauses.what, err, false)
+		}
+		if m.staying.Err() == nil && (cannotJoin || !isTemporary(err)) {
 			m.mu.Lock()
+			m.loseFormer()
 			m.err = err
 			m.mu.Unlock()
 			wake(m.changed)
@@ -477,7 +633,7 @@ func (m *member) readStream(pauses *retries) error {
 	defer cancel()
 	s, err := m.client.openStream(ctx, &pb.ConsumeRequest{
 		Message: &pb.ConsumeRequest_Join{Join: m.nextJoin()},
-	})
+	}, m.config.ReuseRecords)
 	if err != nil {
 		return err
 	}
@@ -538,11 +694,12 @@ func (m *member) sendLeaveWhenDue(s *stream) {
 	case <-m.staying.Done():
 	}
 	m.mu.Lock()
+	m.endFollowing()
 	m.commit()
 	m.hasLeft = true
 	s.send(&pb.ConsumeRequest{Message: &pb.ConsumeRequest_Leave{Leave: &pb.ConsumeLeave{}}})
 	m.mu.Unlock()
-	sleep(s.ctx, m.client.config.timeout)
+	sleep(s.ctx, min(m.client.config.timeout, stopTimeout))
 	s.cancel()
 }
 
@@ -566,9 +723,10 @@ func (m *member) forgetStream() {
 		m.stream.cancel()
 	}
 	for _, p := range m.assigned {
-		m.buffer.drop(p)
-		// The results of a transaction may be lost, so a new stream begins at the committed offsets.
-		if m.isTransactional || p.isRevoked {
+		m.drop(p)
+		// The results of a transaction may be lost, so a new stream begins at the committed
+		// offsets.
+		if m.isTransactional || p.isRevoked || !p.isStarted {
 			m.lose(p)
 		} else {
 			m.former = append(m.former, p)
@@ -598,11 +756,9 @@ func (m *member) handle(response *response) {
 	case *pb.ConsumeResponse_Data:
 		m.usedCredit += content.Data.CreditUsedBytes
 		if p := m.assigned[content.Data.AssignmentId]; p != nil {
-			m.buffer.add(p, &message{
-				records:    response.records,
-				bytes:      int(content.Data.CreditUsedBytes) + recordBytes*len(response.records),
-				nextOffset: content.Data.NextOffset,
-			})
+			for _, c := range response.chunks {
+				m.buffer.add(p, c)
+			}
 		}
 	case *pb.ConsumeResponse_Committed:
 		for _, outcome := range content.Committed.Outcomes {
@@ -616,18 +772,16 @@ func (m *member) handle(response *response) {
 		m.commitEnded.Broadcast()
 	case *pb.ConsumeResponse_Gap:
 		if p := m.assigned[content.Gap.AssignmentId]; p != nil {
-			gap := &Gap{
-				p.assignment.Topic, int(p.assignment.Partition),
-				int64(content.Gap.FromOffset), int64(content.Gap.ToOffset), content.Gap.IsSkip,
-			}
-			m.buffer.add(p, &message{nextOffset: content.Gap.ToOffset, gap: gap})
+			gap := gapOf(p.assignment.Topic, int(p.assignment.Partition), content.Gap)
+			m.buffer.add(p, &chunk{nextOffset: content.Gap.ToOffset, gap: gap})
 		}
 	case *pb.ConsumeResponse_Revoke:
 		for _, id := range content.Revoke.AssignmentIds {
 			if p := m.assigned[id]; p != nil {
 				p.isRevoked = true
-				m.buffer.drop(p)
-				if m.config.ManualCommit || slices.Contains(m.inHand, p) {
+				m.drop(p)
+				isInUse := m.config.ManualCommit || slices.Contains(m.inHand, p)
+				if p.isAnnounced && (isInUse || m.config.OnRevoke != nil) {
 					m.revoked = append(m.revoked, p)
 				} else {
 					m.release(p)
@@ -668,11 +822,17 @@ func (m *member) assign(assignment *pb.Assignment) bool {
 		if assignment.Resumed {
 			p = m.former[i]
 			// The last commits of the broken stream may be lost, so they are sent again.
-			p.assignment, p.committed, p.isPaused = assignment, 0, false
+			p.assignment, p.committed, p.isPaused = assignment, p.confirmed, false
 		} else {
 			m.lose(m.former[i])
 		}
 		m.former = slices.Delete(m.former, i, i+1)
+	}
+	if !assignment.Resumed && m.config.OnAssign != nil {
+		m.endFollowing()
+		m.unstarted = append(m.unstarted, p)
+	} else {
+		p.isStarted, p.isAnnounced = true, true
 	}
 	m.assigned[assignment.AssignmentId] = p
 	m.client.log.Debug("quipu: a partition is assigned", "group", m.join.Group,

@@ -27,11 +27,11 @@ func TestABacklogPausesOnlyItsTopicAndResumesWithTheUnservedPartitions(t *testin
 	m := &member{stream: &stream{call: call}, assigned: map[uint64]*partition{}}
 	m.assigned[quiet] = &partition{assignment: &pb.Assignment{Topic: "quiet"}}
 	for id := range uint64(quiet) {
-		m.assigned[id] = &partition{assignment: &pb.Assignment{Topic: "backlog"}}
+		m.assigned[id] = &partition{assignment: &pb.Assignment{Topic: "backlog"}, isStarted: true}
 	}
 	var arrivals []uint64
 	for id := range uint64(served) {
-		m.buffer.add(m.assigned[id], &message{records: make([]Record, 1), bytes: 1 << 20})
+		m.buffer.add(m.assigned[id], &chunk{records: make([]Record, 1), count: 1, bytes: 1 << 20})
 		arrivals = append(arrivals, id)
 	}
 	m.grantCredit()
@@ -50,6 +50,7 @@ func TestACommitOfAMemberThatHangsFailsWithoutJoiningAgain(t *testing.T) {
 	cancel()
 	p := &partition{taken: 1, returned: 1}
 	m := &member{former: []*partition{p}, idle: make(chan struct{}, 1), staying: ended}
+	m.looping = ended
 	m.waitUntilIdle()
 	m.markProcessed(p, 1)
 	if len(m.idle) > 0 {

@@ -34,6 +34,9 @@ type node struct {
 	avoidUntil time.Time
 	// watchers counts the goroutines that watch connections.
 	watchers sync.WaitGroup
+	// slowCalls counts the calls whose requests may take so long to transmit that the node has
+	// nothing to answer.
+	slowCalls atomic.Int32
 	// dials counts the attempts to connect.
 	dials atomic.Uint32
 }
@@ -121,7 +124,9 @@ func (n *node) watch(open context.Context, conn *watchedConn) {
 			<-probing.Done()
 		}
 		cancel()
-		if conn.silence() >= probeAfter {
+		if n.slowCalls.Load() > 0 {
+			conn.noteActivity()
+		} else if conn.silence() >= probeAfter {
 			conn.Close()
 		}
 	}

@@ -4,16 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/klauspost/compress/zstd"
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/proto"
 
 	pb "quipu/v1"
 )
@@ -29,8 +24,9 @@ const (
 	// batchOpenFor is the time for which a waiting batch accepts records. They share the deadline
 	// of the last one.
 	batchOpenFor = time.Second
-	// recordsField is the number of the field RecordBatch.records.
-	recordsField = 2
+	// callsMax is the number of partitions for which a producer makes calls at the same time.
+	callsMax           = 64
+	bufferBytesDefault = 32 << 20
 )
 
 // ProducerConfig describes a producer.
@@ -41,8 +37,8 @@ type ProducerConfig struct {
 	Compress bool
 	// BufferBytes is the capacity of the send buffer. When it is full, Send blocks. 0 means 32 MiB.
 	BufferBytes int
-	// DeliveryTimeout is the time after which the producer gives up on a record, at most 4 minutes.
-	// 0 means 2 minutes.
+	// DeliveryTimeout is the time without progress after which the producer gives up on a record,
+	// at most 4 minutes. 0 means 2 minutes.
 	DeliveryTimeout time.Duration
 }
 
@@ -59,6 +55,11 @@ type Producer struct {
 	id     uint64
 	// senders counts the goroutines that store batches.
 	senders sync.WaitGroup
+	// calls has one value for each call in progress.
+	calls chan struct{}
+	// sending ends when Close gives up the remaining records.
+	sending context.Context
+	abandon context.CancelFunc
 
 	mu        sync.Mutex
 	lanes     map[int]*lane
@@ -70,10 +71,14 @@ type Producer struct {
 	// freed is closed and replaced when freeBytes grows, or when the producer is closed.
 	freed      chan struct{}
 	unfinished map[*batch]struct{}
-	// unreported is the number of records that have failed without the application's knowledge.
-	unreported int
-	lastError  error
-	isClosed   bool
+	// storedAt is the time of the last success in any partition.
+	storedAt time.Time
+	// failures has the failed records that no flush has reported, and failedBytes has their size.
+	failures    []*failure
+	failedBytes int
+	// flushes are the calls of Flush in progress.
+	flushes  map[*flush]struct{}
+	isClosed bool
 }
 
 // lane has the batches of one partition. Only its goroutine uses sequence and needsFence.
@@ -91,8 +96,11 @@ type batch struct {
 	// layout is the topic for which the records were placed.
 	layout        layout
 	isPlacedByKey bool
-	openUntil     time.Time
-	deadline      time.Time
+	// closing stops the batch from accepting records, and closedAt is zero until then.
+	closing  *time.Timer
+	closedAt time.Time
+	// deadline is the end of the delivery timeout for the current call.
+	deadline time.Time
 	// encoded has the records as a RecordBatch. Record i is encoded[starts[i]:starts[i+1]].
 	encoded []byte
 	starts  []int
@@ -111,12 +119,9 @@ type outcome struct {
 	err        error
 }
 
-// buffers keeps the memory of finished batches for later ones.
-var buffers = sync.Pool{New: func() any { return new([]byte) }}
-
 // NewProducer returns a producer. It returns [ErrNotFound] if the topic does not exist.
 func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Producer, error) {
-	config.BufferBytes = cmp.Or(config.BufferBytes, 32<<20)
+	config.BufferBytes = cmp.Or(config.BufferBytes, bufferBytesDefault)
 	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
 	if config.BufferBytes < 0 {
 		return nil, newError(ErrInvalidArgument,
@@ -145,7 +150,10 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 		freeBytes:  config.BufferBytes,
 		freed:      make(chan struct{}),
 		unfinished: map[*batch]struct{}{},
+		flushes:    map[*flush]struct{}{},
+		calls:      make(chan struct{}, callsMax),
 	}
+	p.sending, p.abandon = context.WithCancel(context.Background())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.running.Err() != nil {
@@ -168,29 +176,6 @@ func (c *Client) refreshCounts() {
 		}
 		sleep(c.running, time.Second)
 	}
-}
-
-// Send stores one record exactly once and returns its position once it is acknowledged. For many
-// records from one goroutine, a [Producer] is much faster.
-//
-// Send returns [ErrNotFound] if the topic does not exist. If the context ends first, Send returns
-// [ErrOutcomeUnknown], and the client continues to send the record.
-func (c *Client) Send(ctx context.Context, topic string, record Record) (Position, error) {
-	return c.sendTo(ctx, topic, byKey, record)
-}
-
-func (c *Client) sendTo(
-	ctx context.Context, topic string, partition int, record Record,
-) (Position, error) {
-	producer, err := c.sharedProducer(ctx, topic)
-	if err != nil {
-		return Position{}, err
-	}
-	delivery, err := producer.send(ctx, partition, &record)
-	if err != nil {
-		return Position{}, err
-	}
-	return delivery.Wait(ctx)
 }
 
 // sharedProducer returns the client's own producer for a topic.
@@ -229,22 +214,20 @@ func (p *Producer) Send(ctx context.Context, record Record) (Delivery, error) {
 
 // SendTo is like Send, but the caller chooses the partition.
 func (p *Producer) SendTo(ctx context.Context, partition int, record Record) (Delivery, error) {
-	if !isUint32(int64(partition)) {
-		return Delivery{}, newError(ErrInvalidArgument,
-			"the partition must be 0 or above, not %d", partition)
+	if err := checkPartition(partition); err != nil {
+		return Delivery{}, err
 	}
 	return p.send(ctx, partition, &record)
 }
 
 func (p *Producer) send(ctx context.Context, partition int, record *Record) (Delivery, error) {
-	if err := record.check(); err != nil {
+	size, err := record.prepare()
+	if err != nil {
 		return Delivery{}, err
 	}
 	if err := ctx.Err(); err != nil {
 		return Delivery{}, err
 	}
-	message := record.message()
-	size := proto.Size(message)
 	p.mu.Lock()
 	for p.freeBytes <= 0 && !p.isClosed {
 		freed := p.freed
@@ -264,14 +247,9 @@ func (p *Producer) send(ctx context.Context, partition int, record *Record) (Del
 	if partition == byKey {
 		partition = p.place(record.Key)
 	}
-	now := time.Now()
-	b := p.openBatch(partition, size+recordOverhead, now)
+	b := p.openBatch(partition, size+recordOverhead)
 	b.isPlacedByKey = b.isPlacedByKey || isPlacedByKey
-	b.deadline = now.Add(p.config.DeliveryTimeout)
-	encoded := protowire.AppendTag(b.encoded, recordsField, protowire.BytesType)
-	encoded = protowire.AppendVarint(encoded, uint64(size))
-	// Encoding fails only for invalid UTF-8, which check has refused.
-	b.encoded, _ = proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(encoded, message)
+	b.encoded = record.appendTo(b.encoded, size)
 	b.starts = append(b.starts, len(b.encoded))
 	b.bytes += size + recordOverhead
 	p.freeBytes -= size + recordOverhead
@@ -291,24 +269,28 @@ func (p *Producer) place(key []byte) int {
 }
 
 // openBatch returns a waiting batch of a partition that has room for a record.
-func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
+func (p *Producer) openBatch(partition, bytes int) *batch {
 	l := p.lanes[partition]
 	if l == nil {
 		l = &lane{sequence: &pb.ProducerSequence{ProducerId: p.id}}
 		p.lanes[partition] = l
 	}
 	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax &&
-		now.Before(l.waiting[n-1].openUntil) && l.waiting[n-1].layout == p.layout {
+		l.waiting[n-1].closedAt.IsZero() && l.waiting[n-1].layout == p.layout {
 		return l.waiting[n-1]
 	}
 	b := &batch{
 		partition: partition,
 		layout:    p.layout,
-		openUntil: now.Add(batchOpenFor),
-		encoded:   *buffers.Get().(*[]byte),
+		encoded:   (*freeBytes.Get().(*[]byte))[:0],
 		starts:    []int{0},
 		done:      make(chan struct{}),
 	}
+	b.closing = time.AfterFunc(batchOpenFor, func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		b.close()
+	})
 	l.waiting = append(l.waiting, b)
 	p.unfinished[b] = struct{}{}
 	if !l.isSending {
@@ -318,47 +300,11 @@ func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
 	return b
 }
 
-// Flush waits until all records sent so far are stored or have failed.
-//
-// Flush returns an error if any record of the producer has failed, unless [Delivery.Wait] has
-// already returned that record's error. All later calls fail too, so that goroutines that share the
-// producer cannot miss a failure. To continue without the failed records, create another producer.
-func (p *Producer) Flush(ctx context.Context) error {
-	p.mu.Lock()
-	batches := slices.Collect(maps.Keys(p.unfinished))
-	p.mu.Unlock()
-	for _, b := range batches {
-		if err := b.wait(ctx); err != nil {
-			return err
-		}
+func (b *batch) close() {
+	if b.closedAt.IsZero() {
+		b.closedAt = time.Now()
+		b.closing.Stop()
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	count := p.unreported
-	if count == 0 {
-		return nil
-	}
-	var last *Error
-	if !errors.As(p.lastError, &last) {
-		return p.lastError
-	}
-	failure := *last
-	failure.Message = fmt.Sprintf("%d of the records for %s failed: %s",
-		count, p.config.Topic, last.Message)
-	return &failure
-}
-
-// Close is like Flush, but also stops accepting records. It waits for at most the delivery timeout.
-func (p *Producer) Close() error {
-	p.mu.Lock()
-	p.isClosed = true
-	p.wakeSenders()
-	p.mu.Unlock()
-	p.senders.Wait()
-	p.client.mu.Lock()
-	delete(p.client.producers, p)
-	p.client.mu.Unlock()
-	return p.Flush(context.Background())
 }
 
 func (p *Producer) wakeSenders() {
@@ -378,9 +324,35 @@ func (p *Producer) drain(l *lane) {
 		}
 		b := l.waiting[0]
 		l.waiting = slices.Delete(l.waiting, 0, 1)
+		b.close()
 		p.mu.Unlock()
-		p.finish(b, p.storeOrSplit(l, b, 0, len(b.starts)-1))
+		var outcomes []outcome
+		for first := 0; first < len(b.starts)-1; first = outcomes[len(outcomes)-1].end {
+			outcomes = append(outcomes, p.storeNext(l, b, first)...)
+		}
+		p.finish(b, outcomes)
 	}
+}
+
+// storeNext stores as many records of a batch, from first on, as the network takes at once.
+func (p *Producer) storeNext(l *lane, b *batch, first int) []outcome {
+	p.calls <- struct{}{}
+	defer func() { <-p.calls }()
+	tooFar, _ := slices.BinarySearch(b.starts, b.starts[first]+p.client.window.limit()/2+1)
+	p.mu.Lock()
+	// Waiting behind other records does not count, unless this partition is failing.
+	b.deadline = b.closedAt.Add(p.config.DeliveryTimeout)
+	if !l.needsFence && p.storedAt.After(b.closedAt) {
+		b.deadline = p.storedAt.Add(p.config.DeliveryTimeout)
+	}
+	p.mu.Unlock()
+	outcomes := p.storeOrSplit(l, b, first, max(tooFar-1, first+1))
+	if outcomes[len(outcomes)-1].err == nil {
+		p.mu.Lock()
+		p.storedAt = time.Now()
+		p.mu.Unlock()
+	}
+	return outcomes
 }
 
 func (p *Producer) refreshCount() {
@@ -412,7 +384,7 @@ func (p *Producer) refreshLayout(ctx context.Context) (layout, error) {
 // moveToNewTopic directs a batch to a topic that was created again, unless that would misplace
 // keys.
 func (p *Producer) moveToNewTopic(b *batch) error {
-	ctx, cancel := context.WithDeadline(context.Background(), b.deadline)
+	ctx, cancel := context.WithDeadline(p.sending, b.deadline)
 	defer cancel()
 	found, err := p.refreshLayout(ctx)
 	switch {
@@ -457,10 +429,16 @@ func hasReasonToSplit(err error) bool {
 func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 	partition := uint32(b.partition)
 	request := &pb.ProduceRequest{Topic: p.config.Topic, Partition: &partition}
-	request.Batch = newRecordBatch(
-		b.encoded[b.starts[first]:b.starts[end]], end-first, p.config.Compress,
-	)
+	encoded := b.encoded[b.starts[first]:b.starts[end]]
+	if p.config.Compress {
+		request.Batch = compressedBatch(encoded, end-first)
+	} else {
+		request.Batch = plainBatch(encoded)
+	}
 	for {
+		if p.sending.Err() != nil {
+			return 0, newError(ErrUnavailable, "the producer was closed before it could send them")
+		}
 		if !time.Now().Before(b.deadline) {
 			return 0, newError(ErrUnavailable,
 				"the cluster accepted no records for %v", p.config.DeliveryTimeout)
@@ -475,7 +453,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 		var stored pb.ProduceResponse
 		settings := call{what: "sending", timeout: time.Until(b.deadline), isRepeatable: true}
 		err := p.client.invoke(
-			context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored,
+			p.sending, settings, pb.LogService_Produce_FullMethodName, request, &stored,
 		)
 		if reasonOf(err) == "UNKNOWN_TOPIC_ID" {
 			if err := p.moveToNewTopic(b); err != nil {
@@ -507,7 +485,7 @@ func (p *Producer) fence(l *lane, b *batch) error {
 	var begun pb.InitProducerResponse
 	settings := call{what: "sending", timeout: time.Until(b.deadline)}
 	err := p.client.invoke(
-		context.Background(), settings, pb.LogService_InitProducer_FullMethodName, request, &begun,
+		p.sending, settings, pb.LogService_InitProducer_FullMethodName, request, &begun,
 	)
 	if errors.Is(err, ErrOutcomeUnknown) {
 		// Only the outcome of the fence is unknown. The records were not sent.
@@ -526,43 +504,20 @@ func (p *Producer) fence(l *lane, b *batch) error {
 }
 
 func (p *Producer) finish(b *batch, outcomes []outcome) {
-	failed := 0
-	var failure error
 	for _, o := range outcomes {
 		if o.err != nil {
-			failed, failure = failed+o.end-o.first, errorToReport(failure, o.err)
+			p.noteFailure(b, o)
 		}
 	}
-	if failed > 0 {
-		p.client.log.Error("quipu: records have failed", "topic", p.config.Topic,
-			"partition", b.partition, "records", failed, "error", describe(failure))
-	}
-	buffer := b.encoded[:0]
-	buffers.Put(&buffer)
+	freeBytes.Put(new(b.encoded))
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if failed > 0 {
-		p.unreported += failed
-		// The topic may have been created again with fewer partitions.
-		p.countedAt = time.Time{}
-		p.lastError = errorToReport(p.lastError, failure)
-		b.reported = map[int]bool{}
-	}
 	b.encoded, b.starts = nil, nil
 	b.outcomes = outcomes
 	close(b.done)
 	delete(p.unfinished, b)
 	p.freeBytes += b.bytes
 	p.wakeSenders()
-}
-
-// errorToReport returns the error that stands for two failures. An unknown outcome has priority,
-// because any other error tells the application that none of the failed records is stored.
-func errorToReport(earlier, later error) error {
-	if errors.Is(earlier, ErrOutcomeUnknown) {
-		return earlier
-	}
-	return later
 }
 
 func (b *batch) wait(ctx context.Context) error {
@@ -589,55 +544,25 @@ type Delivery struct {
 // Done returns a channel that is closed when the record is stored or has failed.
 func (d Delivery) Done() <-chan struct{} { return d.batch.done }
 
-// Wait waits until a majority of the replicas store the record, and returns the record's position.
+// Wait waits until a majority of the replicas store the record, and returns the record's offset.
 //
 // After [ErrOutcomeUnknown], the record may be stored: the producer has given up, or the context
 // has ended first. After any other error, the record is not stored.
-func (d Delivery) Wait(ctx context.Context) (Position, error) {
+func (d Delivery) Wait(ctx context.Context) (RecordMetadata, error) {
 	b := d.batch
 	if b == nil {
-		return Position{}, newError(ErrInvalidArgument,
+		return RecordMetadata{}, newError(ErrInvalidArgument,
 			"the record was not sent: check the error of Send")
 	}
 	if err := b.wait(ctx); err != nil {
-		return Position{}, err
+		return RecordMetadata{}, err
 	}
 	o := b.outcomes[slices.IndexFunc(b.outcomes, func(o outcome) bool { return d.index < o.end })]
 	if o.err == nil {
-		return Position{b.partition, o.baseOffset + int64(d.index-o.first)}, nil
+		return RecordMetadata{b.partition, o.baseOffset + int64(d.index-o.first)}, nil
 	}
 	d.producer.mu.Lock()
 	defer d.producer.mu.Unlock()
-	if !b.reported[d.index] {
-		b.reported[d.index] = true
-		d.producer.unreported--
-	}
-	return Position{}, o.err
-}
-
-// The encoder starts no goroutine for EncodeAll. Its only errors are those of invalid options.
-var encoder = sync.OnceValue(func() *zstd.Encoder {
-	encoder, _ := zstd.NewWriter(nil,
-		zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<20))
-	return encoder
-})
-
-// newRecordBatch returns the message for records that are encoded already.
-func newRecordBatch(encoded []byte, count int, compress bool) *pb.RecordBatch {
-	if compress {
-		compressed := encoder().EncodeAll(encoded, nil)
-		// Nodes refuse batches that expand more than 100 times, or to more than 16 MiB.
-		if len(compressed) < len(encoded) && len(encoded) <= min(100*len(compressed), 16<<20) {
-			return &pb.RecordBatch{
-				Codec:             pb.Codec_CODEC_ZSTD,
-				RecordCount:       uint32(count),
-				UncompressedBytes: uint32(len(encoded)),
-				Compressed:        compressed,
-			}
-		}
-	}
-	// Protobuf writes unknown fields as they are, so the records need not be encoded again.
-	batch := &pb.RecordBatch{}
-	batch.ProtoReflect().SetUnknown(encoded)
-	return batch
+	b.reported[d.index] = true
+	return RecordMetadata{}, o.err
 }

@@ -3,9 +3,7 @@ package quipu
 import (
 	"encoding/binary"
 	"fmt"
-	"strconv"
 	"time"
-	"unicode/utf8"
 
 	pb "quipu/v1"
 )
@@ -44,7 +42,8 @@ type TopicPartition struct {
 	Partition int
 }
 
-// Header is a named value of a record.
+// Header is a named value of a record. A nil Value is a null header, which differs from an empty
+// one.
 type Header struct {
 	Name  string
 	Value []byte
@@ -84,8 +83,8 @@ func (h Headers) Keys() []string {
 	return names
 }
 
-// Position is the location of a stored record in its topic.
-type Position struct {
+// RecordMetadata is the partition and the offset at which a record is stored.
+type RecordMetadata struct {
 	Partition int
 	Offset    int64
 }
@@ -96,16 +95,16 @@ type Gap struct {
 	Partition int
 	// From is the first missing offset, and To is the offset at which reading continues.
 	From, To int64
-	// IsSkip is true if the partition has skipped these offsets after a recovery, a forced move or
+	// IsSkip is true if the partition has skipped these offsets after a recovery, a failover or
 	// a restore. Records previously stored at these offsets may have been lost.
 	IsSkip bool
+	// FollowsLostRecords is true if the consumer has read records that are now lost.
+	FollowsLostRecords bool
 }
 
-// FollowsLostRecords reports whether the reader has read records that are now lost, so its position
-// was in the skip.
-func (g Gap) FollowsLostRecords() bool {
-	const skipOffsets = 1_000_000_000
-	return g.IsSkip && (g.To-g.From)%skipOffsets != 0
+func gapOf(topic string, partition int, gap *pb.ConsumeGap) *Gap {
+	from, to := int64(gap.FromOffset), int64(gap.ToOffset)
+	return &Gap{topic, partition, from, to, gap.IsSkip, gap.FollowsLostRecords}
 }
 
 // String returns a human-readable description of the gap.
@@ -121,8 +120,9 @@ func (g Gap) String() string {
 // Place is a point in a partition at which reading begins or ends. The zero value selects the
 // default of the field in which it is used.
 type Place struct {
-	spec *pb.OffsetSpec
-	err  error
+	spec     *pb.OffsetSpec
+	position *pb.Position
+	err      error
 }
 
 // Earliest is the place of the first record that can be read.
@@ -144,6 +144,13 @@ func AtTime(t time.Time) Place {
 	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_TimeMs{TimeMs: t.UnixMilli()}}}
 }
 
+// AtPosition is the place at which an earlier [Reader] has ended. Partitions that the position
+// lacks begin at their first records. It is only valid as the start of a reader.
+func AtPosition(position Position) Place {
+	message, err := position.message()
+	return Place{position: message, err: err}
+}
+
 func boundary(end pb.LogBoundary) Place {
 	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_Boundary{Boundary: end}}}
 }
@@ -157,36 +164,10 @@ func (p Place) or(fallback Place) (*pb.OffsetSpec, error) {
 	if p == (Place{}) {
 		return fallback.spec, nil
 	}
+	if p.position != nil {
+		return nil, newError(ErrInvalidArgument, "only a reader can start at a position")
+	}
 	return p.spec, p.err
-}
-
-// check returns an error if the record cannot be encoded.
-func (r *Record) check() error {
-	for _, header := range r.Headers {
-		if !utf8.ValidString(header.Name) {
-			return newError(ErrInvalidArgument, "the name of a header must be UTF-8, not %q", header.Name)
-		}
-	}
-	return nil
-}
-
-// message returns the message for a record that the application sends. It shares the record's
-// bytes.
-func (r *Record) message() *pb.LogRecord {
-	message := &pb.LogRecord{Key: r.Key, Value: r.Value}
-	headers := r.Headers
-	if r.Delay > 0 {
-		// A job that is sent again still has the header of its earlier delay.
-		headers.Set("deliver-at-ms", strconv.FormatInt(time.Now().Add(r.Delay).UnixMilli(), 10))
-	}
-	for _, header := range headers {
-		message.Headers = append(message.Headers, &pb.Header{Name: header.Name, Value: header.Value})
-	}
-	if !r.EventTime.IsZero() {
-		ms := r.EventTime.UnixMilli()
-		message.EventTimeMs = &ms
-	}
-	return message
 }
 
 func headersOf(messages []*pb.Header) Headers {

@@ -86,7 +86,7 @@ func (c *Client) Reply(ctx context.Context, request, reply Record) error {
 			"the record is no request: it lacks reply-to or correlation-id")
 	}
 	reply.Headers.Set(correlationID, request.Headers.Get(correlationID))
-	_, err = c.sendTo(ctx, topic, int(partition), reply)
+	_, err = c.Send(ctx, topic, reply, InPartition(int(partition)))
 	return err
 }
 
@@ -154,12 +154,12 @@ func (c *Client) readInbox(box *inbox, topic string) error {
 	}
 	partition := mathrand.N(count)
 	box.address = topic + "/" + strconv.Itoa(partition)
-	replies, err := c.subscribe(c.running, ReaderConfig{Topic: topic, Partitions: []int{partition}})
-	if err != nil {
-		return err
+	replies := c.Follow(c.running, ReaderConfig{Topic: topic, Partitions: []int{partition}})
+	if replies.err != nil {
+		return replies.err
 	}
 	close(box.started)
-	return replies.read(c.running, box.deliver)
+	return replies.read(box.deliver)
 }
 
 func (box *inbox) deliver(reply *Record, _ error) bool {

@@ -6,8 +6,6 @@ import (
 	"math"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "quipu/v1"
 )
 
@@ -34,20 +32,20 @@ func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[
 // Send adds a record to the transaction, and copies its bytes. An invalid record fails the
 // transaction.
 func (tx *Tx) Send(topic string, record Record) {
-	if err := record.check(); err != nil {
+	size, err := record.prepare()
+	if err != nil {
 		tx.err = err
 		return
 	}
-	message := proto.CloneOf(record.message())
-	size := proto.Size(message) + recordOverhead
-	if tx.batches[topic] == nil || tx.sizes[topic]+size > batchBytesMax {
-		tx.batches[topic], tx.sizes[topic] = &pb.RecordBatch{}, 0
+	encoded := tx.batches[topic].ProtoReflect().GetUnknown()
+	if encoded == nil || tx.sizes[topic]+size+recordOverhead > batchBytesMax {
+		tx.batches[topic], tx.sizes[topic], encoded = &pb.RecordBatch{}, 0, nil
 		tx.request.Records = append(tx.request.Records,
 			&pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
 	}
-	tx.batches[topic].Records = append(tx.batches[topic].Records, message)
-	tx.bytes += size
-	tx.sizes[topic] += size
+	tx.batches[topic].ProtoReflect().SetUnknown(record.appendTo(encoded, size))
+	tx.bytes += size + recordOverhead
+	tx.sizes[topic] += size + recordOverhead
 }
 
 // Ack acknowledges a job atomically with the other changes. If another worker has since leased the
@@ -96,14 +94,13 @@ func (c *Client) Transform(
 ) error {
 	running, cancel := c.whileRunning(ctx)
 	defer cancel()
-	// After the end of the context, the last transaction still gets the time of one call.
-	committing, giveUp := context.WithCancel(context.WithoutCancel(ctx))
+	committing, giveUp := afterStop(running)
 	defer giveUp()
-	defer context.AfterFunc(running, func() { time.AfterFunc(c.config.timeout, giveUp) })()
 
 	var failure error
 	config.MaxRecords, config.MaxWait = 1, 0
-	err := c.consume(ctx, config, true, func(m *member, records []Record) bool {
+	err := c.consume(ctx, config, true, func(m *member, next step) bool {
+		records := next.records
 		tx := newTx()
 		var err error
 		began := time.Now()

@@ -134,11 +134,13 @@ func (w *worker) receive(ctx context.Context, count int) ([]*pb.Delivery, time.T
 		// With this id, a repeated call returns the jobs of a lost response.
 		CallId: rand.Uint64(),
 	}
+	receiving, cancel := afterStop(ctx)
+	defer cancel()
 	pauses := w.client.newRetries("queue " + w.config.Queue)
 	for began := time.Now(); ; request.Repetition++ {
 		var response pb.ReceiveResponse
 		err := w.client.attempt(
-			context.WithoutCancel(ctx), pb.QueueService_Receive_FullMethodName, request, &response,
+			receiving, pb.QueueService_Receive_FullMethodName, request, &response,
 		)
 		if err == nil {
 			if response.QueueFull != nil {
@@ -158,17 +160,16 @@ func (w *worker) receive(ctx context.Context, count int) ([]*pb.Delivery, time.T
 // run handles one job, and reports its outcome.
 func (w *worker) run(ctx context.Context, job *Job, leasedAt time.Time) {
 	log := w.client.log.With("topic", job.Topic, "partition", job.Partition, "offset", job.Offset)
-	hasStopped := ctx.Err() != nil
-	ctx = context.WithoutCancel(ctx)
-	leased, endLease := context.WithCancelCause(ctx)
+	leased, endLease := context.WithCancelCause(context.WithoutCancel(ctx))
 	var extending sync.WaitGroup
 	extending.Go(func() { w.extend(leased, job, leasedAt, endLease) })
 	defer extending.Wait()
 	defer endLease(nil)
 
 	failure := RetryAfter(0)
-	if !hasStopped {
-		// DURABILITY: after the end of the lease, the handler may return nil without having finished.
+	if ctx.Err() == nil {
+		// DURABILITY: after the end of the lease, the handler may return nil without having
+		// finished.
 		failure = cmp.Or(w.handle(leased, job), context.Cause(leased))
 	}
 	if failure != nil && !errors.As(failure, new(postponement)) {
@@ -194,6 +195,8 @@ func (w *worker) handle(ctx context.Context, job *Job) (err error) {
 }
 
 func (w *worker) report(ctx context.Context, job *Job, failure error) (isLost bool, err error) {
+	ctx, cancel := afterStop(ctx)
+	defer cancel()
 	queues := pb.NewQueueServiceClient(w.client)
 	if failure == nil {
 		response, err := queues.Ack(ctx, &pb.AckRequest{Receipts: []string{job.receipt}})
