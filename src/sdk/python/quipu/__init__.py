@@ -13,16 +13,22 @@ Example::
         for record in client.consume("orders", group="audit"):
             print(record.key, record.value)
 
-`quipu.aio` provides the same API for asyncio, and `quipu.v1` contains the messages of the gRPC API.
-The library logs to the logger "quipu". All times are in seconds.
+`quipu.aio` provides the same API for asyncio, `quipu.testing` starts a server for tests, and
+`quipu.v1` contains the messages of the gRPC API. The library logs to the logger "quipu".
+All times are in seconds.
 """
 
+from ._admin import Topics
 from ._client import Client, Consumer, Producer, Reader, Transaction, connect
+from ._connection import File, Token
+from ._encode import Compression
 from ._errors import (
     AlreadyExistsError,
     ClosedError,
     ConditionFailedError,
     ConflictError,
+    DeliveryError,
+    FailedRecord,
     InvalidArgumentError,
     NoReplyError,
     NotFoundError,
@@ -31,35 +37,48 @@ from ._errors import (
     QuipuError,
     Reject,
     Retry,
+    StalePositionError,
     UnavailableError,
 )
+from ._position import Place, Position
 from ._producer import Delivery
-from ._records import Gap, Job, Position, ReadPosition, Record, TopicPartition
+from ._records import Data, Gap, Headers, HeadersLike, Job, Record, RecordMetadata, TopicPartition
 
 __all__ = [
     "AlreadyExistsError",
     "Client",
     "ClosedError",
+    "Compression",
     "ConditionFailedError",
     "ConflictError",
     "Consumer",
+    "Data",
     "Delivery",
+    "DeliveryError",
+    "FailedRecord",
+    "File",
     "Gap",
+    "Headers",
+    "HeadersLike",
     "InvalidArgumentError",
     "Job",
     "NoReplyError",
     "NotFoundError",
     "OutcomeUnknownError",
     "PermissionDeniedError",
+    "Place",
     "Position",
     "Producer",
     "QuipuError",
-    "ReadPosition",
     "Reader",
     "Record",
+    "RecordMetadata",
     "Reject",
     "Retry",
+    "StalePositionError",
+    "Token",
     "TopicPartition",
+    "Topics",
     "Transaction",
     "UnavailableError",
     "connect",

@@ -3,23 +3,42 @@
 from __future__ import annotations
 
 import inspect
-import time
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from ._connection import Connection, File, Token
-from ._errors import ConflictError, NoReplyError
-from ._member import Member, OnRevoke, Options, check_batch
-from ._pool import Pool
-from ._producer import Compression, Delivery, Sender
-from ._reader import Cursor
-from ._records import Data, Gap, Headers, Job, Position, ReadPosition, Record, Start, new_record
+from ._admin import Topics, group_request, queue_request, topic_request
+from ._append import append_request, produce_request
+from ._buffer import Turn
+from ._connection import File, Token
+from ._encode import Compression, encode_record
+from ._errors import NoReplyError
+from ._member import Member, Options, Wanted
+from ._position import Place, Position
+from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
+from ._reader import Cursor, Pages, assign_request
+from ._records import (
+    Data,
+    Gap,
+    Headers,
+    HeadersLike,
+    Job,
+    Record,
+    RecordMetadata,
+    TopicPartition,
+    to_bytes,
+)
 from ._requests import reply_address
-from ._session import BUFFER_BYTES, Session, Topics, group_request, queue_request, warn_of_gap
-from ._transaction import Changes, next_transform_size
+from ._runtime import EVENT_THREAD, STOP_TIMEOUT
+from ._session import Session, exit_timeout
+from ._transaction import TRANSFORM_RECORDS_MAX, Changes
+from .v1.group_pb2 import CreateGroupRequest
+
+if TYPE_CHECKING:
+    from .v1.calls import Call
 
 
 def connect(
@@ -50,7 +69,13 @@ def connect(
         PermissionDeniedError: The cluster does not accept the token.
         UnavailableError: No node has answered within 10 seconds.
     """
-    return Client(Session(Connection(servers, ca, token, client_cert, client_key, timeout)))
+    session = Session()
+    try:
+        session.connect(servers, ca, token, client_cert, client_key, timeout).result()
+    except BaseException:
+        session.abort()
+        raise
+    return Client(session)
 
 
 class Client:
@@ -67,26 +92,48 @@ class Client:
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self.close(exit_timeout(error))
+
+    def __del__(self) -> None:
+        self._session.close(None)
 
     def stop(self) -> None:
-        """Ends `consume`, `follow`, `work` and `transform` after their current records.
+        """Begins to shut down. Any thread or signal handler may call this, and it does not wait.
 
-        The method does not wait, so a handler or a signal handler can call it. Producers and
-        replays continue, because a handler may need them to finish its record.
+        `consume`, `follow`, `work` and `transform` end after their current records, and later calls
+        of them raise `ClosedError`. Producers and replays continue, because a handler may need them
+        to finish its record. From now on, `flush` and `close` wait for at most 10 seconds unless
+        they are given a timeout.
         """
         self._session.stop()
 
-    def close(self) -> None:
-        """Waits for running handlers, closes all producers and consumers, and disconnects.
+    def stop_on_signals(self) -> None:
+        """Lets Ctrl-C and SIGTERM call `stop`. Only the main thread may call this.
 
-        Ctrl-C during the wait abandons unsent records. In a handler, this method is like `stop`.
+        The first signal, or `close`, restores the previous signal handlers. So a second Ctrl-C
+        interrupts the program as usual.
+        """
+        self._session.stop_on_signals()
+
+    def close(self, timeout: float | None = None) -> None:
+        """Ends all loops, waits for running handlers, closes all producers, and disconnects.
+
+        In a handler, this method is like `stop`.
+
+        Args:
+            timeout: Seconds after which the client gives up: see `Producer.close`.
 
         Raises:
-            QuipuError: Records of a producer have failed: see `Producer.flush`.
+            DeliveryError: Records of a producer are not stored.
         """
-        self._session.close()
+        check_timeout(timeout)
+        try:
+            reports = self._session.close(timeout).result()
+        except BaseException:
+            self._session.abort()
+            raise
+        self._session.finish_close(reports)
 
     def create_topic(
         self,
@@ -109,14 +156,15 @@ class Client:
         Raises:
             AlreadyExistsError: The topic exists.
         """
-        self._session.create_topic(name, partitions, replicas, config, exist_ok)
+        request = topic_request(name, partitions, replicas, config)
+        self._session.create_topic(request, exist_ok).result()
 
     def create_group(
         self,
         name: str,
         topics: Topics,
         *,
-        start: Start = "earliest",
+        start: Place = "earliest",
         filter: str = "",
         session_timeout: float = 30,
         exist_ok: bool = False,
@@ -136,17 +184,15 @@ class Client:
             ConflictError: The existing group is a queue.
             NotFoundError: A topic does not exist.
         """
-        request = group_request(name, topics, start)
-        request.filter = filter
-        request.session_timeout_ms = int(session_timeout * 1000)
-        self._session.create_group(request, exist_ok)
+        request = group_request(name, topics, start, filter, session_timeout)
+        self._session.create_group(request, exist_ok).result()
 
     def create_queue(
         self,
         name: str,
         topics: Topics,
         *,
-        start: Start = "earliest",
+        start: Place = "earliest",
         keyed: bool = False,
         max_attempts: int | None = None,
         filter: str = "",
@@ -170,7 +216,7 @@ class Client:
             NotFoundError: A topic does not exist.
         """
         request = queue_request(name, topics, start, keyed, max_attempts, filter)
-        self._session.create_group(request, exist_ok)
+        self._session.create_group(request, exist_ok).result()
 
     def send(
         self,
@@ -178,31 +224,66 @@ class Client:
         value: Data | None,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
-        unchanged_since: Mapping[int, int] | None = None,
-    ) -> Position:
-        """Stores one record exactly once, waits for acknowledgement, and returns its position.
+        message_id: str | None = None,
+    ) -> RecordMetadata:
+        """Stores one record exactly once, waits for acknowledgement, and returns its offset.
 
-        `Producer.send` describes the arguments. For many records, a `producer` is much faster.
+        `Producer.send` describes the other arguments. For many records, a producer is much faster.
 
-        With `unchanged_since`, the `position` of a reader, the record is stored only if no record
-        with its key follows that position. Without a key, no record at all may follow it.
+        With a `message_id`, a record is not stored if its partition has stored one with the same id
+        in the last five minutes. The call then returns the offset of that record. This is the only
+        safe way to send a record again after `OutcomeUnknownError`.
 
         Raises:
-            ConditionFailedError: Such a record exists, or the node cannot rule that out.
             NotFoundError: The topic or the partition does not exist.
         """
-        if unchanged_since is not None:
-            record = new_record(value, key, headers, delay, event_time)
-            return self._session.conditional.send(topic, record, partition, unchanged_since)
-        producer = Producer(self._session, self._session.shared_sender(topic))
+        if message_id is not None:
+            record = encode_record(value, to_bytes("key", key), headers, delay, event_time)
+            request = produce_request(topic, [record], partition, message_id)
+            return self._session.append(request).result()[0]
+        producer = Producer(self, self._session.shared_sender(topic).result())
         delivery = producer.send(
             value, key=key, headers=headers, partition=partition, delay=delay, event_time=event_time
         )
         return delivery.result()
+
+    def append(
+        self,
+        topic: str,
+        records: Iterable[Record | Data | None],
+        *,
+        key: Data | None = None,
+        unchanged_since: Position | str | None = None,
+        if_absent: bool = False,
+        partition: int | None = None,
+        message_id: str | None = None,
+    ) -> list[RecordMetadata]:
+        """Stores records of one key atomically if a condition holds, and returns their offsets.
+
+        Args:
+            topic: The name of the topic.
+            records: The values, or `Record` objects for values with headers. At most 3.5 MiB.
+            key: The key of all records. By default that of the first one.
+            unchanged_since: The position of a reader. The condition is that no record with the key
+                follows it. Without a key, no record at all may follow it.
+            if_absent: The condition is that the key has no record, or that its last record is a
+                tombstone. The node scans the whole partition.
+            partition: The partition. By default it is chosen by key.
+            message_id: Makes it safe to repeat the call after `OutcomeUnknownError`: see `send`.
+
+        Raises:
+            ConditionFailedError: The condition does not hold, or the node cannot verify it.
+            StalePositionError: Catching up cannot help, because the topic's history has changed.
+            NotFoundError: The topic or the partition does not exist.
+        """
+        request = append_request(
+            topic, records, key, unchanged_since, if_absent, partition, message_id
+        )
+        return self._session.append(request).result()
 
     def producer(
         self,
@@ -218,54 +299,71 @@ class Client:
             topic: The name of the topic.
             compression: "zstd" or None. Compression needs the package `zstandard`.
             buffer_bytes: The capacity of the send buffer. When it is full, `send` blocks.
-            delivery_timeout: Seconds until the producer gives up on a record, at most 240.
+            delivery_timeout: Seconds without progress until the producer gives up, at most 240.
 
         Raises:
             NotFoundError: The topic does not exist.
         """
         sender = self._session.sender(topic, compression, buffer_bytes, delivery_timeout)
-        return Producer(self._session, sender)
+        return Producer(self, sender.result())
 
     def consume(
         self,
         topics: Topics,
         *,
         group: str,
-        start: Start = "earliest",
+        start: Place = "earliest",
         auto_commit: bool = True,
-        on_revoke: OnRevoke | None = None,
+        on_assign: Callable[[list[TopicPartition]], Mapping[TopicPartition, int] | None]
+        | None = None,
+        on_revoke: Callable[[list[TopicPartition]], object] | None = None,
+        on_lost: Callable[[list[TopicPartition]], object] | None = None,
+        on_gap: Callable[[Gap], object] | None = None,
         processing_timeout: float = 300,
-        on_gap: Callable[[Gap], object] = warn_of_gap,
     ) -> Consumer:
         """Joins a consumer group, whose members share the partitions. Iterate over the result.
+
+        The callbacks run inside the loop, between two records.
 
         Args:
             topics: The topic or topics that this member reads. New ones are added to the group.
             group: The name of the group. It is created if it does not exist.
             start: The first record of each topic that is new to the group.
             auto_commit: If False, only `Consumer.commit` commits records.
-            on_revoke: Called with partitions before they move to another member, and after `stop`.
-                It runs in the thread of the loop, and should finish and commit pending records.
-            processing_timeout: Time limit in seconds for one record or batch. If it is exceeded,
-                other members take over the partitions, and process the records again.
+            on_assign: Called with new partitions, before their first records. It can return the
+                offsets at which to begin. Other partitions begin at the group's committed offsets.
+            on_revoke: Called with partitions that move to another member, and after `stop`. It
+                should finish and commit pending records.
+            on_lost: Called instead of `on_revoke` if other members may already have the partitions.
+                It should discard pending records, which can no longer be committed.
             on_gap: Called if records were deleted before the group read them. By default, the
                 consumer logs a warning.
+            processing_timeout: Time limit in seconds for one record or batch. If it is exceeded,
+                other members take over the partitions, and process the records again.
 
         Raises:
             ConflictError: The group is a queue.
             NotFoundError: A topic does not exist.
         """
-        options = Options(
-            "auto" if auto_commit else "manual", on_gap, on_revoke, processing_timeout
-        )
-        return Consumer(self._session.member(topics, group, start, options))
+        callbacks = on_gap, on_assign, on_revoke, on_lost
+        options = Options("auto" if auto_commit else "manual", *callbacks, processing_timeout)
+        return self._join(group_request(group, topics, start), options)
+
+    def _join(self, group: CreateGroupRequest, options: Options) -> Consumer:
+        consumer = Consumer(self, self._session.member(group, options))
+        try:
+            self._session.join(consumer._member, group).result()
+        except BaseException:
+            consumer._member.leave()
+            raise
+        return consumer
 
     def replay(
         self,
         topic: str,
         *,
-        start: Start | Mapping[int, int] = "earliest",
-        end: Start = "latest",
+        start: Place | Position | str = "earliest",
+        end: Place = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
     ) -> Reader:
@@ -273,31 +371,35 @@ class Client:
 
         Args:
             topic: The name of the topic.
-            start: The first record: "earliest", an offset, a time, or an age. A dict gives an
-                offset for each partition, and omitted partitions begin at "earliest".
+            start: The first record: "earliest", an offset, a time, an age, or the `position` of an
+                earlier reader.
             end: The end, exclusive. "latest" includes all records that were stored before the call.
             partitions: The partitions to read. By default all.
             key: Read only the records with this key. The node still scans all records.
 
         Raises:
             NotFoundError: The topic, a partition or the start offset does not exist.
+            StalePositionError: The topic cannot continue the position.
         """
-        return Reader(Cursor(self._session.connection, topic, start, end, partitions, key))
+        return self._read(self._session.cursor(assign_request(topic, start, end, partitions, key)))
 
     def follow(
         self,
         topic: str,
         *,
-        start: Start | Mapping[int, int] = "latest",
+        start: Place | Position | str = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
     ) -> Reader:
         """Like `replay`, but waits for new records. By default, it starts at the current end."""
-        return Reader(
-            self._session.until_stop(
-                Cursor(self._session.connection, topic, start, None, partitions, key)
-            )
-        )
+        return self._read(self._session.cursor(assign_request(topic, start, None, partitions, key)))
+
+    def _read(self, cursor: Cursor) -> Reader:
+        try:
+            return Reader(self, Pages(cursor, cursor.runtime.submit(cursor.open).result()))
+        except BaseException:
+            cursor.stop()
+            raise
 
     def work(
         self,
@@ -325,21 +427,22 @@ class Client:
             NotFoundError: The queue does not exist.
         """
         _check_blocking(handler)
-        worker = self._session.worker(queue, concurrency, lease)
-        handlers = Pool("quipu-handler", concurrency, idle=None, daemon=True)
+        session = self._session
 
         def handle(job: Job) -> None:
-            with self._session.handling():
+            with session.handling():
                 _call_blocking(handler, job)
 
-        worker.start(lambda job: handlers.submit(lambda: handle(job)))
+        worker = session.worker(queue, handle, concurrency, lease)
         try:
-            worker.monitor.wait(worker.is_done)
-        finally:
+            session.start(worker)
+            worker.done.wait()
+        except BaseException:
             worker.stop()
-            handlers.close()
-            self._session.connection.wait(worker.monitor, worker.is_done)
-        worker.check()
+            session.start(worker)  # A worker that has not started would never be done.
+            worker.done.wait()
+            raise
+        worker.done.result()
 
     def transaction(self, *, writer: str | None = None, number: int | None = None) -> Transaction:
         """Returns a transaction for a `with` block, which stores its changes atomically.
@@ -349,7 +452,7 @@ class Client:
             number: Increases with each transaction of the writer. A transaction with the same
                 number as the last one has no effect, and one with a lower number fails.
         """
-        return Transaction(self._session, writer, number)
+        return Transaction(self, writer, number)
 
     def transform(
         self,
@@ -357,8 +460,8 @@ class Client:
         handler: Callable[[Record, Transaction], object],
         *,
         group: str,
-        start: Start = "earliest",
-        on_gap: Callable[[Gap], object] = warn_of_gap,
+        start: Place = "earliest",
+        on_gap: Callable[[Gap], object] | None = None,
     ) -> None:
         """Stores results for each record exactly once, until Ctrl-C, `stop` or `close`.
 
@@ -370,22 +473,16 @@ class Client:
         cluster is unavailable. `consume` describes the other arguments.
         """
         _check_blocking(handler)
-        member = self._session.member(topics, group, start, Options("transactional", on_gap))
-        with self._session.handling(), Consumer(member) as consumer:
-            size = 1
-            while records := consumer._take(size, None):
+        request, options = group_request(group, topics, start), Options("transactional", on_gap)
+        with self._session.handling(), self._join(request, options) as consumer:
+            for turn in consumer._turns(Wanted(TRANSFORM_RECORDS_MAX)):
                 transaction = self.transaction()
-                began = time.monotonic()
-                for count, record in enumerate(records, 1):
+                for record in turn.records(TRANSFORM_RECORDS_MAX):
                     _call_blocking(handler, record, transaction)
-                    is_stopped = not member.is_running()
-                    if is_stopped or record is records[-1] or transaction._is_full():
-                        size = next_transform_size(count, time.monotonic() - began)
-                        if not self._session.commit_with_offsets(transaction, member, record):
-                            break
-                        if is_stopped:
-                            return  # Asking for more would commit the rest of `records`.
-                        transaction = self.transaction()
+                    if transaction._is_full():
+                        break
+                if turn.returned:
+                    self._session.commit_turn(transaction, consumer._member, turn).result()
 
     def request(
         self,
@@ -394,7 +491,7 @@ class Client:
         *,
         reply_topic: str,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         timeout: float = 30,
     ) -> Record:
         """Stores a request, and returns the first reply. A service answers with `reply`.
@@ -430,15 +527,14 @@ class Client:
         reply_topic: str,
         count: int,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         timeout: float = 30,
     ) -> list[Record]:
         """Like `request`, but waits for `count` replies. Returns fewer on timeout."""
-        inbox = self._session.inbox(reply_topic)
-        with inbox.expect(count) as pending:
-            self.send(topic, value, key=key, headers={**(headers or {}), **pending.headers})
-            inbox.monitor.wait(pending.is_complete, timeout)
-        return pending.replies
+        with self._session.inbox(reply_topic).result().expect(count) as pending:
+            self.send(topic, value, key=key, headers=Headers(headers or ()) | pending.headers)
+            pending.complete.wait(timeout)
+        return pending.result()
 
     def reply(
         self,
@@ -446,7 +542,7 @@ class Client:
         value: Data,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Stores the reply to a request.
 
@@ -454,16 +550,20 @@ class Client:
             InvalidArgumentError: The record is not a request.
         """
         topic, partition, own = reply_address(request)
-        self.send(topic, value, key=key, headers={**(headers or {}), **own}, partition=partition)
+        self.send(topic, value, key=key, headers=Headers(headers or ()) | own, partition=partition)
 
-    def call(self, request: Message) -> Any:
-        """Makes any unary call of the gRPC API, and returns its response.
+    if TYPE_CHECKING:
+        call: Call
+    else:
 
-        The type of the request selects the call, for example
-        `client.call(quipu.v1.topic_pb2.DeleteTopicRequest(name="orders"))`. The client retries a
-        failed call when it is safe to do so.
-        """
-        return self._session.connection.call(request)
+        def call(self, request: Message) -> Any:
+            """Makes any unary call of the gRPC API, and returns its response.
+
+            The type of the request selects the call, for example
+            `client.call(quipu.v1.topic_pb2.DeleteTopicRequest(name="orders"))`. The client retries
+            a failed call when it is safe to do so.
+            """
+            return self._session.call(request).result()
 
 
 class Producer:
@@ -473,22 +573,22 @@ class Producer:
     across retries. Use it in a `with` block, or call `close`, to detect failed records.
     """
 
-    def __init__(self, session: Session, sender: Sender) -> None:
-        self._session = session
+    def __init__(self, client: Client, sender: Sender) -> None:
+        self._client = client  # A client closes when nothing refers to it.
         self._sender = sender
 
     def __enter__(self) -> Producer:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self.close(exit_timeout(error))
 
     def send(
         self,
         value: Data | None,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
@@ -498,42 +598,48 @@ class Producer:
         Args:
             value: Bytes, or text to encode as UTF-8. None deletes the key in a compacted topic.
             key: Records with the same key go to the same partition, and keep their order.
-            headers: Named values, for example {"traceparent": ...}.
+            headers: Named values, for example {"traceparent": ...}, or the headers of a record.
             partition: The partition. By default it is chosen by key.
             delay: Seconds until queues deliver the record. Other readers receive it immediately.
             event_time: The time of the event that the record describes.
 
         Returns:
-            A future with the position of the record.
+            A future with the offset of the record.
 
         Raises:
             ClosedError: The producer is closed.
             TypeError: The value, the key or a header is neither bytes nor text.
         """
-        sender = self._sender
-        record = new_record(value, key, headers, delay, event_time)
-        delivery = sender.try_send(record, partition)
-        while delivery is None:
-            delivery = sender.monitor.wait(lambda: sender.try_send(record, partition))
+        if type(key) is not bytes:
+            key = to_bytes("key", key)
+        record = encode_record(value, key, headers, delay, event_time)
+        while (delivery := self._sender.try_send(record, key, partition)) is None:
+            self._sender.wait_for_room().result()
         return delivery
 
-    def flush(self) -> None:
+    def flush(self, timeout: float | None = None) -> None:
         """Waits until all records sent so far are stored or have failed.
 
+        Args:
+            timeout: The maximum wait in seconds. The producer then continues to send. By default,
+                only `delivery_timeout` limits the wait, or 10 seconds after `Client.stop`.
+
         Raises:
-            QuipuError: A record of the producer has failed, and its `Delivery.result` has not
-                raised the error. All later calls raise it, too, so threads that share the producer
-                cannot miss a failure. To continue without that record, create another producer.
+            DeliveryError: The wait timed out, or records have failed. Each failure is reported
+                once, by `flush`, `close` or `Delivery.result`. So threads that share a producer
+                should check their own deliveries.
         """
-        self._sender.monitor.wait(self._sender.begin_flush(closes=False))
-        self._sender.end_flush()
+        self._sender.flush(timeout).result().check()
 
-    def close(self) -> None:
-        """Like `flush`, but also stops accepting records."""
-        self._session.close_sender(self._sender)
+    def close(self, timeout: float | None = None) -> None:
+        """Like `flush`, but stops accepting records, and gives up those that miss the timeout.
+
+        A `with` block that ends with Ctrl-C, an exit or a cancellation allows 10 seconds.
+        """
+        self._sender.flush(timeout, closes=True).result().check()
 
 
-class _Batches:
+class _Loops:
     """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
 
     def __init__(self, start: Callable[[], Iterator[list[Record]]]) -> None:
@@ -546,54 +652,51 @@ class _Batches:
 class Consumer:
     """A member of a consumer group. Other threads may call `stop` and `commit`.
 
-    By default, asking for the next record commits the previous one, so each record is processed at
-    least once. If the loop ends with `break` or an exception, its last record is not committed, and
-    the consumer closes. The consumer waits while the cluster is unavailable.
+    By default, asking for the next record marks the previous one as processed, and the consumer
+    commits it within 100 ms. So each record is processed at least once. If a loop ends with `break`
+    or an exception, its last record is not processed, and the next loop receives it again.
+
+    The consumer closes at the end of its `with` block, or without one, at the end of its loop. It
+    waits while the cluster is unavailable.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, client: Client, member: Member) -> None:
         self._member = member
-        self._has_loop = False
+        self._client = client  # A client closes when nothing refers to it.
+        self._is_in_block = False
 
     def __enter__(self) -> Consumer:
+        self._is_in_block = True
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self.close(exit_timeout(error))
+
+    def __del__(self) -> None:
+        self._member.leave()
 
     def __iter__(self) -> Iterator[Record]:
-        self._begin_loop()
         try:
-            while records := self._take(1, None):
-                yield records[0]
+            for turn in self._turns(Wanted()):
+                yield from turn.records()
         finally:
-            self.close()
+            self._end_loop()
 
-    def batches(self, max_records: int = 500, max_wait: float = 0) -> Iterable[list[Record]]:
+    def batches(
+        self, max_records: int = 500, max_wait: float = 0, *, idle_timeout: float | None = None
+    ) -> Iterable[list[Record]]:
         """Iterates over lists of records. Asking for the next list commits the previous one.
 
-        A list is never empty, and can mix partitions. The records of each partition are in order.
+        A list can mix partitions. The records of each partition are in order.
 
         Args:
             max_records: The maximum length of a list. A list is also complete at about 32 MiB.
             max_wait: How long, in seconds, an incomplete list waits for more records.
+            idle_timeout: Seconds without a record after which the loop receives an empty list, so
+                that it can do other work, or end. By default, a list is never empty.
         """
-        check_batch(max_records, max_wait)
-        return _Batches(lambda: self._batches(max_records, max_wait))
-
-    def _batches(self, max_records: int, max_wait: float) -> Iterator[list[Record]]:
-        self._begin_loop()
-        try:
-            while records := self._take(max_records, None, max_wait):
-                yield records
-        finally:
-            self.close()
-
-    def poll(self, timeout: float) -> Record | None:
-        """Like one step of the loop, but returns None after `timeout` seconds or `stop`."""
-        self._member.check_open()
-        records = self._take(1, timeout)
-        return records[0] if records else None
+        wanted = Wanted(max_records, max_wait, idle_timeout)
+        return _Loops(lambda: self._batches(wanted))
 
     def commit(self, record: Record | None = None) -> bool:
         """Commits records, and waits for the confirmation. Requires `auto_commit=False`.
@@ -606,64 +709,58 @@ class Consumer:
             False if records may be redelivered, because their partition has moved or the cluster
             has not responded. The consumer logs a warning, and can continue.
         """
-        return self._member.begin_commit(record)()
-
-    @property
-    def is_running(self) -> bool:
-        """False after `stop` or `close`. A loop with `poll` ends on this condition.
-
-        With automatic commits, it stays True for the one `poll` that commits the current record.
-        """
-        return self._member.needs_poll()
+        return self._member.commit(record).result()
 
     def stop(self) -> None:
         """Ends the loop after the current record, which is committed. Safe in a signal handler."""
         self._member.stop()
 
-    def close(self) -> None:
-        """Waits for the last commits, and leaves the group. Other members take over immediately."""
-        self._member.close()
+    def close(self, timeout: float | None = None) -> None:
+        """Waits for the last commits, and leaves the group. Other members take over immediately.
 
-    def __del__(self) -> None:
-        self._member.leave()
+        Args:
+            timeout: Seconds after which the consumer gives up, and logs a warning. By default the
+                client's timeout, or 10 seconds after `Client.stop`.
+        """
+        check_timeout(timeout)
+        self._member.leave(timeout).wait()
 
-    def _begin_loop(self) -> None:
-        # The first loop may run in another thread, or a traceback may keep its generator alive.
-        with self._member.monitor.lock:
-            self._member.check_open()
-            if self._has_loop:
-                raise ConflictError(
-                    "a second loop would commit the unfinished records of the first one: "
-                    "call consume for each thread and each retry"
-                )
-            self._has_loop = True
+    def _batches(self, wanted: Wanted) -> Iterator[list[Record]]:
+        try:
+            for turn in self._turns(wanted):
+                yield from turn.batches(wanted.max_records)
+        finally:
+            self._end_loop()
 
-    def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
-        member = self._member
-        while True:
-            with member.monitor.lock:
-                taken = member.take(count, max_wait) or member.monitor.wait(
-                    lambda: member.take(count, max_wait),
-                    timeout,
-                    lambda: member.next_poll(max_wait),
-                )
-            if isinstance(taken, list):
-                return taken
-            if not callable(taken):
-                return []
-            _call_blocking(taken)
+    def _turns(self, wanted: Wanted) -> Iterator[Turn]:
+        """Iterates over the turns with records, and runs the callbacks of the others."""
+        turn = None
+        while turn := self._member.next_turn(turn, wanted).result():
+            if turn.callback:
+                turn.finish_callback(_call_blocking(turn.callback))
+            else:
+                yield turn
+
+    def _end_loop(self) -> None:
+        if not self._is_in_block:
+            left = self._member.leave()
+            # The garbage collector can end a loop in any thread, also in the event thread.
+            if threading.current_thread().name != EVENT_THREAD:
+                left.wait(STOP_TIMEOUT)
 
 
 class Reader:
     """An iterator over records, without a group. The records of each partition are in order.
 
-    Iteration raises `NotFoundError` if records were deleted before they were read. A reader with
-    an end raises `UnavailableError` after the client's timeout. A reader without an end waits
-    while the cluster is unavailable.
+    A reader that began at a position raises `StalePositionError` if the topic cannot continue it.
+    Other readers raise `NotFoundError` if records were deleted before they were read. A reader with
+    an end raises `UnavailableError` after the client's timeout. A reader without an end waits while
+    the cluster is unavailable. Any error is final.
     """
 
-    def __init__(self, cursor: Cursor) -> None:
-        self._cursor = cursor
+    def __init__(self, client: Client, pages: Pages) -> None:
+        self._pages = pages
+        self._client = client  # A client closes when nothing refers to it.
 
     def __enter__(self) -> Reader:
         return self
@@ -671,29 +768,33 @@ class Reader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @property
-    def position(self) -> ReadPosition:
-        """A snapshot of the offsets after the finished records, for `start` or `unchanged_since`.
+    def __del__(self) -> None:
+        self.close()
 
-        A record is finished when the loop asks for the next one. Other threads may read this.
+    @property
+    def position(self) -> Position:
+        """The position after the returned records, for `start` or `unchanged_since`.
+
+        Inside the loop, it includes the current record, so read it after you have applied that
+        record. Other threads must not read it while the loop runs.
         """
-        return self._cursor.position()
+        return self._pages.position(
+            lambda it: it is not threading.current_thread() and it.is_alive()
+        )
 
     def __iter__(self) -> Reader:
         return self
 
     def __next__(self) -> Record:
-        record = self._cursor.take() or self._cursor.read()
-        if record is None:
-            raise StopIteration
+        pages = self._pages
+        while (record := pages.take()) is None:
+            if not pages.enter(pages.next_page().result(), threading.current_thread()):
+                raise StopIteration
         return record
 
     def close(self) -> None:
         """Ends the iteration. May be called from another thread."""
-        self._cursor.close()
-
-    def __del__(self) -> None:
-        self._cursor.close()
+        self._pages.cursor.stop()
 
 
 class Transaction(Changes):
@@ -703,16 +804,16 @@ class Transaction(Changes):
     `OutcomeUnknownError` if the cluster has not confirmed the changes within the client's timeout.
     """
 
-    def __init__(self, session: Session, writer: str | None, number: int | None) -> None:
+    def __init__(self, client: Client, writer: str | None, number: int | None) -> None:
         super().__init__(writer, number)
-        self._session = session
+        self._client = client
 
     def __enter__(self) -> Transaction:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            self._session.commit(self)
+            self._client._session.commit(self).result()
         else:
             self._end()
 
@@ -729,10 +830,11 @@ def _check_blocking(handler: object) -> None:
         raise TypeError("the handler must be a plain function: for `async def`, use quipu.aio")
 
 
-def _call_blocking(handler: Callable[..., object], *arguments: object) -> None:
+def _call_blocking(handler: Callable[..., object], *arguments: object) -> object:
     # Otherwise, the record would count as processed although the code of the handler never ran.
     result = handler(*arguments)
     if inspect.isawaitable(result) or inspect.isasyncgen(result):
         raise TypeError("the handler has returned an awaitable: use quipu.aio")
     if inspect.isgenerator(result):
         raise TypeError("the handler must not yield: send its results with a transaction")
+    return result

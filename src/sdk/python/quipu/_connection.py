@@ -1,11 +1,12 @@
-"""The connections to the nodes of a cluster, and the repetition of failed calls."""
+"""The connections to the nodes of a cluster, and the repetition of failed calls.
+
+Only the threads of the library use this module.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
-import logging
 import math
 import os
 import queue
@@ -23,6 +24,7 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from ._decode import ConsumedData, parse_response
 from ._errors import (
     ClosedError,
     InvalidArgumentError,
@@ -32,7 +34,8 @@ from ._errors import (
     from_status,
     is_temporary,
 )
-from ._monitor import Monitor
+from ._runtime import log
+from ._window import Window
 from .v1 import (
     bucket_pb2,
     cluster_pb2,
@@ -48,14 +51,16 @@ from .v1 import (
 )
 from .v1.log_pb2 import ConsumeRequest, ConsumeResponse
 
-log = logging.getLogger("quipu")
-
 File = str | os.PathLike[str]
+"""The path of a file."""
 Token = File | Callable[[], str]
+"""A token, the path of a file with a token, or a function that returns a token."""
 
 _ACCEPTED_BYTES = 64 << 20
 # The time limit of one attempt. A node waits for a new leader until then.
 _ATTEMPT_TIMEOUT = 15.0
+# The slowest network for which the time limit of an attempt allows.
+_BYTES_PER_SECOND_MIN = 64 << 10
 # The time for which other nodes are preferred to a node that did not answer.
 _AVOID_FOR = 15.0
 _DISCOVERY_TIMEOUT = 3.0
@@ -64,11 +69,6 @@ _SEARCH_TIMEOUT = 0.5
 _ADDRESS = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\])(?::(\d{1,5}))?")
 _OPTIONS = [
     ("grpc.max_receive_message_length", _ACCEPTED_BYTES),
-    # With these pings, a frozen node is noticed within 4 seconds.
-    ("grpc.keepalive_time_ms", 2_000),
-    ("grpc.keepalive_timeout_ms", 2_000),
-    ("grpc.http2.ping_timeout_ms", 2_000),
-    ("grpc.http2.max_pings_without_data", 0),
     # Despite its name, the first option is the time limit for connecting.
     ("grpc.min_reconnect_backoff_ms", 3_000),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -77,6 +77,13 @@ _OPTIONS = [
     ("grpc.enable_retries", 0),
     # Like the other clients, the library ignores http_proxy, which is meant for the web.
     ("grpc.enable_http_proxy", 0),
+]
+# With these pings, a frozen node is noticed within 4 seconds.
+_PINGS = [
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 2_000),
+    ("grpc.http2.ping_timeout_ms", 2_000),
+    ("grpc.http2.max_pings_without_data", 0),
 ]
 _FILES = (
     *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
@@ -95,10 +102,16 @@ class _Node:
     def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
         self.address = address
         self.avoid_until = 0.0
-        if credentials is None:
-            self.channel = grpc.insecure_channel(address, _OPTIONS)
-        else:
-            self.channel = grpc.secure_channel(address, credentials, _OPTIONS)
+        self.channel = _open_channel(address, credentials, _OPTIONS + _PINGS)
+        self.bulk_channel = _open_channel(address, credentials, _OPTIONS)
+        """For requests that may take so long to transmit that a ping behind them would time out.
+
+        Like any channel, it connects when it is first used.
+        """
+
+    def close(self) -> None:
+        self.channel.close()
+        self.bulk_channel.close()
 
 
 class Connection:
@@ -117,15 +130,12 @@ class Connection:
             raise InvalidArgumentError(f"timeout must be above 0 seconds, not {timeout}")
         self.timeout = timeout
         self.closed = threading.Event()
-        self._pid = os.getpid()
+        self.window = Window()
         self._token = token or os.environ.get("QUIPU_TOKEN")
         if self._token:
             _read_token(self._token)
         credentials = _credentials(ca, client_cert, client_key, has_token=bool(self._token))
         self._credentials = credentials
-        monkey = sys.modules.get("gevent.monkey")
-        if monkey and monkey.is_module_patched("threading"):
-            _adapt_to_gevent()
         self._nodes = [_Node(address, credentials) for address in _addresses(servers)]
         # Otherwise, all clients would use the first node.
         random.SystemRandom().shuffle(self._nodes)
@@ -152,28 +162,18 @@ class Connection:
                 self._nodes.append(node)
                 if not self.closed.is_set():
                     return
-        node.channel.close()
+        node.close()
 
     def close(self) -> None:
         """Ends all calls."""
         self.closed.set()
         for node in self._nodes:
-            node.channel.close()
-
-    def wait(self, monitor: Monitor, is_done: Callable[[], bool]) -> None:
-        """Waits for the end of some work. Ctrl-C gives up all work, so that the program can end."""
-        try:
-            monitor.wait(is_done)
-        except KeyboardInterrupt:
-            self.close()
-            raise
+            node.close()
 
     def check_open(self) -> None:
         """Raises an error if the connection cannot be used."""
         if self.closed.is_set():
             raise ClosedError("the client is closed")
-        if os.getpid() != self._pid:
-            raise ClosedError("a client does not survive fork(): connect in each process")
 
     def call(
         self,
@@ -183,6 +183,7 @@ class Connection:
         began: float | None = None,
         is_repeatable: bool = False,
         before_retry: Callable[[QuipuError], None] | None = None,
+        is_wanted: Callable[[], bool] = lambda: True,
         what: str | None = None,
         may_be_done: bool = False,
     ) -> Any:
@@ -190,7 +191,8 @@ class Connection:
 
         After an unknown outcome, the call is repeated only if the API or `is_repeatable` says that
         this is safe. `what` names the operation in messages, and the timeout counts from `began`.
-        `may_be_done` means that the outcome of an earlier call with this request is unknown.
+        `may_be_done` means that the outcome of an earlier call with this request is unknown. The
+        retries end early if `is_wanted` returns False.
         """
         method = _method_of(request)
         what = what or method.name
@@ -207,7 +209,7 @@ class Connection:
                 is_final = not is_temporary(error) or (is_unknown and not is_repeatable)
                 if is_final and not (may_be_done and _hides_outcome(request, error)):
                     raise
-                if is_final or not retries.wait(error):
+                if is_final or not retries.wait(error) or not is_wanted():
                     if may_be_done:
                         text = f"{what} may have succeeded or not: {error}"
                         unknown = OutcomeUnknownError(text, error.reason)
@@ -259,12 +261,21 @@ class Connection:
         method = _method_of(request)
         path = f"/{method.containing_service.full_name}/{method.name}"
         parse = GetMessageClass(method.output_type).FromString
-        # The wait of a Receive or Fetch call does not count.
+        encoded = request.SerializeToString()
+        deadline = time.monotonic() + timeout
+        # The wait of a Receive or Fetch call does not count, nor does a slow transmission.
         wait_ms = getattr(request, "wait_ms", 0) or getattr(request, "max_wait_ms", 0)
-        timeout = min(timeout, _ATTEMPT_TIMEOUT + wait_ms / 1000)
+        attempt_timeout = _ATTEMPT_TIMEOUT + wait_ms / 1000 + len(encoded) / _BYTES_PER_SECOND_MIN
         try:
-            send = node.channel.unary_unary(path, type(request).SerializeToString, parse)
-            return send(request, timeout=timeout, metadata=self._metadata())
+            with contextlib.ExitStack() as stack:
+                if _has_records(request):
+                    stack.enter_context(self.window.sending(len(encoded), deadline))
+                is_bulk = len(encoded) > self.window.bytes_max
+                send: Any = (node.bulk_channel if is_bulk else node.channel).unary_unary(
+                    path, None, parse
+                )
+                timeout = min(max(deadline - time.monotonic(), 0.1), attempt_timeout)
+                return send(encoded, timeout=timeout, metadata=self._metadata())
         except grpc.RpcError as status:
             if is_probe:
                 raise from_status(status, node.address) from None
@@ -322,10 +333,8 @@ class Stream:
         # Each request answers records or a revocation, so the credit limits this queue.
         self._requests: queue.SimpleQueue[ConsumeRequest | None] = queue.SimpleQueue()
         self._requests.put(first)
-        consume = node.channel.stream_stream(
-            "/quipu.v1.LogService/Consume",
-            ConsumeRequest.SerializeToString,
-            ConsumeResponse.FromString,
+        consume: Any = node.channel.stream_stream(
+            "/quipu.v1.LogService/Consume", ConsumeRequest.SerializeToString
         )
         self._call = consume(iter(self._requests.get, None), metadata=metadata)
         self._is_cancelled = False
@@ -342,9 +351,9 @@ class Stream:
         self._call.cancel()
         self._requests.put(None)
 
-    def __iter__(self) -> Iterator[ConsumeResponse]:
+    def __iter__(self) -> Iterator[ConsumedData | ConsumeResponse]:
         try:
-            yield from self._call
+            yield from map(parse_response, self._call)
         except grpc.RpcError as status:
             if not self._is_cancelled:
                 raise self._connection.note_failure(self._node, status) from None
@@ -371,8 +380,8 @@ class Retries:
         """Returns the seconds until the operation gives up."""
         return self.began + self._timeout - time.monotonic()
 
-    def wait(self, error: QuipuError) -> bool:
-        """Pauses after a failed attempt. Returns False on timeout."""
+    def next_pause(self, error: QuipuError) -> float:
+        """Logs a failed attempt, and returns the seconds until the next one."""
         now = time.monotonic()
         # A change of leaders is routine. A failure that lasts is reported every 10 seconds.
         if now >= self._warn_at:
@@ -383,6 +392,11 @@ class Retries:
             self._warn_at = min(self._warn_at, now + 2)
         pause = random.uniform(0.5, 1) * self._pause
         self._pause = min(2 * self._pause, 1.0)
+        return pause
+
+    def wait(self, error: QuipuError) -> bool:
+        """Pauses after a failed attempt. Returns False on timeout."""
+        pause = self.next_pause(error)
         if self.time_left() <= pause:
             return False
         self._connection.closed.wait(pause)
@@ -398,14 +412,26 @@ class Retries:
 
 def _hides_outcome(request: Message, error: QuipuError) -> bool:
     """Returns True if an earlier attempt may have stored the records despite this refusal."""
-    has_records = isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest)
-    return has_records and not error._is_not_stored
+    return _has_records(request) and not error._is_not_stored
 
 
-@functools.cache
-def _adapt_to_gevent() -> None:
+def _has_records(request: Message) -> bool:
+    return isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest)
+
+
+def _open_channel(
+    address: str, credentials: grpc.ChannelCredentials | None, options: list[tuple[str, int]]
+) -> grpc.Channel:
+    if credentials is None:
+        return grpc.insecure_channel(address, options)
+    return grpc.secure_channel(address, credentials, options)
+
+
+def adapt_to_gevent() -> None:
     """Lets gRPC yield to other greenlets. Otherwise, a waiting stream would block all of them."""
-    importlib.import_module("grpc.experimental.gevent").init_gevent()
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey and monkey.is_module_patched("threading"):
+        importlib.import_module("grpc.experimental.gevent").init_gevent()
 
 
 def _method_of(request: Message) -> Any:

@@ -1,9 +1,15 @@
 """The exceptions, with one class for each reaction of a caller."""
 
+from __future__ import annotations
+
 import re
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import grpc
 from grpc import StatusCode
+
+from ._records import Record
 
 
 class QuipuError(Exception):
@@ -45,7 +51,15 @@ class ConflictError(QuipuError):
 
 
 class ConditionFailedError(ConflictError):
-    """The key may have changed since `unchanged_since`. Reread it before retrying."""
+    """The condition of `append` does not hold, or the node cannot verify it. Reread the key."""
+
+
+class StalePositionError(QuipuError):
+    """The topic cannot continue a position. Discard the state built from it, and replay.
+
+    The topic was recreated, it has lost records that the reader has seen, or records after the
+    position were deleted.
+    """
 
 
 class UnavailableError(QuipuError):
@@ -56,12 +70,44 @@ class OutcomeUnknownError(QuipuError):
     """The cluster did not confirm a change in time. It may or may not have been applied."""
 
 
+class FailedRecord(NamedTuple):
+    """A record that a producer has given up. It may be stored only after `OutcomeUnknownError`."""
+
+    record: Record
+    error: QuipuError
+
+
+class DeliveryError(QuipuError):
+    """`flush` or `close` could not deliver all records.
+
+    Attributes:
+        failed: The records that have failed, with their errors. A producer that continues to fail
+            keeps only the first 32 MiB of them until the next flush.
+        failed_count: The number of records that have failed.
+        pending_count: The number of records that the producer is still sending, because `flush` has
+            timed out. Do not send those again.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        reason: str = "",
+        failed: Sequence[FailedRecord] = (),
+        failed_count: int = 0,
+        pending_count: int = 0,
+    ) -> None:
+        super().__init__(message, reason)
+        self.failed = list(failed)
+        self.failed_count = failed_count
+        self.pending_count = pending_count
+
+
 class NoReplyError(QuipuError, TimeoutError):
     """The request was stored, but no service replied in time."""
 
 
 class ClosedError(QuipuError):
-    """The client, producer or consumer is closed."""
+    """The client, producer, consumer or reader is stopped or closed."""
 
 
 class Reject(Exception):
@@ -100,6 +146,7 @@ _CLASSES: dict[StatusCode, type[QuipuError]] = {
 _CLASSES_BY_REASON: dict[str, type[QuipuError]] = {
     "CONDITION_FAILED": ConditionFailedError,
     "OUTCOME_UNKNOWN": OutcomeUnknownError,
+    "STALE_POSITION": StalePositionError,
 }
 # The gRPC library reports a broken connection with any of these codes.
 _BROKEN = {

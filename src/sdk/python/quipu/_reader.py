@@ -1,187 +1,294 @@
-"""Reads a topic without a group. If the stream breaks, reading continues at the next offsets."""
+"""Reads a topic without a group. If the stream breaks, reading continues at the next offsets.
+
+The pool turns the stream into a chain of pages. The application only moves from one page to the
+next, and counts the records that it has taken, so an exception cannot make it skip any.
+"""
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
-from ._connection import Connection, Retries, Stream, log
-from ._errors import InvalidArgumentError, NotFoundError, QuipuError, is_temporary
-from ._producer import partition_count
-from ._records import Data, Gap, ReadPosition, Record, Start, encode, offset_spec, records_of
-from .v1.log_pb2 import (
-    Assignment,
-    ConsumeAssign,
-    ConsumeRequest,
-    ConsumeResponse,
-    OffsetSpec,
-    PartitionStart,
+from ._connection import Connection, Retries, Stream
+from ._decode import Chunk, ConsumedData, accepted_codecs, gap_of
+from ._errors import (
+    ClosedError,
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    QuipuError,
+    is_temporary,
 )
+from ._position import Place, Position, offset_spec, parse_position, position_of
+from ._records import Data, Record, to_bytes
+from ._runtime import Future, Runtime, log
+from .v1 import log_pb2
+from .v1.log_pb2 import ConsumeAssign, ConsumeRequest, ConsumeResponse
+
+
+class Page:
+    """The records of a chunk, if there are any, and the position before them."""
+
+    def __init__(
+        self, runtime: Runtime, number: int, before: log_pb2.Position, chunk: Chunk | None
+    ) -> None:
+        self.number = number
+        self.chunk = chunk
+        self.count = len(chunk.offsets) if chunk else 0
+        self.returned = 0
+        """The number of records that the application has taken. Only the application writes it."""
+        self.next: Future[Page | None] = Future(runtime)
+        self.is_next_requested = False
+        self.is_last = False
+        self._before = log_pb2.Position()
+        self._before.CopyFrom(before)
+
+    def records(self) -> Iterator[Record]:
+        """Iterates over the records that the application has not taken yet."""
+        if self.chunk:
+            for self.returned, record in enumerate(  # noqa: B020
+                self.chunk.records(self.returned), self.returned + 1
+            ):
+                yield record
+
+    def position(self) -> Position:
+        """Returns the position after the records that the application has taken."""
+        position = log_pb2.Position()
+        position.CopyFrom(self._before)
+        if self.chunk and self.returned:
+            position.offsets[self.chunk.partition] = self.chunk.offset_after(self.returned)
+        return position_of(position)
+
+
+class Pages:
+    """The application's place in the chain of pages."""
+
+    def __init__(self, cursor: Cursor, first: Page) -> None:
+        self.cursor = cursor
+        self._page = first
+        self._records: Iterator[Record] = iter(())
+        self._owner: object = None
+
+    def take(self) -> Record | None:
+        """Returns the next record of the current page."""
+        return None if self.cursor.is_stopped else next(self._records, None)
+
+    def next_page(self) -> Future[Page | None]:
+        """Returns the page with which to call `enter` after `take` has returned None."""
+        page = self._page
+        is_exhausted = page.returned == page.count
+        if is_exhausted and not self.cursor.is_stopped:
+            self.cursor.read_ahead(page)
+            return page.next
+        future: Future[Page | None] = Future(self.cursor.runtime)
+        if not self.cursor.is_stopped:
+            future.set_result(page)  # An exception has ended the iterator of its records.
+        elif self.cursor.has_end and is_exhausted and page.is_last:
+            future.set_result(None)
+        else:
+            self.cursor.end(future)
+        return future
+
+    def enter(self, page: Page | None, owner: object) -> bool:
+        """Continues on a page, in the thread or task `owner`. Returns False at the end."""
+        if page is None:
+            self._page.is_last = True
+            self._owner = None
+            return False
+        self._owner = owner
+        if page.number < self._page.number:
+            return True  # Another task has already passed this page.
+        self._page = page
+        self._records = page.records()
+        self.cursor.read_ahead(page)
+        return True
+
+    def position(self, is_foreign: Callable[[Any], bool]) -> Position:
+        """Returns the position after the returned records, unless another loop is reading."""
+        if self._owner and not self.cursor.is_stopped and is_foreign(self._owner):
+            raise ConflictError(
+                "the position may include a record that the loop has not applied yet: read it in "
+                "the loop, and share it together with the state"
+            )
+        return self._page.position()
 
 
 class Cursor:
-    """The position of a reader. One thread reads, and any thread can close."""
+    """The stream of a reader. One thread of the pool at a time reads it."""
 
-    def __init__(
-        self,
-        connection: Connection,
-        topic: str,
-        start: Start | Mapping[int, int],
-        end: Start | None,
-        partitions: Iterable[int] | None,
-        key: Data | None = None,
-    ) -> None:
-        """Opens the stream, so that "latest" means the time of this call."""
+    def __init__(self, runtime: Runtime, connection: Connection, request: ConsumeAssign) -> None:
+        self.is_stopped = False
+        self.has_end = request.HasField("end")
+        self.runtime = runtime
         self._connection = connection
-        self._key = None if key is None else encode("key", key)
-        self._assign = ConsumeAssign(
-            topic=topic, key=self._key, stored_batches=True, decompress=True
-        )
-        self._has_read_lost_records = False
-        if isinstance(start, ReadPosition):
-            if start.key not in (None, self._key):
-                raise InvalidArgumentError(f"start is the position of the key {start.key!r} only")
-            self._assign.topic_id = start.topic_id
-            self._has_read_lost_records = start.includes_lost_records
-        if end is not None:
-            self._assign.end.CopyFrom(offset_spec("end", end))
-        self._assign.add_new_partitions = end is None and partitions is None
-        if partitions is None and not isinstance(start, Mapping):
-            self._assign.start.CopyFrom(offset_spec("start", start))
-        else:
-            self._name_partitions(start, partitions)
-        self._positions: dict[int, PartitionStart] = {}
-        # The offsets after the records that the application has finished, and its present record.
-        self._finished: dict[int, int] = {}
-        self._in_hand: Record | None = None
-        self._records: Iterator[Record] = iter(())
+        self._request = ConsumeAssign()
+        self._request.CopyFrom(request)
+        self._position = log_pb2.Position()
+        self._position.CopyFrom(request.position)
+        if request.HasField("key"):
+            self._position.key = request.key
+        self._is_exact = request.HasField("position")
+        self._ends: dict[int, int] = {}
+        self._has_started = False
+        self._chunks: deque[Chunk] = deque()
         self._stream: Stream | None = None
-        self._responses: Iterator[ConsumeResponse] | None = None
-        self.is_closed = False
-        what = f"reading {topic}"
-        self._retries = Retries(connection, what, connection.timeout)
-        while self._responses is None:
-            self._receive()
-        if end is None:
-            self._retries = Retries(connection, what, math.inf)
+        self._responses: Iterator[ConsumedData | ConsumeResponse] | None = None
+        self._retries = Retries(connection, f"reading {request.topic}", connection.timeout)
+        self._page_numbers = itertools.count()
+        self._awaited: Page | None = None
 
-    def _name_partitions(
-        self, start: Start | Mapping[int, int], partitions: Iterable[int] | None
-    ) -> None:
-        if isinstance(start, Mapping) and not all(isinstance(key, int) for key in start):
-            raise TypeError("the keys of start must be the numbers of partitions, as in {0: 17}")
-        if partitions is None:
-            assert isinstance(start, Mapping)
-            partitions = {*range(partition_count(self._connection, self._assign.topic)), *start}
-        for partition in partitions:
-            first: Start = "earliest"
-            if not isinstance(start, Mapping):
-                first = start
-            elif partition in start:
-                first = start[partition]
-            self._assign.partitions.add(partition=partition, start=offset_spec("start", first))
-        if not self._assign.partitions:
-            raise InvalidArgumentError("partitions is empty: leave it out to read all partitions")
+    # The application's side.
 
-    def position(self) -> ReadPosition:
-        """Returns the offsets after the records that the application has finished."""
-        position = ReadPosition(self._finished)
-        position.topic_id, position.key = self._assign.topic_id, self._key
-        position.includes_lost_records = self._has_read_lost_records
-        return position
+    def read_ahead(self, page: Page) -> None:
+        """Asks for the page after this one. Further calls have no effect."""
+        self.runtime.post(self._on_request, page)
 
-    def take(self) -> Record | None:
-        """Finishes the last record, and returns the next one if it has arrived."""
-        if last := self._in_hand:
-            self._finished[last.partition] = last.offset + 1
-        self._in_hand = None if self.is_closed else next(self._records, None)
-        if last and not self._in_hand and not self.is_closed:
-            self._finished[last.partition] = self._positions[last.partition].start.offset
-        return self._in_hand
-
-    def read(self) -> Record | None:
-        """Like `take`, but waits for a record. Returns None at the end, and after `close`."""
-        self._retries.reset()
-        while not (record := self.take()) and not self.is_closed:
-            self._receive()
-        return record
-
-    def close(self) -> None:
+    def stop(self) -> None:
         """Ends the stream."""
-        self.is_closed = True
+        self.is_stopped = True
+        self.runtime.post(self._cancel)
+
+    def end(self, future: Future[Page | None]) -> None:
+        """Sets the next page of a reader that is stopped."""
+        if self.has_end:
+            # A replay that merely ended would look complete.
+            future.set_error(ClosedError("the reader was closed before it reached its end"))
+        else:
+            future.set_result(None)
+
+    # The event thread's side.
+
+    def _on_request(self, page: Page) -> None:
+        if not page.is_next_requested:
+            page.is_next_requested = True
+            self.runtime.spawn(self._read_into, page.next)
+            self._awaited = page
+        if self.is_stopped:
+            self._cancel()
+
+    def _cancel(self) -> None:
+        self._close_stream()
+        if self._awaited:
+            self.end(self._awaited.next)
+
+    # The pool's side.
+
+    def open(self) -> Page:
+        """Fixes the start offsets, so that "latest" means the time of this call."""
+        self._request.accepted_codecs.extend(accepted_codecs())
+        page = self.read() or self._new_page(None)
+        if not self.has_end:
+            self._retries = Retries(self._connection, f"reading {self._request.topic}", math.inf)
+        return page
+
+    def _read_into(self, future: Future[Page | None]) -> None:
+        try:
+            page = self.read()
+        except Exception as error:
+            self._close_stream()
+            future.set_error(error)
+            return
+        if page is None and self.is_stopped:
+            self.end(future)
+        else:
+            future.set_result(page)
+
+    def _close_stream(self) -> None:
         if self._stream:
             self._stream.cancel()
 
-    def _receive(self) -> None:
-        """Processes one message or one failure."""
-        try:
-            if self._responses is None:
-                self._open()
-                return
-            response = next(self._responses, None)
+    def read(self) -> Page | None:
+        """Waits for the next page. Returns None at the end, and after `stop`."""
+        self._retries.reset()
+        while not self._chunks:
+            try:
+                response = self._receive()
+            except QuipuError as error:
+                self._responses = None
+                if not is_temporary(error):
+                    raise
+                if not self._retries.wait(error):
+                    raise self._retries.give_up(error) from None
+                continue
             if response is None:
-                self.close()
-                return
-            self._retries.reset()
-            self._handle(response)
-        except QuipuError as error:
-            self._responses = None
-            if self.is_closed:
-                return
-            if not is_temporary(error):
-                raise
-            if not self._retries.wait(error):
-                raise self._retries.give_up(error) from None
-        except BaseException:
-            # Ctrl-C or a timeout may have ended the generator of the stream, or dropped a message.
-            self._responses = None
-            raise
+                return None
+            if isinstance(response, ConsumeResponse):
+                self._handle(response)
+                return self._new_page(None)
+            self._chunks += response.chunks
+        chunk = self._chunks.popleft()
+        page = self._new_page(chunk) if chunk.offsets else None
+        self._position.offsets[chunk.partition] = chunk.next_offset
+        return page or self._new_page(None)
 
-    def _open(self) -> None:
-        if self._positions:
-            del self._assign.partitions[:]
-            for position in self._positions.values():
-                # The offset of a finished partition may have been deleted since.
-                if not position.HasField("end") or position.start.offset < position.end.offset:
-                    self._assign.partitions.append(position)
-            if not self._assign.partitions:
-                self.close()
-                return
-        self._stream = self._connection.open_stream(ConsumeRequest(assign=self._assign))
-        if self.is_closed:
-            self._stream.cancel()
-        responses = iter(self._stream)
-        for assignment in next(responses, ConsumeResponse()).assigned.assignments:
-            self._note_assignment(assignment)
-        self._responses = responses
+    def _new_page(self, chunk: Chunk | None) -> Page:
+        return Page(self.runtime, next(self._page_numbers), self._position, chunk)
 
-    def _note_assignment(self, assignment: Assignment) -> None:
-        # A topic that is created again has other records at the same offsets.
-        self._assign.topic_id = assignment.topic_id
-        start = OffsetSpec(offset=assignment.next_offset)
-        position = PartitionStart(partition=assignment.partition, start=start)
-        if assignment.HasField("end_offset"):
-            position.end.offset = assignment.end_offset
-        self._positions[assignment.partition] = position
-        self._finished[assignment.partition] = assignment.next_offset
+    def _receive(self) -> ConsumedData | ConsumeResponse | None:
+        if self._responses is None and not self.is_stopped:
+            if self._has_started and not self._prepare_to_resume():
+                return None
+            self._stream = self._connection.open_stream(ConsumeRequest(assign=self._request))
+            self._responses = iter(self._stream)
+        if self.is_stopped or self._responses is None:
+            self._close_stream()
+            return None
+        return next(self._responses, None)
+
+    def _prepare_to_resume(self) -> bool:
+        """Changes the request to continue at the position. Returns False if nothing is left."""
+        request = self._request
+        request.position.CopyFrom(self._position)
+        request.allow_gaps = not self._is_exact
+        # Partitions that were added meanwhile begin at their first records.
+        request.ClearField("start")
+        if not self.has_end:
+            return True
+        del request.partitions[:]
+        for partition, end in self._ends.items():
+            if self._position.offsets[partition] < end:
+                request.partitions.add(partition=partition, end={"offset": end})
+        return bool(request.partitions)
 
     def _handle(self, response: ConsumeResponse) -> None:
-        if response.HasField("gap"):
-            gap = response.gap
-            place = self._assign.topic, gap.assignment_id
-            missed = Gap(*place, gap.from_offset, gap.to_offset, gap.is_skip)
-            if not gap.is_skip:
-                raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
-            log.warning("%s", missed)
-            self._has_read_lost_records |= missed.follows_lost_records
-            self._positions[gap.assignment_id].start.offset = gap.to_offset
-            self._finished[gap.assignment_id] = gap.to_offset
-        if response.HasField("data"):
-            # An interrupted generator would silently omit its remaining records.
-            records = iter(list(records_of(response.data)))
-            self._positions[response.data.partition].start.offset = response.data.next_offset
-            self._records = records
-            if not response.data.batches:
-                self._finished[response.data.partition] = response.data.next_offset
         for assignment in response.assigned.assignments:
-            self._note_assignment(assignment)
+            self._has_started = True
+            self._position.topic_id = assignment.topic_id
+            self._position.offsets[assignment.partition] = assignment.next_offset
+            self._ends[assignment.partition] = assignment.end_offset
+        if response.HasField("gap"):
+            gap = gap_of(self._request.topic, response.gap.assignment_id, response.gap)
+            if not gap.is_skip:
+                raise NotFoundError(str(gap), "OFFSET_OUT_OF_RANGE")
+            log.warning("%s", gap)
+            self._position.includes_lost_records |= gap.follows_lost_records
+            self._position.offsets[gap.partition] = gap.to_offset
+
+
+def assign_request(
+    topic: str,
+    start: Place | str,
+    end: Place | None,
+    partitions: Iterable[int] | None,
+    key: Data | None,
+) -> ConsumeAssign:
+    """Returns the request for the arguments of `Client.replay`."""
+    request = ConsumeAssign(
+        topic=topic, key=to_bytes("key", key), stored_batches=True, decompress=True
+    )
+    if isinstance(start, str) and start not in ("earliest", "latest"):
+        request.position.CopyFrom(parse_position(start))
+        request.position.SetInParent()
+    else:
+        request.start.CopyFrom(offset_spec("start", start))
+    if end is not None:
+        request.end.CopyFrom(offset_spec("end", end))
+    if partitions is not None:
+        for partition in partitions:
+            request.partitions.add(partition=partition)
+        if not request.partitions:
+            raise InvalidArgumentError("partitions is empty: leave it out to read all partitions")
+    return request

@@ -1,69 +1,140 @@
-"""Records as applications see them, and their conversion from and to messages of the API."""
+"""Records as applications see them."""
 
 from __future__ import annotations
 
-import copy
-import time
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
-from typing import Literal, NamedTuple
-
-from ._errors import InvalidArgumentError
-from .v1.log_pb2 import LOG_BOUNDARY_EARLIEST, LOG_BOUNDARY_LATEST, ConsumeData, OffsetSpec
-from .v1.queue_pb2 import Delivery
-from .v1.record_pb2 import Header, LogRecord
+from typing import NamedTuple
 
 Data = bytes | str
 """A key or a value. Text is encoded as UTF-8."""
-Headers = Mapping[str, Data]
-Start = Literal["earliest", "latest"] | int | datetime | timedelta
-"""A place in a partition: one of its ends, an offset, a time, or an age."""
+HeadersLike = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
+"""Headers to send: a dict, the `Headers` of a record, or pairs of a name and a value."""
+Pairs = tuple[tuple[str, bytes | None], ...]
 
-# About 30 years. A higher number is probably a point in time, and not a duration.
-_DELAY_MAX = 1_000_000_000
-# The length of a skip is a multiple of this number.
-_SKIP_OFFSETS = 1_000_000_000
-_DELIVER_AT = "deliver-at-ms"
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_MILLISECOND = timedelta(milliseconds=1)
 
 
-@dataclass(slots=True)
-class Record:
-    """A record of a topic.
+class Headers(Mapping[str, bytes | None]):
+    """The headers of a record, as a read-only dict. A value of None is a null header.
+
+    A name can occur several times, and indexing returns its last value. Sending the object itself
+    preserves all of them. `headers | {"name": "value"}` returns a copy with a header replaced.
 
     Attributes:
-        topic: The name of the topic.
-        partition: The index of the partition.
-        offset: The position in the partition.
-        key: The key, or None if the record has no key.
-        value: The value. Empty for a tombstone.
-        is_tombstone: True if the record has no value, which marks its key as deleted.
-        headers: The headers. If a name occurs several times, the last value wins.
-        time_ms: The time at which the cluster stored the record, in milliseconds since 1970.
-        event_time_ms: The time set by the producer, in milliseconds since 1970, or None.
-        generation: Identifies the assignment in which a member received the record. Otherwise 0.
+        pairs: All names and values, in the producer's order.
     """
 
-    topic: str
-    partition: int
-    offset: int
-    key: bytes | None
-    value: bytes
-    is_tombstone: bool
-    headers: dict[str, bytes]
-    time_ms: int
-    event_time_ms: int | None
-    generation: int = field(default=0, repr=False, compare=False)
+    __slots__ = ("pairs",)
+
+    def __init__(self, headers: HeadersLike = ()) -> None:
+        self.pairs: Pairs = to_pairs(headers)
+
+    def __getitem__(self, name: str) -> bytes | None:
+        for found, value in reversed(self.pairs):
+            if found == name:
+                return value
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(dict(self.pairs))
+
+    def __len__(self) -> int:
+        return len(dict(self.pairs))
+
+    def __or__(self, other: HeadersLike) -> Headers:
+        added = to_pairs(other)
+        names = {name for name, _ in added}
+        return Headers([*(pair for pair in self.pairs if pair[0] not in names), *added])
+
+    def __repr__(self) -> str:
+        return f"Headers({list(self.pairs)})"
+
+
+class Record:
+    """A record of a topic. Construct one for `Client.append`, or to test a handler.
+
+    Attributes:
+        value: The value, or None for a tombstone, which marks its key as deleted.
+        key: The key, or None if the record has no key.
+        topic: The name of the topic.
+        partition: The index of the partition.
+        offset: The number of the record in its partition.
+        time_ms: The time at which the cluster stored the record, in milliseconds since 1970.
+        event_time_ms: The time set by the producer, in milliseconds since 1970, or None.
+    """
+
+    __slots__ = (
+        "_assignment",
+        "_headers",
+        "event_time_ms",
+        "key",
+        "offset",
+        "partition",
+        "time_ms",
+        "topic",
+        "value",
+    )
+
+    def __init__(
+        self,
+        value: Data | None,
+        *,
+        key: Data | None = None,
+        headers: HeadersLike | None = None,
+        event_time: datetime | None = None,
+        topic: str = "",
+        partition: int = 0,
+        offset: int = 0,
+        time: datetime = _EPOCH,
+    ) -> None:
+        self.value = to_bytes("value", value)
+        self.key = to_bytes("key", key)
+        self._headers = to_pairs(headers or ())
+        self.event_time_ms = (
+            None if event_time is None else to_milliseconds("event_time", event_time)
+        )
+        self.topic = topic
+        self.partition = partition
+        self.offset = offset
+        self.time_ms = to_milliseconds("time", time)
+        # Identifies the assignment in which a member has received the record.
+        self._assignment = 0
+
+    @property
+    def headers(self) -> Headers:
+        """The headers."""
+        headers = Headers.__new__(Headers)
+        headers.pairs = self._headers
+        return headers
 
     @property
     def time(self) -> datetime:
         """The time at which the cluster stored the record, in UTC."""
-        return datetime.fromtimestamp(self.time_ms / 1000, timezone.utc)
+        return _EPOCH + self.time_ms * _MILLISECOND
+
+    @property
+    def event_time(self) -> datetime | None:
+        """The time set by the producer, in UTC."""
+        return None if self.event_time_ms is None else _EPOCH + self.event_time_ms * _MILLISECOND
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Record):
+            return NotImplemented
+        names = set(Record.__slots__) - {"_assignment"}
+        return all(getattr(self, name) == getattr(other, name) for name in names)
+
+    def __repr__(self) -> str:
+        return (
+            f"{type(self).__name__}({self.value!r}, key={self.key!r}, "
+            f"headers={list(self._headers)}, topic={self.topic!r}, partition={self.partition}, "
+            f"offset={self.offset})"
+        )
 
 
-@dataclass(slots=True)
 class Job(Record):
-    """A record that a queue has leased to a worker.
+    """A record that a queue has leased to a worker. Construct one to test a handler.
 
     Attributes:
         attempt: The delivery attempt, starting at 1.
@@ -73,13 +144,38 @@ class Job(Record):
             A lost job is never acknowledged, so it is redelivered.
     """
 
-    attempt: int = 1
-    receipt: str = field(default="", repr=False)
-    is_lost: bool = False
+    __slots__ = ("attempt", "is_lost", "receipt")
+
+    def __init__(
+        self,
+        value: Data | None,
+        *,
+        key: Data | None = None,
+        headers: HeadersLike | None = None,
+        event_time: datetime | None = None,
+        topic: str = "",
+        partition: int = 0,
+        offset: int = 0,
+        time: datetime = _EPOCH,
+        attempt: int = 1,
+    ) -> None:
+        super().__init__(
+            value,
+            key=key,
+            headers=headers,
+            event_time=event_time,
+            topic=topic,
+            partition=partition,
+            offset=offset,
+            time=time,
+        )
+        self.attempt = attempt
+        self.receipt = ""
+        self.is_lost = False
 
 
-class Position(NamedTuple):
-    """The location of a stored record."""
+class RecordMetadata(NamedTuple):
+    """The partition and the offset at which a record is stored."""
 
     partition: int
     offset: int
@@ -92,29 +188,17 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class ReadPosition(dict[int, int]):
-    """The next offset of a reader in each partition.
+class Gap(NamedTuple):
+    """Offsets of a partition that a consumer has passed without records.
 
     Attributes:
-        topic_id: Distinguishes the topic from a later topic with the same name.
-        key: The only key that the reader has read, or None.
-        includes_lost_records: True if the reader has seen records that the topic has since lost.
-    """
-
-    topic_id: str = ""
-    key: bytes | None = None
-    includes_lost_records: bool = False
-
-    def copy(self) -> ReadPosition:
-        """Returns a copy that keeps the attributes."""
-        return copy.copy(self)
-
-
-class Gap(NamedTuple):
-    """Records that were deleted before they were read. `to_offset` is exclusive.
-
-    With `is_skip`, the partition has skipped these offsets after a recovery, a forced move or a
-    restore. Records previously stored at these offsets may have been lost.
+        topic: The name of the topic.
+        partition: The index of the partition.
+        from_offset: The first missing offset.
+        to_offset: The offset at which reading continues.
+        is_skip: True if the partition has skipped these offsets after a recovery, a failover or a
+            restore. False if the records were deleted before they were read.
+        follows_lost_records: True if the consumer has read records that are now lost.
     """
 
     topic: str
@@ -122,11 +206,7 @@ class Gap(NamedTuple):
     from_offset: int
     to_offset: int
     is_skip: bool = False
-
-    @property
-    def follows_lost_records(self) -> bool:
-        """True if the reader was in the skipped range, having read records that are now lost."""
-        return self.is_skip and (self.to_offset - self.from_offset) % _SKIP_OFFSETS != 0
+    follows_lost_records: bool = False
 
     def __str__(self) -> str:
         if self.is_skip:
@@ -140,83 +220,10 @@ class Gap(NamedTuple):
         )
 
 
-def records_of(data: ConsumeData, generation: int = 0) -> Iterator[Record]:
-    """Decodes the records of a message with uncompressed batches."""
-    topic, partition = data.topic, data.partition
-    for stored in data.batches:
-        time_ms = stored.append_time_ms
-        for offset, record in enumerate(stored.batch.records, stored.base_offset):
-            key, value, headers = record.key, record.value, record.headers
-            yield Record(
-                topic,
-                partition,
-                offset,
-                key if key or record.HasField("key") else None,
-                value,
-                not value and not record.HasField("value"),
-                _dict_of(headers) if headers else {},
-                time_ms,
-                record.event_time_ms if record.HasField("event_time_ms") else None,
-                generation,
-            )
-
-
-def job_of(delivery: Delivery) -> Job:
-    """Returns the job of a delivery."""
-    record = delivery.record
-    return Job(
-        delivery.topic,
-        delivery.partition,
-        delivery.offset,
-        record.key if record.HasField("key") else None,
-        record.value,
-        not record.HasField("value"),
-        _dict_of(record.headers),
-        delivery.append_time_ms,
-        record.event_time_ms if record.HasField("event_time_ms") else None,
-        attempt=delivery.attempt,
-        receipt=delivery.receipt,
-    )
-
-
-def _dict_of(headers: Iterable[Header]) -> dict[str, bytes]:
-    return {header.name: header.value for header in headers}
-
-
-def new_record(
-    value: Data | None,
-    key: Data | None,
-    headers: Headers | None,
-    delay: float | None,
-    event_time: datetime | None,
-) -> LogRecord:
-    """Returns the message for a record that an application sends."""
-    record = LogRecord()
-    if value is not None:
-        record.value = value if type(value) is bytes else encode("value", value)
-    if key is not None:
-        record.key = key if type(key) is bytes else encode("key", key)
-    if headers:
-        if not isinstance(headers, Mapping):
-            raise TypeError(f"headers must be a dict, not {type(headers).__name__}")
-        for name, text in headers.items():
-            if name == _DELIVER_AT and delay is not None:
-                continue  # Queues would obey this header of an earlier job, and not the delay.
-            record.headers.add(name=name, value=encode(f"the header {name!r}", text))
-    if delay is not None:
-        if not isinstance(delay, int | float) or not 0 <= delay <= _DELAY_MAX:
-            raise InvalidArgumentError(f"delay must be 0 to {_DELAY_MAX} seconds, not {delay!r}")
-        due_ms = int((time.time() + delay) * 1000)
-        record.headers.add(name=_DELIVER_AT, value=str(due_ms).encode())
-    if event_time is not None:
-        if not isinstance(event_time, datetime):
-            raise TypeError(f"event_time must be a datetime, not {type(event_time).__name__}")
-        record.event_time_ms = int(event_time.timestamp() * 1000)
-    return record
-
-
-def encode(name: str, data: object) -> bytes:
+def to_bytes(name: str, data: object) -> bytes | None:
     """Returns the bytes of the argument `name`."""
+    if data is None or type(data) is bytes:
+        return data
     if isinstance(data, str):
         return data.encode()
     if isinstance(data, bytes | bytearray | memoryview):
@@ -225,21 +232,23 @@ def encode(name: str, data: object) -> bytes:
     raise TypeError(f"{name} must be bytes or str, not {kind}: encode it, e.g. with json.dumps")
 
 
-def offset_spec(name: str, place: Start) -> OffsetSpec:
-    """Returns the message for the argument `name`, which names a place in a partition."""
-    if place == "earliest":
-        return OffsetSpec(boundary=LOG_BOUNDARY_EARLIEST)
-    if place == "latest":
-        return OffsetSpec(boundary=LOG_BOUNDARY_LATEST)
-    if isinstance(place, int) and place >= 0:
-        return OffsetSpec(offset=place)
-    if isinstance(place, timedelta):
-        place = datetime.now(timezone.utc) - place
-    if isinstance(place, datetime):
-        return OffsetSpec(time_ms=int(place.timestamp() * 1000))
-    raise InvalidArgumentError(
-        f'{name} must be "earliest", "latest", an offset, a datetime or a timedelta, not {place!r}'
-    )
+def to_pairs(headers: HeadersLike) -> Pairs:
+    """Returns the names and values of headers."""
+    if isinstance(headers, Headers):
+        return headers.pairs
+    pairs = []
+    for pair in headers.items() if isinstance(headers, Mapping) else headers:
+        if not (isinstance(pair, tuple | list) and len(pair) == 2 and isinstance(pair[0], str)):
+            raise TypeError(f"a header must be a pair of a str and a value, not {pair!r}")
+        pairs.append((pair[0], to_bytes(f"the header {pair[0]!r}", pair[1])))
+    return tuple(pairs)
+
+
+def to_milliseconds(name: str, time: object) -> int:
+    """Returns the milliseconds since 1970 of the argument `name`. A naive time is a local one."""
+    if not isinstance(time, datetime):
+        raise TypeError(f"{name} must be a datetime, not {type(time).__name__}")
+    return ((time if time.tzinfo else time.astimezone()) - _EPOCH) // _MILLISECOND
 
 
 def hash_key(key: bytes) -> int:

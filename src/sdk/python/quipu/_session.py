@@ -1,344 +1,384 @@
-"""The parts of a client that the blocking API and the API for asyncio share. All calls block."""
+"""The parts of a client that the blocking API and the API for asyncio share.
+
+The public methods are for the application's threads. They never block, and return futures.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import signal
 import threading
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
+from functools import partial
+from typing import Any
 
-from ._conditional import ConditionalSender
-from ._connection import Connection, log
+from google.protobuf.message import Message
+
+from ._admin import create_group, create_topic, prepare_group
+from ._append import Appender
+from ._buffer import Turn
+from ._connection import Connection, File, Token, adapt_to_gevent
+from ._encode import Compression
 from ._errors import (
-    AlreadyExistsError,
+    ClosedError,
     ConflictError,
-    InvalidArgumentError,
     NotFoundError,
     OutcomeUnknownError,
-    PermissionDeniedError,
-    QuipuError,
 )
 from ._member import Member, Options
-from ._producer import Compression, Sender, partition_count
+from ._producer import BUFFER_BYTES, DELIVERY_TIMEOUT_MAX, Report, Sender, check_timeout
 from ._reader import Cursor
-from ._records import Gap, Record, Start, offset_spec
+from ._records import Job, RecordMetadata
 from ._requests import Inbox
+from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after, log
 from ._transaction import Changes, Writers
 from ._worker import Worker
 from .v1.cluster_pb2 import GetTopologyRequest
-from .v1.group_pb2 import (
-    GROUP_MODE_KEYED_QUEUE,
-    GROUP_MODE_QUEUE,
-    CreateGroupRequest,
-    DescribeGroupRequest,
-    Group,
-)
+from .v1.group_pb2 import CreateGroupRequest
+from .v1.log_pb2 import ConsumeAssign, ProduceRequest
 from .v1.topic_pb2 import CreateTopicRequest
 
-Topics = str | Iterable[str]
-
-BUFFER_BYTES = 32 << 20
 _CONNECT_TIMEOUT = 10.0
-_QUEUES = (GROUP_MODE_QUEUE, GROUP_MODE_KEYED_QUEUE)
+_DISCOVERY_INTERVAL = 60.0
 # The reasons with which a transaction fails if the partition of its offset has moved or is gone.
 _LOST = ("ILLEGAL_GENERATION", "PARTITION_NOT_ASSIGNED", "UNKNOWN_TOPIC_ID")
-# The session whose `work` or `transform` runs the present code.
-_handling: ContextVar[Session | None] = ContextVar("quipu_handling", default=None)
 
 
 class Session:
     """A connection, with the producers, consumers and workers that use it."""
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self.conditional = ConditionalSender(connection)
-        self._writers = Writers(connection)
-        # The lock is reentrant, so that a signal handler can call `stop`.
-        self._lock = threading.RLock()
-        self._senders: set[Sender] = set()
-        self._members: weakref.WeakSet[Member] = weakref.WeakSet()
-        self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
-        self._followers: weakref.WeakSet[Cursor] = weakref.WeakSet()
+    connection: Connection
+
+    def __init__(self) -> None:
+        self.runtime = Runtime()
+        self._is_stopped = False
+        self._is_connected = False
+        # Several threads can close a client at once, and the first one ends it for all.
+        self._closed: Future[list[Report]] = Future(self.runtime)
+        self._in_handler = ContextVar("quipu_in_handler", default=False)
+        self._signal_handlers: dict[int, Any] = {}
+        # The event thread replaces these collections, so other threads can iterate over them.
+        self._senders: tuple[Sender, ...] = ()
+        self._loops: tuple[Member | Worker | Cursor, ...] = ()
         self._shared_senders: dict[str, Sender] = {}
         self._inboxes: dict[str, Inbox] = {}
-        self._is_stopped = False
-        try:
-            timeout = min(connection.timeout, _CONNECT_TIMEOUT)
-            topology = connection.call(GetTopologyRequest(), timeout=timeout, what="connecting")
-        except BaseException:
+        self._opening_inbox = threading.Lock()
+
+    def connect(
+        self,
+        servers: str | Iterable[str] | None,
+        ca: File | None,
+        token: Token | None,
+        client_cert: File | None,
+        client_key: File | None,
+        timeout: float,
+    ) -> Future[None]:
+        """Starts the threads, and connects. After an error, the caller calls `abort`."""
+        adapt_to_gevent()
+        self.runtime.start()
+        arguments = servers, ca, token, client_cert, client_key, timeout
+        connected = self.runtime.submit(lambda: self._connect(Connection(*arguments)))
+        # The deadlines of gRPC do not work if a fork has broken its threads.
+        error = ClosedError(
+            "gRPC does not respond, probably because the process was forked while a client was "
+            "open: close clients before a fork, or use the start method 'spawn'"
+        )
+        give_up = partial(connected.set_error, error)
+        self.runtime.post(self.runtime.limit, connected, _CONNECT_TIMEOUT + 5, give_up)
+        return connected
+
+    def _connect(self, connection: Connection) -> None:
+        self.connection = connection
+        self._appender = Appender(connection)
+        self._writers = Writers(connection)
+        self._is_connected = True
+        if self.runtime.has_ended:
             connection.close()
-            raise
-        _repeat(self._refresh_counts, 1, connection.closed)
+        timeout = min(connection.timeout, _CONNECT_TIMEOUT)
+        topology = connection.call(GetTopologyRequest(), timeout=timeout, what="connecting")
+        self.runtime.post(self._tick)
         if len(topology.nodes) > connection.configured_count:
-            _repeat(connection.discover_nodes, 60, connection.closed)
+            self.runtime.post(self._discover_nodes)
 
-    def _refresh_counts(self) -> None:
-        """Lets all producers learn of new partitions.
+    def _tick(self) -> None:
+        for sender in self._senders:
+            sender.tick()
+        self._senders = tuple(it for it in self._senders if not it.is_finished())
+        self._loops = tuple(it for it in self._loops if not _has_ended(it))
+        self.runtime.call_at(time.monotonic() + 1, self._tick)
 
-        An idle producer needs that, too, because `send` places a record without asking a node.
-        """
-        with self._lock:
-            senders = list(self._senders)
-        for sender in senders:
-            sender.refresh_count()
+    def _discover_nodes(self) -> None:
+        self.runtime.spawn(self.connection.discover_nodes)
+        self.runtime.call_at(time.monotonic() + _DISCOVERY_INTERVAL, self._discover_nodes)
 
     def stop(self) -> None:
-        """Ends the loops of all workers, consumers and followers after their present records."""
-        with self._lock:
-            self._is_stopped = True
-            loops: list[Worker | Member] = [*self._workers, *self._members]
-            followers = list(self._followers)
-        for loop in loops:
+        """Ends the loops of all workers, consumers and followers after their current records."""
+        self._is_stopped = True
+        self.runtime.post(self._on_stop)
+        # The loops must not take another record before the event thread runs.
+        for loop in self._loops:
             loop.stop()
-        for cursor in followers:
-            # A signal handler may have interrupted the reader while it holds a lock of gRPC.
-            cursor.is_closed = True
-            threading.Thread(target=cursor.close, name="quipu-stop", daemon=True).start()
 
-    def until_stop(self, cursor: Cursor) -> Cursor:
-        """Lets `stop` close a cursor."""
-        with self._lock:
-            self._followers.add(cursor)
-            if self._is_stopped:
-                cursor.close()
-        return cursor
+    def _on_stop(self) -> None:
+        self.runtime.begin_stop()
+        for loop in self._loops:
+            loop.stop()
+
+    def stop_on_signals(self) -> None:
+        """Lets the first SIGINT or SIGTERM stop the client."""
+
+        def handle(*_: object) -> None:
+            self.stop()
+            self._restore_signals()
+
+        self._on_signal = handle
+        for number in signal.SIGINT, signal.SIGTERM:
+            self._signal_handlers.setdefault(number, signal.signal(number, handle))
+
+    def _restore_signals(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            for number, handler in self._signal_handlers.items():
+                if handler is not None and signal.getsignal(number) is self._on_signal:
+                    signal.signal(number, handler)
 
     @contextlib.contextmanager
     def handling(self) -> Iterator[None]:
         """Marks code for which `close` waits."""
-        token = _handling.set(self)
+        token = self._in_handler.set(True)
         try:
             yield
         finally:
-            _handling.reset(token)
+            self._in_handler.reset(token)
 
-    def close(self) -> None:
-        """Stops the workers, closes the consumers and producers, and then the connection."""
+    def close(self, timeout: float | None) -> Future[list[Report]]:
+        """Ends all loops, closes the producers, and then the connection."""
+        check_timeout(timeout)
+        if self.runtime.find_error():
+            return self.runtime.ready([])
+        if self._in_handler.get():
+            self.stop()  # The handler would wait for itself.
+            return self.runtime.ready([])
+        self.runtime.submit(self._close, timeout)
+        return self._closed
+
+    def finish_close(self, reports: list[Report]) -> None:
+        """Raises the error of the first producer with undelivered records. All are logged."""
+        self._restore_signals()
+        for report in reports:
+            report.check()
+
+    def _close(self, timeout: float | None) -> None:
+        deadline = deadline_after(timeout)
+
+        def time_left() -> float | None:
+            return None if timeout is None else max(deadline - time.monotonic(), 0)
+
+        # Unlike `stop`, this leaves the producers all the time that they need.
+        self._is_stopped = True
+        loops: tuple[Member | Worker | Cursor, ...] = self.runtime.ask(self._get_loops).result()
+        for loop in loops:
+            loop.stop()
+        for loop in loops:
+            if isinstance(loop, Worker):
+                loop.done.wait(time_left())
+            # A transform closes its member after the last transaction.
+            elif isinstance(loop, Member) and loop.options.commits == "transactional":
+                loop.left.wait(time_left())
+        leaving = [loop.leave(time_left()) for loop in loops if isinstance(loop, Member)]
+        flushes = [sender.flush(time_left(), closes=True) for sender in self._senders]
+        for left in leaving:
+            left.wait()
+        reports = [flush.result() for flush in flushes]
+        self.connection.close()
+        self.runtime.post(self._end, reports)
+
+    def _get_loops(self, future: Future[Any]) -> None:
+        future.set_result(self._loops)
+
+    def _end(self, reports: list[Report]) -> None:
+        self._closed.set_result(reports)
+        self.runtime.end()
+
+    def abort(self) -> None:
+        """Gives up all work without waiting, so that the program can end."""
         self.stop()
-        if _handling.get() is self:
-            return  # The handler would wait for itself.
-        with self._lock:
-            workers, members = list(self._workers), list(self._members)
-        # The stack runs all steps, also after an error, in the reverse order.
-        with contextlib.ExitStack() as steps:
-            steps.callback(self.connection.close)
-            for worker in workers:
-                self.connection.wait(worker.monitor, worker.is_done)
-            for member in members:
-                # A transform closes its member after the last transaction.
-                if member.options.commits == "transactional":
-                    self.connection.wait(member.monitor, member.is_closed)
-                steps.callback(member.close)
-            with self._lock:
-                senders = list(self._senders)
-            for sender in senders:
-                steps.callback(self.close_sender, sender)
+        self.runtime.post(self._on_abort)
 
-    def create_topic(
-        self,
-        name: str,
-        partitions: int | None,
-        replicas: int | None,
-        config: Mapping[str, str | int] | None,
-        exist_ok: bool,
-    ) -> None:
+    def _on_abort(self) -> None:
+        for sender in self._senders:
+            sender.abandon()
+        if self._is_connected:
+            self.runtime.spawn(self.connection.close)
+        self.runtime.end()
+
+    def call(self, request: Message) -> Future[Any]:
+        """Makes a unary call."""
+        return self.runtime.submit(self.connection.call, request)
+
+    def create_topic(self, request: CreateTopicRequest, exist_ok: bool) -> Future[None]:
         """Creates a topic."""
-        for argument, number in ("partitions", partitions), ("replicas", replicas):
-            if number is not None and number < 1:
-                raise InvalidArgumentError(f"{argument} must be 1 or above, not {number}")
-        request = CreateTopicRequest(
-            name=name,
-            partition_count=partitions,
-            replication_factor=replicas,
-        )
-        for key, value in (config or {}).items():
-            request.config[key] = str(value).lower() if isinstance(value, bool) else str(value)
-        self._create(request, exist_ok)
+        return self.runtime.submit(create_topic, self.connection, request, exist_ok)
 
-    def create_group(self, request: CreateGroupRequest, exist_ok: bool) -> None:
-        """Creates a group or a queue. An existing one must be of the requested kind."""
-        if not self._create(request, exist_ok):
-            group = self._describe_group(request.name)
-            _check_group(group, request.topics, is_queue=request.mode in _QUEUES)
-            if request.mode in _QUEUES and request.mode != group.mode:
-                kind = "keyed" if group.mode == GROUP_MODE_KEYED_QUEUE else "not keyed"
-                raise ConflictError(f"queue {group.name!r} exists, and is {kind}")
+    def create_group(self, request: CreateGroupRequest, exist_ok: bool) -> Future[None]:
+        """Creates a group or a queue."""
+        return self.runtime.submit(create_group, self.connection, request, exist_ok)
 
-    def _create(self, request: CreateTopicRequest | CreateGroupRequest, exist_ok: bool) -> bool:
-        """Returns False if the name existed before."""
-        failures: list[QuipuError] = []
-        try:
-            self.connection.call(request, is_repeatable=True, before_retry=failures.append)
-        except AlreadyExistsError:
-            # An attempt without a response may have created it.
-            if not exist_ok and not any(isinstance(it, OutcomeUnknownError) for it in failures):
-                raise
-            return False
-        except PermissionDeniedError:
-            # A user who may only use the topic or the group runs the same program.
-            if not exist_ok or not self._exists(request):
-                raise
-            return False
-        return True
-
-    def _exists(self, request: CreateTopicRequest | CreateGroupRequest) -> bool:
-        try:
-            if isinstance(request, CreateTopicRequest):
-                partition_count(self.connection, request.name)
-            else:
-                self._describe_group(request.name)
-        except (NotFoundError, PermissionDeniedError):
-            return False
-        return True
-
-    def _describe_group(self, name: str) -> Group:
-        group: Group = self.connection.call(DescribeGroupRequest(group=name)).group
-        return group
+    def append(self, request: ProduceRequest) -> Future[list[RecordMetadata]]:
+        """Stores records that have a condition or a message id."""
+        return self.runtime.submit(self._appender.store, request)
 
     def sender(
         self, topic: str, compression: Compression, buffer_bytes: int, delivery_timeout: float
-    ) -> Sender:
+    ) -> Future[Sender]:
         """Creates the state of a producer."""
-        sender = Sender(self.connection, topic, compression, buffer_bytes, delivery_timeout)
-        with self._lock:
-            self._senders.add(sender)
-        return sender
 
-    def close_sender(self, sender: Sender) -> None:
-        """Waits for the records of a producer, and raises an error if some have failed."""
-        self.connection.wait(sender.monitor, sender.begin_flush(closes=True))
-        with self._lock:
-            self._senders.discard(sender)
-        sender.end_flush()
+        def create() -> Sender:
+            arguments = topic, compression, buffer_bytes, delivery_timeout
+            sender = Sender(self.runtime, self.connection, *arguments)
+            self.runtime.ask(self._add_sender, sender).wait()
+            return sender
 
-    def find_sender(self, topic: str) -> Sender | None:
-        """Returns the client's own producer for a topic, if it exists. Does not block."""
-        return self._shared_senders.get(topic)
+        return self.runtime.submit(create)
 
-    def shared_sender(self, topic: str) -> Sender:
+    def _add_sender(self, future: Future[None], sender: Sender) -> None:
+        self._senders += (sender,)
+        sender.flush_at_exit()
+        future.set_result(None)
+
+    def shared_sender(self, topic: str) -> Future[Sender]:
         """Returns the client's own producer for a topic."""
-        if found := self.find_sender(topic):
-            return found
-        new = self.sender(topic, None, BUFFER_BYTES, min(self.connection.timeout, 240))
-        sender = self._shared_senders.setdefault(topic, new)
-        if sender is not new:  # Another thread was faster.
-            self.close_sender(new)
-        return sender
+        if sender := self._shared_senders.get(topic):
+            return self.runtime.ready(sender)
 
-    def inbox(self, topic: str) -> Inbox:
+        def create() -> Sender:
+            timeout = min(self.connection.timeout, DELIVERY_TIMEOUT_MAX)
+            new = Sender(self.runtime, self.connection, topic, None, BUFFER_BYTES, timeout)
+            shared: Sender = self.runtime.ask(self._share_sender, topic, new).result()
+            return shared
+
+        return self.runtime.submit(create)
+
+    def _share_sender(self, future: Future[Sender], topic: str, sender: Sender) -> None:
+        # Another thread may have been faster.
+        if topic not in self._shared_senders:
+            self._shared_senders[topic] = sender
+            self._senders += (sender,)
+        future.set_result(self._shared_senders[topic])
+
+    def inbox(self, topic: str) -> Future[Inbox]:
         """Returns the reader of the replies in a topic."""
-        with self._lock:
-            if topic not in self._inboxes or self._inboxes[topic].error:
-                self._inboxes[topic] = Inbox(self.connection, topic)
-            return self._inboxes[topic]
 
-    def member(self, topics: Topics, group: str, start: Start, options: Options) -> Member:
+        def find() -> Inbox | None:
+            inbox = self._inboxes.get(topic)
+            return inbox if inbox and not inbox.error else None
+
+        def create() -> Inbox:
+            with self._opening_inbox:
+                self._inboxes[topic] = find() or Inbox(self.runtime, self.connection, topic)
+                return self._inboxes[topic]
+
+        inbox = find()
+        return self.runtime.ready(inbox) if inbox else self.runtime.submit(create)
+
+    def _check_running(self) -> None:
+        # A loop that ended at once would look like an empty topic.
+        if error := self.runtime.find_error():
+            raise error
+        if self._is_stopped:
+            raise ClosedError(
+                "the client is stopped: connect again, or use Consumer.stop to end only one loop"
+            )
+
+    def _add_loop(self, loop: Member | Worker | Cursor) -> None:
+        self._loops += (loop,)
+        if self._is_stopped:
+            loop.stop()
+        if not isinstance(loop, Cursor):
+            loop.start()
+
+    def member(self, group: CreateGroupRequest, options: Options) -> Member:
+        """Creates a member, which does nothing until `join`."""
+        self._check_running()
+        return Member(self.runtime, self.connection, group, options)
+
+    def join(self, member: Member, group: CreateGroupRequest) -> Future[None]:
         """Joins a group, and creates the group if necessary."""
-        request = group_request(group, topics, start)
-        if not request.topics:
-            raise InvalidArgumentError("topics is empty: name at least one topic")
-        try:
-            # This needs fewer permissions than an attempt to create the group.
-            _check_group(self._describe_group(group), request.topics, is_queue=False)
-        except NotFoundError:
-            self.create_group(request, exist_ok=True)
-        member = Member(self.connection, request, options)
-        with self._lock:
-            self._members.add(member)
-            if self._is_stopped:
-                member.stop()
-        return member
 
-    def worker(self, queue: str, concurrency: int, lease: float) -> Worker:
-        """Creates a worker. The caller starts it."""
-        self.connection.check_open()
-        worker = Worker(self.connection, queue, concurrency, lease)
-        with self._lock:
-            self._workers.add(worker)
-            if self._is_stopped:
-                worker.stop()
-        return worker
+        def join() -> None:
+            prepare_group(self.connection, group)
+            self.runtime.post(self._add_loop, member)
+            member.joined.result()
 
-    def commit(self, changes: Changes, keeps_trying: Callable[[], bool] = lambda: False) -> None:
+        return self.runtime.submit(join)
+
+    def cursor(self, request: ConsumeAssign) -> Cursor:
+        """Creates the state of a reader, which does nothing until it is opened."""
+        cursor = Cursor(self.runtime, self.connection, request)
+        if not cursor.has_end:
+            self._check_running()
+            self.runtime.post(self._add_loop, cursor)
+        return cursor
+
+    def worker(
+        self, queue: str, handler: Callable[[Job], object], concurrency: int, lease: float
+    ) -> Worker:
+        """Creates a worker, which does nothing until `start`."""
+        self._check_running()
+        return Worker(self.runtime, self.connection, queue, handler, concurrency, lease)
+
+    def start(self, worker: Worker) -> None:
+        """Starts a worker. Further calls have no effect."""
+        self.runtime.post(self._on_start, worker)
+
+    def _on_start(self, worker: Worker) -> None:
+        if not worker.is_started:
+            self._add_loop(worker)
+
+    def commit(self, changes: Changes) -> Future[None]:
         """Stores the changes of a transaction."""
-        request = changes._end()
-        changes.is_repeated = self._writers.write(request, keeps_trying).is_repeated
-        receipts = [receipt for ack in request.acks for receipt in ack.receipts]
-        with self._lock:
-            workers = list(self._workers)
-        for worker in workers:
-            worker.note_acknowledged(receipts)
+        changes._end()
+        return self.runtime.submit(self._commit, changes, lambda: False)
 
-    def commit_with_offsets(self, changes: Changes, member: Member, last: Record) -> bool:
-        """Stores changes with the offset after `last`. Returns False if the partition is lost."""
-        changes._request.offsets.append(member.offsets_in_hand(last))
-        try:
-            self.commit(changes, keeps_trying=member.is_running)
-        except (ConflictError, NotFoundError) as error:
-            if error.reason not in _LOST:
-                raise
-            # Nothing is stored, and the next owner of the partition gets the same records.
-            log.info("a transaction is dropped, because its partition is lost: %s", error)
-            member.drop_partition_in_hand()
-            return False
-        return True
+    def _commit(self, changes: Changes, keeps_trying: Callable[[], bool]) -> None:
+        changes.is_repeated = self._writers.write(changes._build(), keeps_trying).is_repeated
+        for loop in self._loops:
+            if isinstance(loop, Worker):
+                loop.note_acknowledged(changes._receipts)
 
+    def commit_turn(self, changes: Changes, member: Member, turn: Turn) -> Future[None]:
+        """Stores changes together with the offset after the records that a turn has returned."""
+        changes._end()
 
-def group_request(name: str, topics: Topics, start: Start) -> CreateGroupRequest:
-    """Returns the request that creates a consumer group."""
-    topics = [topics] if isinstance(topics, str) else topics
-    return CreateGroupRequest(name=name, topics=topics, start=offset_spec("start", start))
+        def commit() -> None:
+            changes._request.offsets.append(self.runtime.ask(member.offsets_of, turn).result())
+            is_stored = True
+            try:
+                self._commit(changes, keeps_trying=lambda: not member.is_stopped)
+            except (ConflictError, NotFoundError) as error:
+                if error.reason not in _LOST:
+                    raise
+                # Nothing is stored, and the next owner of the partition gets the same records.
+                log.info("a transaction is dropped, because its partition is lost: %s", error)
+                is_stored = False
+            self.runtime.post(member.on_transaction, turn, is_stored)
 
-
-def queue_request(
-    name: str, topics: Topics, start: Start, keyed: bool, max_attempts: int | None, filter: str
-) -> CreateGroupRequest:
-    """Returns the request that creates a queue."""
-    if max_attempts is not None and max_attempts < 1:
-        raise InvalidArgumentError(f"max_attempts must be 1 or above, not {max_attempts}")
-    request = group_request(name, topics, start)
-    request.mode = GROUP_MODE_KEYED_QUEUE if keyed else GROUP_MODE_QUEUE
-    request.max_attempts = max_attempts or 0
-    request.filter = filter
-    return request
-
-
-def warn_of_gap(gap: Gap) -> None:
-    """Logs records that a group has missed."""
-    log.warning("%s", gap)
-
-
-def _repeat(method: Callable[[], None], interval: float, closed: threading.Event) -> None:
-    """Starts a thread that calls a method now and then every `interval` seconds."""
-    # With a weak reference, the thread also ends if the application drops an open client.
-    reference = weakref.WeakMethod(method)
-
-    def run() -> None:
-        while not closed.is_set() and (call := reference()):
-            call()
-            del call  # The variable would keep the object of the method alive.
-            closed.wait(interval)
-
-    threading.Thread(target=run, name="quipu-refresh", daemon=True).start()
-
-
-def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
-    if (group.mode in _QUEUES) != is_queue:
-        kind = (
-            "a consumer group: read it with consume" if is_queue else "a queue: read it with work"
+        committed = self.runtime.submit(commit)
+        error = OutcomeUnknownError(
+            "the client was stopped before the cluster confirmed the results"
         )
-        raise ConflictError(f"{group.name!r} exists and is {kind}", "WRONG_GROUP_MODE")
-    if is_queue and set(group.topics) != set(topics):
-        raise ConflictError(
-            f"{group.name!r} exists and reads {sorted(group.topics)}, not {sorted(topics)}: "
-            "change its topics with `quipu queue subscribe` or `quipu queue unsubscribe`"
-        )
-    for topic in set(group.topics) - set(topics):
-        command = f"quipu group unsubscribe {group.name} --topic {topic}"
-        log.warning(
-            "group %s also has topic %s: if no member needs it, run `%s`",
-            group.name,
-            topic,
-            command,
-        )
+        self.runtime.post(self.runtime.limit, committed, None, partial(committed.set_error, error))
+        return committed
+
+
+def exit_timeout(error: type[BaseException] | None) -> float | None:
+    """Returns the timeout for closing at the end of a `with` block."""
+    is_interrupted = error is not None and not issubclass(error, Exception)
+    return STOP_TIMEOUT if is_interrupted else None
+
+
+def _has_ended(loop: Member | Worker | Cursor) -> bool:
+    if isinstance(loop, Member):
+        return loop.left.done()
+    return loop.done.done() if isinstance(loop, Worker) else loop.is_stopped

@@ -5,17 +5,29 @@ from __future__ import annotations
 import threading
 import uuid
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from ._connection import Connection
+from ._encode import encode_record, fill_batch
 from ._errors import ClosedError, InvalidArgumentError, OutcomeUnknownError, UnavailableError
-from ._records import Data, Headers, Job, new_record
-from .v1.log_pb2 import ProduceRequest
+from ._producer import check_partition
+from ._records import Data, HeadersLike, Job, to_bytes
 from .v1.transaction_pb2 import WriteRequest, WriteResponse
 
+TRANSFORM_RECORDS_MAX = 500
+"""The maximum number of input records that share a transaction."""
 _BATCH_BYTES = 1 << 20
 # The size at which a transform ends its transaction, because nodes limit the size of a request.
 _FULL_BYTES = 4 << 20
+
+
+@dataclass
+class _Batch:
+    topic: str
+    partition: int | None
+    records: list[bytes] = field(default_factory=list)
+    size: int = 0
 
 
 class Changes:
@@ -33,10 +45,8 @@ class Changes:
             raise InvalidArgumentError("the name of a writer must not be empty")
         self.is_repeated = False
         self._request = WriteRequest(writer=writer, number=number)
-        self._batches: dict[tuple[str, int | None], tuple[ProduceRequest, int]] = {}
-        """The last batch for each topic and partition, with its size."""
-        self._partitions: dict[tuple[str, bytes], int | None] = {}
-        """The argument `partition` of the last record for each topic and key."""
+        self._records: list[tuple[str, int | None, bytes | None, bytes]] = []
+        self._receipts: list[str] = []
         self._bytes = 0
         self._has_ended = False
 
@@ -46,26 +56,19 @@ class Changes:
         value: Data | None,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
     ) -> None:
         """Adds a record to the transaction. `quipu.Producer.send` describes the arguments."""
         self._check_open()
-        record = new_record(value, key, headers, delay, event_time)
-        record_bytes = record.ByteSize() + 16
-        request, size = self._batches.get((topic, partition), (None, 0))
-        if key is not None:
-            last = self._partitions.get((topic, record.key), partition)
-            if (last is None) != (partition is None):
-                request = None  # A later batch may have the last record of this key.
-            self._partitions[topic, record.key] = partition
-        if request is None or size + record_bytes > _BATCH_BYTES:
-            request, size = self._request.records.add(topic=topic, partition=partition), 0
-        request.batch.records.append(record)
-        self._batches[topic, partition] = request, size + record_bytes
-        self._bytes += record_bytes
+        if partition is not None:
+            check_partition(partition)
+        key = to_bytes("key", key)
+        record = encode_record(value, key, headers, delay, event_time)
+        self._records.append((topic, partition, key, record))
+        self._bytes += len(record)
 
     def ack(self, job: Job) -> None:
         """Acknowledges a job atomically with the other changes.
@@ -75,7 +78,7 @@ class Changes:
         self._check_open()
         if not isinstance(job, Job):
             raise TypeError("only a job of a queue can be acknowledged: for a group, see transform")
-        self._request.acks.add(receipts=[job.receipt])
+        self._receipts.append(job.receipt)
 
     def _is_full(self) -> bool:
         return self._bytes >= _FULL_BYTES
@@ -84,14 +87,37 @@ class Changes:
         if self._has_ended:
             raise ClosedError("the transaction has ended")
 
-    def _end(self) -> WriteRequest:
+    def _end(self) -> None:
         self._check_open()
         self._has_ended = True
-        return self._request
+
+    def _build(self) -> WriteRequest:
+        """Returns the request of a transaction that has ended."""
+        batches: list[_Batch] = []
+        last_batches: dict[tuple[str, int | None], _Batch] = {}
+        is_named: dict[tuple[str, bytes], bool] = {}
+        for topic, partition, key, record in self._records:
+            batch = last_batches.get((topic, partition))
+            if key is not None:
+                if is_named.get((topic, key), partition is not None) != (partition is not None):
+                    batch = None  # A later batch may have the last record of this key.
+                is_named[topic, key] = partition is not None
+            if batch is None or batch.size + len(record) > _BATCH_BYTES:
+                batch = last_batches[topic, partition] = _Batch(topic, partition)
+                batches.append(batch)
+            batch.records.append(record)
+            batch.size += len(record) + 16
+        request = self._request
+        for batch in batches:
+            added = request.records.add(topic=batch.topic, partition=batch.partition)
+            fill_batch(added.batch, batch.records)
+        for receipt in self._receipts:
+            request.acks.add(receipts=[receipt])
+        return request
 
 
 class Writers:
-    """The writer names of a client. A name and a number make a Write call safe to repeat."""
+    """The writer names of a client, which make Write calls safe to repeat. Only for the pool."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -126,9 +152,3 @@ class Writers:
                 may_be_done |= isinstance(error, OutcomeUnknownError)
                 if error._is_final or not keeps_trying():
                     raise
-
-
-def next_transform_size(count: int, seconds: float) -> int:
-    """Returns the records for the next transaction, if the handler took this long for `count`."""
-    # A second of work keeps stops and rebalances short.
-    return max(1, min(500, int(count / max(seconds, 1e-3))))

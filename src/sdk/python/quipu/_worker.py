@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import queue
 import random
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import CancelledError, Future
 
-from ._connection import Connection, Retries, log
+from ._connection import Connection, Retries
+from ._decode import job_of
 from ._errors import ConflictError, InvalidArgumentError, QuipuError, Reject, Retry, is_temporary
-from ._monitor import Monitor
-from ._pool import Pool
-from ._records import Job, job_of
+from ._records import Job
+from ._runtime import STOP_TIMEOUT, Future, Runtime, log
 from .v1.queue_pb2 import AckRequest, ExtendRequest, NackRequest, ReceiveRequest
 
 # The longest wait of a Receive call. A worker that stops lets its last call end, because the jobs
@@ -22,73 +22,100 @@ _CONCURRENCY_MAX = 1_000
 
 
 class Worker:
-    """The threads of a worker. The lock of `monitor` protects the state."""
+    """The state of a worker. Its tasks run in the pool, and share the lock of `_changed`."""
 
-    def __init__(self, connection: Connection, queue: str, concurrency: int, lease: float) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        connection: Connection,
+        name: str,
+        handler: Callable[[Job], object],
+        concurrency: int,
+        lease: float,
+    ) -> None:
         if not 1 <= concurrency <= _CONCURRENCY_MAX:
             raise InvalidArgumentError(f"concurrency must be 1 to 1000, not {concurrency}")
         if not 1 <= lease <= 12 * 3600:
             raise InvalidArgumentError(f"lease must be 1 to 43200 seconds, not {lease}")
-        self.monitor = Monitor()
+        self.is_started = False
+        self.is_stopped = False
+        self.done: Future[None] = Future(runtime)
+        """Is done when the worker has stopped and its handlers have returned. Has its error."""
+        self._runtime = runtime
         self._connection = connection
-        self._queue = queue
+        self._queue = name
+        self._handler = handler
         self._concurrency = concurrency
         self._lease = lease
+        self._changed = threading.Condition()
         self._running: dict[str, tuple[Job, float]] = {}
         """Each job that has no outcome yet, and the time at which its lease last began."""
         self._finished: set[str] = set()
         """The receipts of running jobs that a transaction has acknowledged."""
-        self._handlers: set[Future[object]] = set()
-        """Keeps running handlers alive, because an event loop references its tasks only weakly."""
-        self._reports = Pool("quipu-worker-report", concurrency, idle=None, daemon=True)
-        self._is_stopping = False
+        # Handlers keep their threads, because they often have a connection for each thread.
+        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+        self._threads = 0
+        self._handling = 0
         self._is_receiving = True
         self._error: BaseException | None = None
 
-    def start(self, run: Callable[[Job], Future[object]]) -> None:
-        """Begins to receive jobs. `run` starts the handler for a job."""
-        threading.Thread(target=self._receive, args=[run], name="quipu-worker", daemon=True).start()
-        threading.Thread(target=self._extend, name="quipu-worker-lease", daemon=True).start()
+    def start(self) -> None:
+        """Begins to receive jobs. Runs in the event thread."""
+        self.is_started = True
+        self._runtime.spawn(self._receive)
+        self._runtime.spawn(self._extend)
+        self._runtime.spawn(self._wait_for_end)
 
     def stop(self) -> None:
-        """Takes no further jobs."""
-        with self.monitor.lock:
-            self._is_stopping = True
-            self.monitor.notify()
-
-    def is_done(self) -> bool:
-        """Returns True if the worker has stopped, and all jobs have their outcomes."""
-        return self._connection.closed.is_set() or not (self._is_receiving or self._running)
-
-    def check(self) -> None:
-        """Raises the error that has stopped the worker, if there is one."""
-        if self._error:
-            raise self._error
+        """Takes no further jobs. Safe in any thread."""
+        self.is_stopped = True
+        self._runtime.post(self._notify)
 
     def note_acknowledged(self, receipts: list[str]) -> None:
         """Notes that a transaction has finished jobs, which may be jobs of this worker."""
-        with self.monitor.lock:
+        with self._changed:
             self._finished.update(receipt for receipt in receipts if receipt in self._running)
 
-    def _receive(self, run: Callable[[Job], Future[object]]) -> None:
+    def _notify(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def _wait_for_end(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self.is_stopped and not self._handling)
+            if not self._changed.wait_for(self._is_idle, STOP_TIMEOUT):
+                text = "jobs of queue %s may run again, because the cluster does not answer"
+                log.warning(text, self._queue)
+            self._concurrency = 0
+            for _ in range(self._threads):
+                self._jobs.put(None)
+        if self._error:
+            self.done.set_error(self._error)
+        else:
+            self.done.set_result(None)
+
+    def _is_idle(self) -> bool:
+        return not (self._is_receiving or self._running)
+
+    def _receive(self) -> None:
         try:
             while True:
-                self.monitor.wait(lambda: self._is_stopping or self._free_slots())
-                if self._is_stopping:
+                with self._changed:
+                    self._changed.wait_for(lambda: self.is_stopped or self._free_slots())
+                if self.is_stopped:
                     return
-                for job in self._lease_jobs():
-                    self._start_job(job, run)
+                self._lease_jobs()
         except Exception as error:
-            self._error = error
+            self._fail(error)
         finally:
-            with self.monitor.lock:
+            with self._changed:
                 self._is_receiving = False
-                self.monitor.notify()
+                self._changed.notify_all()
 
     def _free_slots(self) -> int:
         return self._concurrency - len(self._running)
 
-    def _lease_jobs(self) -> list[Job]:
+    def _lease_jobs(self) -> None:
         request = ReceiveRequest(
             group=self._queue,
             max_records=self._free_slots(),
@@ -98,7 +125,7 @@ class Worker:
             call_id=random.SystemRandom().getrandbits(64),
         )
         retries = Retries(self._connection, f"queue {self._queue}")
-        while not self._is_stopping:
+        while not self.is_stopped:
             began = time.monotonic()
             try:
                 response = self._connection.attempt(request)
@@ -119,40 +146,44 @@ class Worker:
             began = max(began, time.monotonic() - self._lease / 3)
             if request.repetition > 0:
                 began = time.monotonic() - self._lease / 3
-            with self.monitor.lock:
-                self._running.update((job.receipt, (job, began)) for job in jobs)
-            return jobs
-        return []
-
-    def _start_job(self, job: Job, run: Callable[[Job], Future[object]]) -> None:
-        if self._is_stopping:
-            self._report(job, Retry(0))
+            self._start_jobs(jobs, began)
             return
 
-        def on_done(handled: Future[object]) -> None:
-            self._handlers.discard(handled)
-            if not handled.cancelled():
-                failure = handled.exception()
-            elif self._is_stopping:
-                failure = Retry(0)
-            else:
-                # Unless this attempt counts, the job can come again at once and without end.
-                failure = CancelledError("the handler, or a task that it awaited, was cancelled")
+    def _start_jobs(self, jobs: list[Job], began: float) -> None:
+        with self._changed:
+            for job in jobs:
+                self._running[job.receipt] = job, began
+                self._jobs.put(job)
+            while self._threads < min(len(self._running), self._concurrency):
+                self._threads += 1
+                self._runtime.post(self._runtime.spawn, self._handle_jobs)
+
+    def _handle_jobs(self) -> None:
+        while job := self._jobs.get():
+            self._report(job, self._handle(job))
+
+    def _handle(self, job: Job) -> BaseException | None:
+        """Returns the failure of the handler."""
+        with self._changed:
+            if self.is_stopped:
+                return Retry(0)
+            self._handling += 1
+        try:
+            self._handler(job)
+            return None
+        except BaseException as failure:
             if isinstance(failure, SystemExit):
                 self._fail(failure)
-            self._reports.submit(lambda: self._report(job, failure))
-
-        try:
-            handling = run(job)
-            self._handlers.add(handling)
-            handling.add_done_callback(on_done)
-        except RuntimeError as error:  # The event loop has ended, or no thread can start.
-            self._fail(error)
-            self._report(job, Retry(0))
+            return failure
+        finally:
+            with self._changed:
+                self._handling -= 1
+                self._changed.notify_all()
 
     def _fail(self, error: BaseException) -> None:
-        self._error = error
-        self.stop()
+        self._error = self._error or error
+        self.is_stopped = True
+        self._notify()
 
     def _report(self, job: Job, failure: BaseException | None) -> None:
         place = f"job {job.topic}/{job.partition}/{job.offset}"
@@ -169,16 +200,16 @@ class Worker:
         except Exception as error:
             log.warning("%s may run again, because its outcome is not stored: %s", place, error)
         finally:
-            with self.monitor.lock:
+            with self._changed:
                 del self._running[job.receipt]
                 self._finished.discard(job.receipt)
-                self.monitor.notify()
+                self._changed.notify_all()
 
     def _extend(self) -> None:
         """Extends each lease after a third of its time, until the worker is done."""
-        while not self.monitor.wait(self.is_done, timeout=min(self._lease / 10, 1)):
+        while not (self._connection.closed.wait(min(self._lease / 10, 1)) or self.done.done()):
             began = time.monotonic()
-            with self.monitor.lock:
+            with self._changed:
                 due = []
                 for job, since in self._running.values():
                     if job.is_lost or job.receipt in self._finished:
@@ -189,7 +220,6 @@ class Worker:
                         due.append(job)
             if due:
                 self._extend_leases(due, began)
-        self._reports.close()
 
     def _extend_leases(self, jobs: list[Job], began: float) -> None:
         receipts = [job.receipt for job in jobs]
@@ -199,7 +229,7 @@ class Worker:
         except Exception as error:
             log.warning("cannot extend the leases of queue %s: %s", self._queue, error)
             return
-        with self.monitor.lock:
+        with self._changed:
             for job in jobs:
                 if job.receipt in lost:
                     job.is_lost = job.receipt not in self._finished

@@ -8,143 +8,88 @@ Example::
         async with client.producer("orders") as producer:
             await producer.send("2 cups", key="alice")
 
-        async for record in client.consume("orders", group="audit"):
-            print(record.key, record.value)
+        async with client.consume("orders", group="audit") as consumer:
+            async for record in consumer:
+                print(record.key, record.value)
 
 The classes and methods take the same arguments and raise the same errors as their counterparts in
-`quipu`, and share its records and exceptions. No method blocks the event loop. Use the results of
-`connect`, `producer`, `consume`, `replay` and `follow` with `async with`, or await them.
+`quipu`, and share its records and exceptions. No method blocks the event loop. Open the results of
+`connect`, `producer`, `consume`, `replay` and `follow` with `async with`. Where a block does not
+fit, use `contextlib.AsyncExitStack`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import inspect
-import time
-from collections.abc import (
-    AsyncIterable,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Generator,
-    Iterable,
-    Mapping,
-)
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from concurrent import futures
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import datetime
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from ._admin import Topics, group_request, queue_request, topic_request
+from ._append import append_request, produce_request
+from ._buffer import Turn
 from ._client import first_reply
-from ._connection import Connection, File, Token
-from ._errors import ConflictError
-from ._member import Member, OnRevoke, Options, check_batch
-from ._pool import Pool
-from ._producer import Compression, Delivery, Sender
-from ._reader import Cursor
-from ._records import Data, Gap, Headers, Job, Position, ReadPosition, Record, Start, new_record
+from ._connection import File, Token
+from ._encode import Compression, encode_record
+from ._errors import Retry
+from ._member import Member, Options, Wanted
+from ._position import Place, Position
+from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
+from ._reader import Pages, assign_request
+from ._records import (
+    Data,
+    Gap,
+    Headers,
+    HeadersLike,
+    Job,
+    Record,
+    RecordMetadata,
+    TopicPartition,
+    to_bytes,
+)
 from ._requests import reply_address
-from ._session import BUFFER_BYTES, Session, Topics, group_request, queue_request, warn_of_gap
-from ._transaction import Changes, next_transform_size
+from ._session import Session, exit_timeout
+from ._transaction import TRANSFORM_RECORDS_MAX, Changes
+from .v1.group_pb2 import CreateGroupRequest
+from .v1.log_pb2 import ConsumeAssign
+
+if TYPE_CHECKING:
+    from .v1.calls import AsyncCall
 
 __all__ = ["Client", "Consumer", "Producer", "Reader", "Transaction", "connect"]
 
+# During a backlog, a loop lets the other tasks run after this many records.
+_RECORDS_AT_ONCE = 200
+
+_StartOffsets = Mapping[TopicPartition, int] | None
+
 
 class _Closeable(Protocol):
-    async def close(self) -> None: ...
+    async def close(self, timeout: float | None = None) -> None: ...
 
 
-T = TypeVar("T")
 C = TypeVar("C", bound=_Closeable)
 
-# Each waiting reader takes a thread. The default pool of asyncio is too small for that.
-_threads = Pool("quipu-aio", 1_024, idle=10, daemon=True)
+
+@asynccontextmanager
+async def _closing(opened: C) -> AsyncIterator[C]:
+    error = None
+    try:
+        yield opened
+    except BaseException as raised:
+        error = type(raised)
+        raise
+    finally:
+        await opened.close(exit_timeout(error))
 
 
-async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
-    context = contextvars.copy_context()
-    return await asyncio.wrap_future(_threads.submit(lambda: context.run(function, *arguments)))
-
-
-class _Opening(Generic[C]):
-    """An object that a thread creates when the application awaits it or enters its block."""
-
-    def __init__(self, create: Callable[[], C]) -> None:
-        self._create = create
-        self._is_entered = False
-
-    def __await__(self) -> Generator[Any, None, C]:
-        return self._open().__await__()
-
-    async def _open(self) -> C:
-        creating = asyncio.ensure_future(_in_thread(self._create))
-        try:
-            return await asyncio.shield(creating)
-        except asyncio.CancelledError:
-            # The thread cannot be cancelled. A member without an application would hold partitions.
-            creating.add_done_callback(_close_abandoned)
-            raise
-
-    async def __aenter__(self) -> C:
-        self._opened = await self
-        self._is_entered = True
-        return self._opened
-
-    async def __aexit__(self, *_: object) -> None:
-        self._is_entered = False
-        await self._opened.close()
-
-
-_closing: set[asyncio.Task[None]] = set()
-
-
-def _close_abandoned(creating: asyncio.Future[C]) -> None:
-    if not creating.cancelled() and creating.exception() is None:
-        task = asyncio.ensure_future(creating.result().close())
-        _closing.add(task)
-        task.add_done_callback(_closing.discard)
-
-
-R = TypeVar("R", "Consumer", "Reader")
-
-
-class _OpeningRecords(_Opening[R]):
-    async def __aiter__(self) -> AsyncIterator[Record]:
-        if self._is_entered:
-            # A second follower would skip the records stored since the block began.
-            async for record in self._opened:
-                yield record
-            return
-        # Each loop closes its own source, because a concurrent loop can replace `_opened`.
-        async with _Opening(self._create) as source:
-            self._opened = source
-            async for record in source:
-                yield record
-
-
-class _OpeningReader(_OpeningRecords["Reader"]):
-    _has_loop = False
-
-    def __aiter__(self) -> AsyncIterator[Record]:
-        if not self._is_entered and (self._has_loop or hasattr(self, "_opened")):
-            raise ConflictError(
-                "this loop would open a second reader, which can repeat or skip records: to "
-                "resume, iterate over the reader from `await` or `async with ... as reader`; to "
-                "start over, call replay or follow again"
-            )
-        self._has_loop = True
-        return super().__aiter__()
-
-    @property
-    def position(self) -> ReadPosition:
-        """The position of the reader that `async for` has opened: see `quipu.Reader.position`."""
-        if not hasattr(self, "_opened"):
-            raise AttributeError("the reader has no position yet: iterate over it first")
-        return self._opened.position
-
-
-def connect(
+@asynccontextmanager
+async def connect(
     servers: str | Iterable[str] | None = None,
     *,
     ca: File | None = None,
@@ -152,10 +97,16 @@ def connect(
     client_cert: File | None = None,
     client_key: File | None = None,
     timeout: float = 30,
-) -> _Opening[Client]:
-    """Connects to a cluster: see `quipu.connect`."""
-    arguments = servers, ca, token, client_cert, client_key, timeout
-    return _Opening(lambda: Client(Session(Connection(*arguments))))
+) -> AsyncIterator[Client]:
+    """Connects to a cluster for an `async with` block: see `quipu.connect`."""
+    session = Session()
+    try:
+        await session.connect(servers, ca, token, client_cert, client_key, timeout)
+    except BaseException:
+        session.abort()
+        raise
+    async with _closing(Client(session)) as client:
+        yield client
 
 
 class Client:
@@ -165,16 +116,22 @@ class Client:
         self._session = session
 
     def stop(self) -> None:
-        """Ends all loops after their current records: see `quipu.Client.stop`."""
+        """Begins to shut down: see `quipu.Client.stop`."""
         self._session.stop()
 
-    async def close(self) -> None:
-        """Waits for running handlers, closes all producers and consumers, and disconnects."""
+    def stop_on_signals(self) -> None:
+        """Lets Ctrl-C and SIGTERM call `stop`: see `quipu.Client.stop_on_signals`."""
+        self._session.stop_on_signals()
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Closes the client before the end of its block: see `quipu.Client.close`."""
+        check_timeout(timeout)
         try:
-            await _in_thread(self._session.close)
-        except asyncio.CancelledError:
-            self._session.connection.close()
+            reports = await self._session.close(timeout)
+        except BaseException:
+            self._session.abort()
             raise
+        self._session.finish_close(reports)
 
     async def create_topic(
         self,
@@ -186,30 +143,30 @@ class Client:
         exist_ok: bool = False,
     ) -> None:
         """Creates a topic: see `quipu.Client.create_topic`."""
-        await _in_thread(self._session.create_topic, name, partitions, replicas, config, exist_ok)
+        await self._session.create_topic(
+            topic_request(name, partitions, replicas, config), exist_ok
+        )
 
     async def create_group(
         self,
         name: str,
         topics: Topics,
         *,
-        start: Start = "earliest",
+        start: Place = "earliest",
         filter: str = "",
         session_timeout: float = 30,
         exist_ok: bool = False,
     ) -> None:
         """Creates a consumer group: see `quipu.Client.create_group`."""
-        request = group_request(name, topics, start)
-        request.filter = filter
-        request.session_timeout_ms = int(session_timeout * 1000)
-        await _in_thread(self._session.create_group, request, exist_ok)
+        request = group_request(name, topics, start, filter, session_timeout)
+        await self._session.create_group(request, exist_ok)
 
     async def create_queue(
         self,
         name: str,
         topics: Topics,
         *,
-        start: Start = "earliest",
+        start: Place = "earliest",
         keyed: bool = False,
         max_attempts: int | None = None,
         filter: str = "",
@@ -217,7 +174,7 @@ class Client:
     ) -> None:
         """Creates a queue: see `quipu.Client.create_queue`."""
         request = queue_request(name, topics, start, keyed, max_attempts, filter)
-        await _in_thread(self._session.create_group, request, exist_ok)
+        await self._session.create_group(request, exist_ok)
 
     async def send(
         self,
@@ -225,89 +182,114 @@ class Client:
         value: Data | None,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
-        unchanged_since: Mapping[int, int] | None = None,
-    ) -> Position:
-        """Stores one record, and returns its position: see `quipu.Client.send`.
+        message_id: str | None = None,
+    ) -> RecordMetadata:
+        """Stores one record, and returns its offset: see `quipu.Client.send`.
 
-        If the task is cancelled, the client continues to send the record.
+        If the task is cancelled, the record may still be stored.
         """
-        session = self._session
-        if unchanged_since is not None:
-            record = new_record(value, key, headers, delay, event_time)
-            return await _in_thread(
-                session.conditional.send, topic, record, partition, unchanged_since
-            )
-        sender = session.find_sender(topic) or await _in_thread(session.shared_sender, topic)
-        delivery = await Producer(session, sender).send(
+        if message_id is not None:
+            record = encode_record(value, to_bytes("key", key), headers, delay, event_time)
+            request = produce_request(topic, [record], partition, message_id)
+            return (await self._session.append(request))[0]
+        delivery = await Producer(await self._session.shared_sender(topic)).send(
             value, key=key, headers=headers, partition=partition, delay=delay, event_time=event_time
         )
         return await delivery
 
-    def producer(
+    async def append(
+        self,
+        topic: str,
+        records: Iterable[Record | Data | None],
+        *,
+        key: Data | None = None,
+        unchanged_since: Position | str | None = None,
+        if_absent: bool = False,
+        partition: int | None = None,
+        message_id: str | None = None,
+    ) -> list[RecordMetadata]:
+        """Stores records of one key atomically if a condition holds: see `quipu.Client.append`."""
+        return await self._session.append(
+            append_request(topic, records, key, unchanged_since, if_absent, partition, message_id)
+        )
+
+    @asynccontextmanager
+    async def producer(
         self,
         topic: str,
         *,
         compression: Compression = None,
         buffer_bytes: int = BUFFER_BYTES,
         delivery_timeout: float = 120,
-    ) -> _Opening[Producer]:
-        """Opens a producer: see `quipu.Client.producer`."""
-        arguments = topic, compression, buffer_bytes, delivery_timeout
-        return _Opening(lambda: Producer(self._session, self._session.sender(*arguments)))
+    ) -> AsyncIterator[Producer]:
+        """Opens a producer for an `async with` block: see `quipu.Client.producer`."""
+        sender = await self._session.sender(topic, compression, buffer_bytes, delivery_timeout)
+        async with _closing(Producer(sender)) as producer:
+            yield producer
 
     def consume(
         self,
         topics: Topics,
         *,
         group: str,
-        start: Start = "earliest",
+        start: Place = "earliest",
         auto_commit: bool = True,
-        on_revoke: OnRevoke | None = None,
+        on_assign: Callable[[list[TopicPartition]], _StartOffsets | Awaitable[_StartOffsets]]
+        | None = None,
+        on_revoke: Callable[[list[TopicPartition]], object] | None = None,
+        on_lost: Callable[[list[TopicPartition]], object] | None = None,
+        on_gap: Callable[[Gap], object] | None = None,
         processing_timeout: float = 300,
-        on_gap: Callable[[Gap], object] = warn_of_gap,
-    ) -> _OpeningRecords[Consumer]:
-        """Joins a consumer group, for `async for`: see `quipu.Client.consume`."""
-        options = Options(
-            "auto" if auto_commit else "manual", on_gap, on_revoke, processing_timeout
-        )
-        return _OpeningRecords(
-            lambda: Consumer(self._session.member(topics, group, start, options))
-        )
+    ) -> AbstractAsyncContextManager[Consumer]:
+        """Joins a consumer group for an `async with` block: see `quipu.Client.consume`.
+
+        The callbacks can be plain functions or coroutine functions.
+        """
+        callbacks = on_gap, on_assign, on_revoke, on_lost
+        options = Options("auto" if auto_commit else "manual", *callbacks, processing_timeout)
+        return self._join(group_request(group, topics, start), options)
+
+    @asynccontextmanager
+    async def _join(self, group: CreateGroupRequest, options: Options) -> AsyncIterator[Consumer]:
+        member = self._session.member(group, options)
+        async with _closing(Consumer(member)) as consumer:
+            await self._session.join(member, group)
+            yield consumer
 
     def replay(
         self,
         topic: str,
         *,
-        start: Start | Mapping[int, int] = "earliest",
-        end: Start = "latest",
+        start: Place | Position | str = "earliest",
+        end: Place = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
-    ) -> _OpeningReader:
-        """Reads stored records, for `async for`: see `quipu.Client.replay`."""
-        connection = self._session.connection
-        return _OpeningReader(
-            lambda: Reader(Cursor(connection, topic, start, end, partitions, key))
-        )
+    ) -> AbstractAsyncContextManager[Reader]:
+        """Opens a reader of stored records for an `async with` block: see `quipu.Client.replay`."""
+        return self._read(assign_request(topic, start, end, partitions, key))
 
     def follow(
         self,
         topic: str,
         *,
-        start: Start | Mapping[int, int] = "latest",
+        start: Place | Position | str = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
-    ) -> _OpeningReader:
-        """Like `replay`, but without an end. "latest" is the time at which the reader is opened."""
-        connection = self._session.connection
-        return _OpeningReader(
-            lambda: Reader(
-                self._session.until_stop(Cursor(connection, topic, start, None, partitions, key))
-            )
-        )
+    ) -> AbstractAsyncContextManager[Reader]:
+        """Like `replay`, but without an end. "latest" is the time at which the block begins."""
+        return self._read(assign_request(topic, start, None, partitions, key))
+
+    @asynccontextmanager
+    async def _read(self, request: ConsumeAssign) -> AsyncIterator[Reader]:
+        cursor = self._session.cursor(request)
+        try:
+            yield Reader(Pages(cursor, await cursor.runtime.submit(cursor.open)))
+        finally:
+            cursor.stop()
 
     async def work(
         self,
@@ -322,20 +304,39 @@ class Client:
         If the task is cancelled, the worker first lets the running handlers finish.
         """
         _check_async(handler)
-        loop = asyncio.get_running_loop()
+        session, loop = self._session, asyncio.get_running_loop()
+        # An event loop refers to its tasks only weakly.
+        tasks: set[asyncio.Task[Any] | None] = set()
 
-        async def handle(job: Job) -> object:
-            with self._session.handling():
-                return await handler(job)
+        async def handle(job: Job) -> None:
+            tasks.add(asyncio.current_task())
+            try:
+                with session.handling():
+                    await handler(job)
+            finally:
+                tasks.discard(asyncio.current_task())
 
-        worker = self._session.worker(queue, concurrency, lease)
-        worker.start(lambda job: asyncio.run_coroutine_threadsafe(handle(job), loop))
+        def handle_in_loop(job: Job) -> None:
+            handling = asyncio.run_coroutine_threadsafe(handle(job), loop)
+            while not (handling.done() or loop.is_closed()):
+                with suppress(futures.CancelledError, futures.TimeoutError):
+                    handling.exception(timeout=1)
+            if not handling.done() or (handling.cancelled() and worker.is_stopped):
+                raise Retry(0)
+            # A cancellation counts as a failure. Otherwise, the job could come again without end.
+            handling.result()
+
+        worker = session.worker(queue, handle_in_loop, concurrency, lease)
         try:
-            await worker.monitor.wait_async(worker.is_done)
+            session.start(worker)
+            await worker.done.wait_async()
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            worker.stop()
+            await worker.done.wait_async()
+            raise
         finally:
             worker.stop()
-            await worker.monitor.wait_async(worker.is_done)
-        worker.check()
+        worker.done.result()
 
     def transaction(self, *, writer: str | None = None, number: int | None = None) -> Transaction:
         """Returns a transaction for an `async with` block: see `quipu.Client.transaction`."""
@@ -347,33 +348,23 @@ class Client:
         handler: Callable[[Record, Transaction], Awaitable[object]],
         *,
         group: str,
-        start: Start = "earliest",
-        on_gap: Callable[[Gap], object] = warn_of_gap,
+        start: Place = "earliest",
+        on_gap: Callable[[Gap], object] | None = None,
     ) -> None:
         """Stores results for each record exactly once: see `quipu.Client.transform`."""
         _check_async(handler)
-        session = self._session
-
-        def join() -> Consumer:
-            return Consumer(session.member(topics, group, start, Options("transactional", on_gap)))
-
-        async with _Opening(join) as consumer:
-            size = 1
-            while records := await consumer._take(size, None):
+        request, options = group_request(group, topics, start), Options("transactional", on_gap)
+        wanted, turn = Wanted(TRANSFORM_RECORDS_MAX), None
+        async with self._join(request, options) as consumer:
+            while turn := await consumer._next_turn(turn, wanted):
                 transaction = self.transaction()
-                began = time.monotonic()
-                for count, record in enumerate(records, 1):
-                    with session.handling():
+                for record in turn.records(TRANSFORM_RECORDS_MAX):
+                    with self._session.handling():
                         await handler(record, transaction)
-                    is_stopped = not consumer._member.is_running()
-                    if is_stopped or record is records[-1] or transaction._is_full():
-                        size = next_transform_size(count, time.monotonic() - began)
-                        commit = session.commit_with_offsets
-                        if not await _in_thread(commit, transaction, consumer._member, record):
-                            break
-                        if is_stopped:
-                            return  # Asking for more would commit the rest of `records`.
-                        transaction = self.transaction()
+                    if transaction._is_full():
+                        break
+                if turn.returned:
+                    await self._session.commit_turn(transaction, consumer._member, turn)
 
     async def request(
         self,
@@ -382,7 +373,7 @@ class Client:
         *,
         reply_topic: str,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         timeout: float = 30,
     ) -> Record:
         """Stores a request, and returns the first reply: see `quipu.Client.request`."""
@@ -405,15 +396,14 @@ class Client:
         reply_topic: str,
         count: int,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         timeout: float = 30,
     ) -> list[Record]:
         """Like `request`, but waits for `count` replies. Returns fewer on timeout."""
-        inbox = await _in_thread(self._session.inbox, reply_topic)
-        with inbox.expect(count) as pending:
-            await self.send(topic, value, key=key, headers={**(headers or {}), **pending.headers})
-            await inbox.monitor.wait_async(pending.is_complete, timeout)
-        return pending.replies
+        with (await self._session.inbox(reply_topic)).expect(count) as pending:
+            await self.send(topic, value, key=key, headers=Headers(headers or ()) | pending.headers)
+            await pending.complete.wait_async(timeout)
+        return pending.result()
 
     async def reply(
         self,
@@ -421,23 +411,26 @@ class Client:
         value: Data,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Stores the reply to a request: see `quipu.Client.reply`."""
         topic, partition, own = reply_address(request)
-        headers = {**(headers or {}), **own}
+        headers = Headers(headers or ()) | own
         await self.send(topic, value, key=key, headers=headers, partition=partition)
 
-    async def call(self, request: Message) -> Any:
-        """Makes any unary call of the gRPC API: see `quipu.Client.call`."""
-        return await _in_thread(self._session.connection.call, request)
+    if TYPE_CHECKING:
+        call: AsyncCall
+    else:
+
+        async def call(self, request: Message) -> Any:
+            """Makes any unary call of the gRPC API: see `quipu.Client.call`."""
+            return await self._session.call(request)
 
 
 class Producer:
     """Sends records to one topic in batches: see `quipu.Producer`."""
 
-    def __init__(self, session: Session, sender: Sender) -> None:
-        self._session = session
+    def __init__(self, sender: Sender) -> None:
         self._sender = sender
 
     async def send(
@@ -445,7 +438,7 @@ class Producer:
         value: Data | None,
         *,
         key: Data | None = None,
-        headers: Headers | None = None,
+        headers: HeadersLike | None = None,
         partition: int | None = None,
         delay: float | None = None,
         event_time: datetime | None = None,
@@ -454,25 +447,23 @@ class Producer:
 
         Await the returned delivery to wait until the record is stored.
         """
-        sender = self._sender
-        record = new_record(value, key, headers, delay, event_time)
-        delivery = sender.try_send(record, partition)
-        while delivery is None:
-            delivery = await sender.monitor.wait_async(lambda: sender.try_send(record, partition))
+        if type(key) is not bytes:
+            key = to_bytes("key", key)
+        record = encode_record(value, key, headers, delay, event_time)
+        while (delivery := self._sender.try_send(record, key, partition)) is None:
+            await self._sender.wait_for_room()
         return delivery
 
-    async def flush(self) -> None:
+    async def flush(self, timeout: float | None = None) -> None:
         """Waits for all records sent so far: see `quipu.Producer.flush`."""
-        await self._sender.monitor.wait_async(self._sender.begin_flush(closes=False))
-        self._sender.end_flush()
+        (await self._sender.flush(timeout)).check()
 
-    async def close(self) -> None:
-        """Like `flush`, but also stops accepting records."""
-        await self._sender.monitor.wait_async(self._sender.begin_flush(closes=True))
-        self._session.close_sender(self._sender)
+    async def close(self, timeout: float | None = None) -> None:
+        """Closes the producer before the end of its block: see `quipu.Producer.close`."""
+        (await self._sender.flush(timeout, closes=True)).check()
 
 
-class _Batches:
+class _Loops:
     """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
 
     def __init__(self, start: Callable[[], AsyncIterator[list[Record]]]) -> None:
@@ -487,122 +478,78 @@ class Consumer:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._taken = 0
-        self._has_loop = False
 
     async def __aiter__(self) -> AsyncIterator[Record]:
-        await self._check_open()
-        self._has_loop = True
-        try:
-            while records := await self._take(1, None):
-                yield records[0]
-        finally:
-            await self.close()
+        wanted, turn = Wanted(), None
+        while turn := await self._next_turn(turn, wanted):
+            while turn.has_records():
+                for record in turn.records(_RECORDS_AT_ONCE):
+                    yield record
+                await asyncio.sleep(0)
 
-    def batches(self, max_records: int = 500, max_wait: float = 0) -> AsyncIterable[list[Record]]:
+    def batches(
+        self, max_records: int = 500, max_wait: float = 0, *, idle_timeout: float | None = None
+    ) -> AsyncIterable[list[Record]]:
         """Iterates over lists of records: see `quipu.Consumer.batches`."""
-        check_batch(max_records, max_wait)
-        return _Batches(lambda: self._batches(max_records, max_wait))
-
-    async def _batches(self, max_records: int, max_wait: float) -> AsyncIterator[list[Record]]:
-        await self._check_open()
-        self._has_loop = True
-        try:
-            while records := await self._take(max_records, None, max_wait):
-                yield records
-        finally:
-            await self.close()
-
-    async def poll(self, timeout: float) -> Record | None:
-        """Like one step of the loop, but returns None after `timeout` seconds or `stop`."""
-        await self._check_open()
-        records = await self._take(1, timeout)
-        return records[0] if records else None
+        wanted = Wanted(max_records, max_wait, idle_timeout)
+        return _Loops(lambda: self._batches(wanted))
 
     async def commit(self, record: Record | None = None) -> bool:
         """Commits records, and waits for the confirmation: see `quipu.Consumer.commit`."""
-        return await _in_thread(self._member.begin_commit(record))
-
-    @property
-    def is_running(self) -> bool:
-        """False after `stop` or `close`. A loop with `poll` ends on this condition.
-
-        With automatic commits, it stays True for the one `poll` that commits the current record.
-        """
-        return self._member.needs_poll()
+        return await self._member.commit(record)
 
     def stop(self) -> None:
         """Ends the loop after the current record, which is committed."""
         self._member.stop()
 
-    async def close(self) -> None:
-        """Waits for the last commits, and leaves the group."""
-        await _in_thread(self._member.close)
+    async def close(self, timeout: float | None = None) -> None:
+        """Closes the consumer before the end of its block: see `quipu.Consumer.close`."""
+        check_timeout(timeout)
+        await self._member.leave(timeout)
 
-    def __del__(self) -> None:
-        self._member.leave()
+    async def _batches(self, wanted: Wanted) -> AsyncIterator[list[Record]]:
+        turn = None
+        while turn := await self._next_turn(turn, wanted):
+            for batch in turn.batches(wanted.max_records):
+                yield batch
 
-    async def _check_open(self) -> None:
-        # After `break` or an exception, asyncio runs the `finally` of a loop only later. Asking for
-        # a record until then would commit the record at which the loop has failed.
-        if self._has_loop:
-            await self.close()
-        self._member.check_open()
-
-    async def _take(self, count: int, timeout: float | None, max_wait: float = 0) -> list[Record]:
-        member = self._member
-        self._taken += count
-        if self._taken >= 100:
-            # During a backlog, a loop without any other `await` would starve all other tasks.
-            self._taken = 0
-            with member.monitor.lock:
-                member.finish()
-            await asyncio.sleep(0)
-        while True:
-            taken = await member.monitor.wait_async(
-                lambda: member.take(count, max_wait), timeout, lambda: member.next_poll(max_wait)
-            )
-            if isinstance(taken, list):
-                return taken
-            if not callable(taken):
-                return []
-            if inspect.isawaitable(result := taken()):
-                await result
+    async def _next_turn(self, last: Turn | None, wanted: Wanted) -> Turn | None:
+        """Returns the next turn with records, and runs the callbacks of the turns before it."""
+        turn = await self._member.next_turn(last, wanted)
+        while turn and turn.callback:
+            result = turn.callback()
+            turn.finish_callback(await result if inspect.isawaitable(result) else result)
+            turn = await self._member.next_turn(turn, wanted)
+        return turn
 
 
 class Reader:
-    """An asynchronous iterator over records, without a group: see `quipu.Reader`."""
+    """An asynchronous iterator over records, without a group: see `quipu.Reader`.
 
-    def __init__(self, cursor: Cursor) -> None:
-        self._cursor = cursor
-        self._reading: asyncio.Future[Record | None] | None = None
+    Cancelling the wait for a record, for example with a timeout, loses no record.
+    """
+
+    def __init__(self, pages: Pages) -> None:
+        self._pages = pages
+        self._taken = 0
 
     @property
-    def position(self) -> ReadPosition:
-        """The offsets after the finished records: see `quipu.Reader.position`."""
-        return self._cursor.position()
+    def position(self) -> Position:
+        """The position after the returned records: see `quipu.Reader.position`."""
+        return self._pages.position(lambda it: not it.done() and it is not asyncio.current_task())
 
     def __aiter__(self) -> Reader:
         return self
 
     async def __anext__(self) -> Record:
-        record = None if self._reading else self._cursor.take()
-        if record is None:
-            # If this call is cancelled, for example by a timeout, the next call gets its record.
-            self._reading = self._reading or asyncio.ensure_future(_in_thread(self._cursor.read))
-            await asyncio.wait([self._reading])
-            reading, self._reading = self._reading, None
-            record = reading.result()
-        if record is None:
-            raise StopAsyncIteration
+        pages = self._pages
+        self._taken += 1
+        if self._taken % _RECORDS_AT_ONCE == 0:
+            await asyncio.sleep(0)
+        while (record := pages.take()) is None:
+            if not pages.enter(await pages.next_page(), asyncio.current_task()):
+                raise StopAsyncIteration
         return record
-
-    async def close(self) -> None:
-        """Ends the iteration."""
-        self._cursor.close()
-
-    def __del__(self) -> None:
-        self._cursor.close()
 
 
 class Transaction(Changes):
@@ -617,7 +564,7 @@ class Transaction(Changes):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            await _in_thread(self._session.commit, self)
+            await self._session.commit(self)
         else:
             self._end()
 

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import hashlib
+import json
 import os
 import pickle
 import socket
@@ -14,20 +15,24 @@ import unittest
 import uuid
 import weakref
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from itertools import chain, islice, repeat
 from pathlib import Path
 from unittest import mock
 
 import quipu
 import quipu.aio
+from quipu._admin import group_request
 from quipu._buffer import Buffer, Partition
+from quipu._decode import Chunk
 from quipu._member import Member, Options
 from quipu._records import hash_key
-from quipu._session import group_request
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
-from quipu.v1.log_pb2 import Assignment, ConsumeData, ConsumeGap, ConsumeResponse, ProduceRequest
+from quipu.v1.log_pb2 import Assignment, ConsumeGap, ConsumeResponse, ProduceRequest
 from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import (
     AddPartitionsRequest,
@@ -44,6 +49,17 @@ def wait_until(is_done: Callable[[], object]) -> None:
     while not is_done():
         assert time.monotonic() < deadline, "the condition was not met in time"
         time.sleep(0.05)
+
+
+def take(consumer: quipu.Consumer, count: int = 1) -> list[quipu.Record]:
+    """Returns records of a consumer in a `with` block. The last one stays unprocessed."""
+    return list(islice(consumer, count))
+
+
+def chunk_of(count: int, size: int = 0) -> Chunk:
+    chunk = Chunk("orders", 0, count)
+    chunk.offsets, chunk.size = list(range(count)), size
+    return chunk
 
 
 class ClusterTest(unittest.TestCase):
@@ -86,34 +102,72 @@ class ServiceTest(ClusterTest):
             self.client.send(topic, "1", key=key)
         history = self.client.replay(topic, key="alice")
         next(history)
+        append = partial(self.client.append, topic, ["-1", quipu.Record("-2", headers={"a": "b"})])
         with self.assertRaises(quipu.ConditionFailedError):
-            self.client.send(topic, "-1", key="alice", unchanged_since=history.position)
+            append(key="alice", unchanged_since=history.position)
         self.assertEqual(len(list(history)), 1)
-        with self.assertRaises(quipu.InvalidArgumentError):
-            self.client.send(topic, "-1", key="bob", unchanged_since=history.position)
-        stored = self.client.send(topic, "-1", key="alice", unchanged_since=history.position)
-        [new] = self.client.replay(topic, key="alice", start=history.position)
-        self.assertEqual((new.partition, new.offset), stored)
+        with self.assertRaisesRegex(quipu.InvalidArgumentError, "alice"):
+            append(key="bob", unchanged_since=history.position)
+        saved = json.loads(json.dumps(pickle.loads(pickle.dumps(history.position))))
+        stored = append(key="alice", unchanged_since=saved)
+        new = self.client.replay(topic, key="alice", start=saved)
+        self.assertEqual([(it.partition, it.offset) for it in new], stored)
+        with self.assertRaisesRegex(quipu.InvalidArgumentError, "alice"):
+            self.client.replay(topic, start=saved)
 
-    def test_a_reader_of_lost_records_cannot_append_even_after_catching_up(self) -> None:
-        reader = self.client.replay(self.topic)
-        gap = ConsumeGap(from_offset=3, to_offset=1_000_000_001, is_skip=True)
+    def test_a_key_is_absent_until_it_has_a_record_and_after_its_tombstone(self) -> None:
+        create = partial(self.client.append, self.topic, ["a", "b"], key="alice", if_absent=True)
+        self.fill(3)
+        self.assertEqual(create(message_id="first"), [(0, 3), (0, 4)])
+        self.assertEqual(create(message_id="first"), [(0, 3), (0, 4)])
+        self.assertRaises(quipu.ConditionFailedError, create)
+        self.client.send(self.topic, None, key="alice")
+        self.assertEqual(create(), [(0, 6), (0, 7)])
+
+    def test_a_position_covers_added_partitions_but_no_other_history(self) -> None:
+        self.fill(2)
+        history = self.client.replay(self.topic)
+        self.assertEqual([history.position.offsets for _ in history], [{0: 1}, {0: 2}])
+        self.client.call(AddPartitionsRequest(name=self.topic, partition_count=2))
+        self.client.send(self.topic, "new", partition=1)
+        resume = partial(self.client.replay, self.topic, start=history.position)
+        self.assertEqual([record.value for record in resume()], [b"new"])
+        self.client.send(self.topic, "unread", partition=0)
+        self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=3))
+        self.assertRaises(quipu.StalePositionError, resume)
+        self.client.call(DeleteTopicRequest(name=self.topic))
+        self.client.create_topic(self.topic)
+        self.fill(3)
+        self.assertRaisesRegex(quipu.StalePositionError, "deleted", resume)
+
+    def test_a_reader_of_lost_records_has_a_position_that_the_node_refuses(self) -> None:
+        cursor = self.client.replay(self.topic)._pages.cursor
+        gap = ConsumeGap(is_skip=True, follows_lost_records=True)
         with self.assertLogs("quipu", "WARNING"):
-            reader._cursor._handle(ConsumeResponse(gap=gap))
-        position = reader.position.copy()
-        position[0] = 0  # The real topic has no skip.
-        position = self.client.replay(self.topic, start=position).position
-        with self.assertRaisesRegex(quipu.ConflictError, "were lost"):
-            self.client.send(self.topic, "-1", key="alice", unchanged_since=position)
+            cursor._handle(ConsumeResponse(gap=gap))
+        position = cursor._new_page(None).position()
+        with self.assertRaisesRegex(quipu.StalePositionError, "were lost"):
+            self.client.replay(self.topic, start=position)
+        with self.assertRaisesRegex(quipu.StalePositionError, "were lost"):
+            self.client.append(self.topic, ["-1"], key="alice", unchanged_since=position)
+
+    def test_another_thread_cannot_take_a_position_ahead_of_the_state(self) -> None:
+        self.fill(1)
+        with (
+            self.client.follow(self.topic, start="earliest") as events,
+            ThreadPoolExecutor() as pool,
+        ):
+            next(events)
+            self.assertRaises(quipu.ConflictError, pool.submit(lambda: events.position).result)
 
     def test_only_commit_commits_in_manual_mode(self) -> None:
         self.fill(5)
         with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
-            records = [consumer.poll(30) for _ in range(4)]
-            self.assertTrue(consumer.commit(records[1]))
+            records = take(consumer, 4)
+            self.assertTrue(consumer.commit(pickle.loads(pickle.dumps(records[1]))))
         self.assertEqual(self.committed(), 2)
         with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
-            consumer.poll(30)
+            take(consumer)
             with self.assertLogs("quipu", "WARNING"):
                 self.assertFalse(consumer.commit(records[3]))
         self.assertEqual(self.committed(), 2)
@@ -128,7 +182,7 @@ class ServiceTest(ClusterTest):
     def test_a_consumer_works_under_gevent_and_with_a_proxy_variable(self) -> None:
         self.fill(1)
         program = "import gevent.monkey; gevent.monkey.patch_all(); import quipu, sys; "
-        program += "assert quipu.connect().consume(sys.argv[1], group=sys.argv[1]).poll(30)"
+        program += "assert next(iter(quipu.connect().consume(sys.argv[1], group=sys.argv[1])))"
         variables = {**os.environ, "http_proxy": "http://127.0.0.1:1", "no_proxy": ""}
         command = [sys.executable, "-c", program, self.topic]
         subprocess.run(command, env=variables, check=True, timeout=60)
@@ -171,7 +225,7 @@ class ConnectionTest(ClusterTest):
             (quipu.InvalidArgumentError, "HOST:PORT", lambda: quipu.connect("http://log-1")),
             (quipu.InvalidArgumentError, "readable file", lambda: quipu.connect(token="secret")),
             (quipu.InvalidArgumentError, "invalid name", lambda: client.create_topic("a b")),
-            (quipu.InvalidArgumentError, "start must", lambda: client.replay(topic, start="first")),
+            (quipu.InvalidArgumentError, "position", lambda: client.replay(topic, start="first")),
             (quipu.AlreadyExistsError, topic, lambda: client.create_topic(topic)),
             (quipu.NotFoundError, "does not exist", lambda: client.producer("missing")),
             (quipu.NotFoundError, "does not exist", lambda: client.consume("missing", group="g")),
@@ -179,8 +233,9 @@ class ConnectionTest(ClusterTest):
             (quipu.NotFoundError, "no partition 7", lambda: client.send(topic, "", partition=7)),
             (quipu.NotFoundError, "99", lambda: client.replay(topic, start=99)),
             (TypeError, "json.dumps", lambda: client.send(topic, {"cups": 2})),
-            (TypeError, "a dict", lambda: client.send(topic, "", headers=[("a", b"b")])),
-            (TypeError, "keys of start", lambda: client.replay(topic, start={"0": 4})),
+            (TypeError, "a pair", lambda: client.send(topic, "", headers=["a"])),
+            (TypeError, "a list", lambda: client.append(topic, "cup", key="a", if_absent=True)),
+            (quipu.InvalidArgumentError, "either", lambda: client.append(topic, ["cup"], key="a")),
             (quipu.InvalidArgumentError, "delay", lambda: client.send(topic, "", delay=-5)),
             (TypeError, "quipu.aio", lambda: client.work("queue", asyncio.sleep)),
         ]
@@ -198,12 +253,23 @@ class ConnectionTest(ClusterTest):
 class ProducerTest(ClusterTest):
     def test_a_record_comes_back_as_it_was_sent(self) -> None:
         when = datetime(2020, 1, 2, tzinfo=timezone.utc)
-        self.client.send(self.topic, "ä", key=b"", headers={"a": "1"}, event_time=when)
+        headers = [("a", b"1"), ("null", None), ("a", b"")]
+        self.client.send(self.topic, "ä", key=b"", headers=headers, event_time=when)
         self.assertEqual(self.client.send(self.topic, None), (0, 1))
-        first, second = self.client.replay(self.topic)
-        self.assertEqual((first.key, first.value, first.headers), (b"", "ä".encode(), {"a": b"1"}))
-        self.assertEqual(first.event_time_ms, when.timestamp() * 1000)
-        self.assertEqual((second.key, second.is_tombstone, first.is_tombstone), (None, True, False))
+        for it in self.client.replay(self.topic):
+            self.client.send(
+                self.topic, it.value, key=it.key, headers=it.headers, event_time=it.event_time
+            )
+        found = [
+            (it.key, it.value, list(it.headers.pairs), it.event_time)
+            for it in self.client.replay(self.topic)
+        ]
+        self.assertEqual(found, [(b"", "ä".encode(), headers, when), (None, None, [], None)] * 2)
+
+    def test_a_message_id_makes_a_second_send_harmless(self) -> None:
+        for partition in None, 0:
+            stored = self.client.send(self.topic, "cup", message_id="order-7", partition=partition)
+            self.assertEqual(stored, (0, 0))
 
     def test_keys_are_placed_as_the_node_places_them(self) -> None:
         topic = self.new_topic(partitions=7)
@@ -224,23 +290,26 @@ class ProducerTest(ClusterTest):
             self.client.send(self.topic, "refused", key="1")
         self.assertEqual(self.client.send(self.topic, "again", key="1").partition, 4)
         create_again()
-        self.assertEqual(self.client.send(self.topic, "same", key="1"), quipu.Position(4, 0))
+        self.assertEqual(self.client.send(self.topic, "same", key="1"), (4, 0))
 
     def test_an_idle_producer_learns_of_new_partitions(self) -> None:
         self.client.send(self.topic, "before", key="1")
         self.client.call(AddPartitionsRequest(name=self.topic, partition_count=5))
         with mock.patch("quipu._producer._REFRESH_AFTER", 0):
-            wait_until(lambda: self.client._session.find_sender(self.topic)._layout.count == 5)
+            wait_until(lambda: self.client._session._shared_senders[self.topic]._layout.count == 5)
         self.assertEqual(self.client.send(self.topic, "after", key="1").partition, 4)
 
-    def test_an_invalid_record_fails_alone_and_close_reports_it(self) -> None:
+    def test_an_invalid_record_fails_alone_and_is_reported_once(self) -> None:
         topic = self.new_topic(max_record_bytes="1024")
         producer = self.client.producer(topic)
         with self.assertLogs("quipu", "ERROR"):
             for number in range(100):
                 producer.send("x" * 2000 if number == 50 else str(number))
-            for report in producer.flush, producer.close:
-                self.assertRaisesRegex(quipu.InvalidArgumentError, "1 record for", report)
+            with self.assertRaisesRegex(quipu.DeliveryError, "1 record for") as raised:
+                producer.flush()
+        [(record, error)] = raised.exception.failed
+        self.assertEqual((record.value, type(error)), (b"x" * 2000, quipu.InvalidArgumentError))
+        producer.close()
         self.assertEqual(self.values(topic), [b"%d" % n for n in range(100) if n != 50])
         self.assertRaises(quipu.ClosedError, producer.send, "late")
 
@@ -288,10 +357,10 @@ class ProducerTest(ClusterTest):
         values = [b"a" * 1500, b"b" * 1500]
         with mock.patch.object(connection, "attempt", lower_limit):
             # Sending begins only when the batch has both records.
-            with mock.patch.object(producer._sender._threads, "submit") as submit:
+            with mock.patch.object(producer._sender, "_dispatch"):
                 for value in values:
                     producer.send(value)
-            submit.call_args.args[0]()
+            producer.flush()
         producer.send("next").result()
         self.assertEqual(self.values(topic), [*values, b"next"])
         return producer
@@ -309,12 +378,46 @@ class ProducerTest(ClusterTest):
 
     def test_a_later_failure_does_not_hide_an_unknown_outcome(self) -> None:
         producer = self.client.producer(self.topic)
-        for error in quipu.OutcomeUnknownError("no response"), quipu.UnavailableError("down"):
-            failing = mock.patch("quipu._producer.Sender._store", side_effect=error)
-            with self.assertLogs("quipu"), failing:
-                producer.send("cup")
-                self.assertRaises(quipu.OutcomeUnknownError, producer.flush)
-        self.assertRaisesRegex(quipu.OutcomeUnknownError, "2 records", producer.close)
+        errors = quipu.UnavailableError("down"), quipu.OutcomeUnknownError("no response")
+        failing = mock.patch("quipu._lane.Lane._store", side_effect=[*errors, errors[0]])
+        with self.assertLogs("quipu"), failing:
+            for _ in range(3):
+                wait_until(producer.send("cup").done)
+        self.assertRaisesRegex(quipu.DeliveryError, "3 records .* no response", producer.close)
+
+    def test_flush_and_close_report_what_misses_their_timeouts(self) -> None:
+        producer = self.client.producer(self.topic)
+        connection = self.client._session.connection
+        down = mock.patch.object(connection, "attempt", side_effect=quipu.UnavailableError("down"))
+        with self.assertLogs("quipu"), down:
+            producer.send("in flight")
+            with self.assertRaises(quipu.DeliveryError) as raised:
+                producer.flush(0.1)
+            self.assertEqual((raised.exception.pending_count, raised.exception.failed), (1, []))
+            producer.send("waiting")
+            with self.assertRaises(quipu.DeliveryError) as raised:
+                producer.close(0.1)
+        self.assertEqual(
+            [(record.value, type(error)) for record, error in raised.exception.failed],
+            [(b"in flight", quipu.OutcomeUnknownError), (b"waiting", quipu.UnavailableError)],
+        )
+
+    @mock.patch("quipu._runtime.STOP_TIMEOUT", 0.1)
+    def test_a_stop_ends_the_waits_of_a_producer_during_an_outage(self) -> None:
+        producer = self.client.producer(self.topic, buffer_bytes=1)
+        connection = self.client._session.connection
+        down = mock.patch.object(connection, "attempt", side_effect=quipu.UnavailableError("down"))
+        with self.assertLogs("quipu"), down:
+            producer.send("cup")
+            threading.Timer(0.1, self.client.stop).start()
+            self.assertRaisesRegex(quipu.UnavailableError, "stopped", producer.send, "pot")
+            self.assertRaisesRegex(quipu.DeliveryError, "was closed", producer.close)
+
+    def test_a_callback_can_wait_for_its_producer(self) -> None:
+        done = []
+        with self.client.producer(self.topic) as producer:
+            producer.send("cup").add_done_callback(lambda _: done.append(producer.flush()))
+        self.assertEqual(done, [None])
 
     def test_a_producer_continues_after_it_has_given_up_a_batch(self) -> None:
         producer = self.client.producer(self.topic, delivery_timeout=5)
@@ -341,7 +444,7 @@ class ProducerTest(ClusterTest):
                 sent_at, last = time.monotonic(), producer.send("waits")
             self.assertRaisesRegex(quipu.UnavailableError, "3 s", last.result)
             self.assertGreater(time.monotonic() - sent_at, 2)
-            self.assertRaises(quipu.UnavailableError, producer.close)
+            self.assertRaises(quipu.DeliveryError, producer.close)
 
     def test_a_program_that_forgets_to_close_loses_no_record(self) -> None:
         program = f"import quipu\np = quipu.connect().producer({self.topic!r})\n"
@@ -362,7 +465,7 @@ class ConsumerTest(ClusterTest):
             if record.offset == 6:
                 consumer.stop()
         self.assertEqual(self.committed(), 7)
-        self.assertRaises(quipu.ClosedError, consumer.poll, 0)
+        self.assertRaises(quipu.ClosedError, take, consumer)
 
     def test_a_batch_is_committed_as_a_whole(self) -> None:
         self.fill(1000)
@@ -380,73 +483,101 @@ class ConsumerTest(ClusterTest):
                     raise ConnectionError
         self.assertEqual(self.committed(), 0)
 
-    def test_a_second_loop_is_refused_while_the_first_one_is_suspended(self) -> None:
+    def test_the_next_loop_in_a_block_receives_the_unprocessed_record_again(self) -> None:
         self.fill(3)
         with self.client.consume(self.topic, group=self.group) as consumer:
-            values = (record.value for record in consumer)
-            next(values)
-            for second in consumer, consumer.batches():
-                self.assertRaises(quipu.ConflictError, next, iter(second))
-        self.assertEqual(self.committed(), 0)
-
-    def test_a_poll_fails_after_an_interruption_has_dropped_records(self) -> None:
-        self.fill(3)
-        with self.client.consume(self.topic, group=self.group) as consumer:
-            with mock.patch("quipu._records.Record", side_effect=KeyboardInterrupt):
-                self.assertRaises(KeyboardInterrupt, consumer.poll, 60)
-            self.assertRaises(quipu.ClosedError, consumer.poll, 60)
-        self.assertEqual(self.committed(), 0)
+            replaced = iter(consumer)
+            self.assertEqual([next(replaced).offset for _ in range(2)], [0, 1])
+            self.assertEqual(take(consumer)[0].offset, 1)
+            self.assertRaises(quipu.ConflictError, next, replaced)
+        self.assertEqual(self.committed(), 1)
 
     def test_an_abandoned_consumer_leaves_its_group(self) -> None:
         self.fill(1)
-        for _ in range(2):
-            self.assertIsNotNone(self.client.consume(self.topic, group=self.group).poll(20))
+        self.client.consume(self.topic, group=self.group)
+        self.assertEqual(len(take(self.client.consume(self.topic, group=self.group))), 1)
 
-    def test_a_manual_consumer_stops_without_another_poll(self) -> None:
-        self.fill(1)
-        with self.client.consume(self.topic, group=self.group, auto_commit=False) as consumer:
-            consumer.poll(60)
-            consumer.stop()
-            self.assertFalse(consumer.is_running)
+    def test_a_stopped_client_refuses_later_loops(self) -> None:
+        self.client.stop()
+        for start in (
+            partial(self.client.consume, self.topic, group=self.group),
+            partial(self.client.follow, self.topic),
+            partial(self.client.work, self.group, print),
+            partial(self.client.transform, self.topic, print, group=self.group),
+        ):
+            self.assertRaisesRegex(quipu.ClosedError, "stopped", start)
 
-    def test_stopping_a_loop_with_poll_commits_its_last_record(self) -> None:
+    def test_an_idle_loop_commits_and_receives_an_empty_batch(self) -> None:
         self.fill(3)
+        count = 0
+        for batch in self.client.consume(self.topic, group=self.group).batches(idle_timeout=0.1):
+            count += len(batch)
+            if not batch and self.committed() == 3:
+                break
+        self.assertEqual(count, 3)
+
+    def test_a_member_commits_at_most_every_100_ms(self) -> None:
+        began, times = time.monotonic(), []
         with self.client.consume(self.topic, group=self.group) as consumer:
-            while consumer.is_running:
-                if consumer.poll(1):
-                    consumer.stop()
-        self.assertEqual(self.committed(), 1)
+            send = consumer._member._send
+
+            def note(request):
+                times.extend([time.monotonic()] * request.HasField("commit"))
+                send(request)
+
+            consumer._member._send = note
+            self.client.send(self.topic, "first")
+            for _ in islice(consumer, 50):
+                self.client.send(self.topic, "next")
+            self.assertLessEqual(len(times), 1 + (time.monotonic() - began) / 0.1)
+
+    def test_a_member_chooses_its_offset_and_learns_of_a_lost_partition(self) -> None:
+        self.fill(5)
+        seen = []
+        consumer = self.client.consume(
+            self.topic,
+            group=self.group,
+            on_assign=lambda assigned: seen.append("assigned") or dict.fromkeys(assigned, 4),
+            on_revoke=lambda _: seen.append("revoked"),
+            on_lost=lambda _: seen.append("lost"),
+        )
+        for record in consumer:
+            seen.append(record.offset)
+            if len(seen) > 2:
+                consumer.stop()
+            else:
+                self.client.call(ResetOffsetsRequest(group=self.group, target={"offset": 0}))
+        self.assertEqual(seen, ["assigned", 4, "lost", "assigned", 4, "revoked"])
+
+    def test_a_chosen_offset_must_exist(self) -> None:
+        for offsets, error in ({0: 4}, TypeError), ({(self.topic, 0): 4}, quipu.QuipuError):
+            with self.assertRaises(error):
+                choose = mock.Mock(return_value=offsets)
+                take(self.client.consume(self.topic, group=self.group, on_assign=choose))
+        self.assertEqual(self.committed(), 0)
 
     def test_a_consumer_follows_a_reset_and_reports_a_gap(self) -> None:
         self.fill(10)
-        gaps = []
-        with self.client.consume(self.topic, group=self.group, on_gap=gaps.append) as consumer:
-            self.assertEqual([consumer.poll(60).offset for _ in range(10)], list(range(10)))
-            self.assertIsNone(consumer.poll(0.1))
-            self.client.call(ResetOffsetsRequest(group=self.group, target={"offset": 2}))
-            self.assertEqual(consumer.poll(60).offset, 2)
+        gaps, offsets = [], []
+        for record in self.client.consume(self.topic, group=self.group):
+            offsets.append(record.offset)
+            if len(offsets) > 10:
+                break
+            if record.offset == 9:
+                self.client.call(ResetOffsetsRequest(group=self.group, target={"offset": 2}))
+        self.assertEqual(offsets, [*range(10), 2])
         self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=8))
         with self.client.consume(self.topic, group=self.group, on_gap=gaps.append) as consumer:
-            self.assertEqual(consumer.poll(60).offset, 8)
+            self.assertEqual(take(consumer)[0].offset, 8)
         self.assertEqual(gaps, [quipu.Gap(self.topic, 0, 2, 8)])
 
     def test_a_member_that_hangs_leaves_its_partition_to_another_one(self) -> None:
-        self.fill(3)
-        hanging = self.client.consume(self.topic, group=self.group, processing_timeout=1)
-        with self.assertLogs("quipu") as logs, hanging:
-            self.assertEqual(hanging.poll(60).offset, 0)
-            with self.client.consume(self.topic, group=self.group) as other:
-                self.assertEqual(other.poll(60).offset, 0)
-        self.assertIn("processing_timeout", " ".join(logs.output))
-
-    def test_a_member_that_hangs_without_a_record_does_not_join_again(self) -> None:
         hanging = self.client.consume(self.topic, group=self.group, processing_timeout=1)
         with self.assertLogs("quipu", "WARNING") as logs, hanging:
-            self.assertIsNone(hanging.poll(0.1))
             self.fill(1)
             wait_until(lambda: logs.output)
             with self.client.consume(self.topic, group=self.group) as other:
-                self.assertEqual(other.poll(60).offset, 0)
+                self.assertEqual(take(other)[0].offset, 0)
         self.assertEqual(sum("processing_timeout" in line for line in logs.output), 1)
 
     def test_a_commit_of_a_member_that_hangs_fails_without_joining_again(self) -> None:
@@ -455,37 +586,34 @@ class ConsumerTest(ClusterTest):
             self.topic, group=self.group, auto_commit=False, processing_timeout=1
         )
         with self.assertLogs("quipu", "WARNING") as logs, hanging:
-            record = hanging.poll(60)
+            [record] = take(hanging)
             wait_until(lambda: hanging._member._is_hanging)
             self.assertFalse(hanging.commit(record))
             self.assertIn("has moved", logs.output[-1])
             self.assertIsNone(hanging._member._stream)
-            self.assertEqual(hanging.poll(60).offset, 0)
+            self.assertEqual(take(hanging)[0].offset, 0)
 
     def test_a_partition_that_runs_empty_does_not_cost_the_next_one_its_turn(self) -> None:
         buffer = Buffer()
-        partitions = [Partition(mock.Mock(), 0, 0, 0, 0, 0, 0) for _ in range(3)]
+        partitions = [Partition(Assignment()) for _ in range(3)]
         for partition in partitions:
-            buffer.add(partition, quipu.Gap(self.topic, 0, 0, 1))
-        buffer.take(partitions[0], 1)
-        buffer.rotate()
+            buffer.add(partition, chunk_of(1))
+        buffer.remove(partitions[0], partitions[0].chunks[0], 1)
         self.assertEqual(list(buffer.ready), partitions[1:])
 
     def test_a_backlog_pauses_only_its_topic_and_resumes_with_the_unserved_partitions(self) -> None:
         group = group_request(self.group, ["backlog", "quiet"], "earliest")
-        with mock.patch.object(Member, "_run"):
-            member = Member(mock.Mock(), group, Options("auto", print))
+        member = Member(mock.Mock(), mock.Mock(), group, Options("auto"))
         sent = []
         member._stream = mock.Mock(send=sent.append, sent_at=0)
         for number, topic in enumerate(["backlog"] * 100 + ["quiet"]):
             member._assign(Assignment(assignment_id=number, topic=topic))
-        data = ConsumeData(credit_used_bytes=1 << 20, batches=[{"record_count": 1}])
         for number in range(17):
-            member._buffer.add(member._assigned[number], data)
+            member._buffer.add(member._assigned[number], chunk_of(1, size=1 << 20))
         member._grant_credit(1)
         self.assertEqual(sent[0].pause.assignment_ids, list(range(100)))
         sent.clear()
-        member._buffer.drop(member._assigned[0])
+        member._buffer.truncate(member._assigned[0])
         member._grant_credit(1)
         self.assertEqual(sent[0].resume.assignment_ids, [*range(17, 100), *range(17)])
 
@@ -501,24 +629,24 @@ class ConsumerTest(ClusterTest):
         self.assertEqual(offsets(start=3, end=6), [3, 4, 5])
         self.assertEqual(offsets(start=middle), [5, 6, 7, 8, 9])
         self.assertEqual(offsets(start=timedelta(hours=1), end=middle), [0, 1, 2, 3, 4])
-        self.assertEqual(offsets(start={0: 9}), [9])
+        self.assertEqual(offsets(start=quipu.Position.from_offsets({0: 9})), [9])
         self.assertEqual(offsets(start="latest"), [])
 
     def test_a_replay_does_not_resume_a_finished_partition(self) -> None:
         self.fill(1)
         records = self.client.replay(self.topic)
-        next(records)
+        cursor = records._pages.cursor
+        cursor.read()
         self.fill(1)
         self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=2))
-        records._cursor._responses = None  # The stream has broken.
-        self.assertEqual(list(records), [])
+        cursor._responses = None  # The stream has broken.
+        self.assertIsNone(cursor.read())
 
-    def test_a_replay_continues_after_an_interruption(self) -> None:
+    def test_a_closed_replay_does_not_look_complete(self) -> None:
         self.fill(3)
-        records = self.client.replay(self.topic)
-        with mock.patch("quipu._records.Record", side_effect=KeyboardInterrupt):
-            self.assertRaises(KeyboardInterrupt, next, records)
-        self.assertEqual([record.offset for record in records], [0, 1, 2])
+        with self.client.replay(self.topic) as records:
+            next(records)
+        self.assertRaises(quipu.ClosedError, list, records)
 
     def test_a_follower_reads_partitions_that_are_added(self) -> None:
         self.fill(3)
@@ -654,7 +782,7 @@ class TransactionTest(ClusterTest):
         self.assertEqual(self.values(self.topic), [b"0", b"1", b"2", b"3"])
 
     def test_a_transform_waits_out_an_outage_and_finishes_its_last_transaction(self) -> None:
-        self.fill(300)
+        self.fill(600)
         results = self.new_topic()
         connection = self.client._session.connection
         call, outages = connection.call, [quipu.OutcomeUnknownError("the cluster is down")] * 2
@@ -667,12 +795,12 @@ class TransactionTest(ClusterTest):
 
         def copy(record: quipu.Record, transaction: quipu.Transaction) -> None:
             transaction.send(results, record.value)
-            if record.offset == 299:
+            if record.offset == 599:
                 self.client.stop()
 
         with mock.patch.object(connection, "call", fail_first_writes):
             self.client.transform(self.topic, copy, group=self.group)
-        self.assertEqual(self.values(results), [b"%d" % number for number in range(300)])
+        self.assertEqual(self.values(results), [b"%d" % number for number in range(600)])
 
     def test_a_stopped_transform_commits_its_current_record_and_no_later_one(self) -> None:
         with self.client.transaction() as transaction:
@@ -683,8 +811,7 @@ class TransactionTest(ClusterTest):
             if record.offset == 2:
                 self.client.stop()
 
-        with mock.patch("quipu._client.next_transform_size", return_value=500):
-            self.client.transform(self.topic, handle, group=self.group)
+        self.client.transform(self.topic, handle, group=self.group)
         self.assertEqual(self.committed(), 3)
 
     def test_a_transform_does_not_continue_in_a_group_that_was_created_again(self) -> None:
@@ -692,9 +819,13 @@ class TransactionTest(ClusterTest):
         results = self.new_topic()
 
         def replace_group(record: quipu.Record, transaction: quipu.Transaction) -> None:
-            (member,) = self.client._session._members
+            (member,) = self.client._session._loops
             former_id = member._join.member_id
-            with member.monitor.lock:  # The member needs the lock to join again.
+
+            def join_later() -> None:
+                member._join_at = time.monotonic() + 0.05
+
+            with mock.patch.object(member, "_open_stream", join_later):
                 member._stream.cancel()
                 self.client.call(DeleteGroupRequest(group=self.group, force=True))
                 self.client.create_group(self.group, self.topic)
@@ -762,8 +893,9 @@ class TransactionTest(ClusterTest):
 class AsyncioTest(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
         asyncio.get_running_loop().set_debug(False)
-        self.client = await quipu.aio.connect()
-        self.addAsyncCleanup(self.client.close)
+        stack = AsyncExitStack()
+        self.addAsyncCleanup(stack.aclose)
+        self.client = await stack.enter_async_context(quipu.aio.connect())
         self.topic = f"test-{uuid.uuid4()}"
         await self.client.create_topic(self.topic)
 
@@ -771,15 +903,13 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         async with self.client.producer(self.topic, buffer_bytes=1000) as producer:
             deliveries = [await producer.send(str(number)) for number in range(100)]
         self.assertEqual(await deliveries[-1], (0, 99))
-        self.assertEqual(
-            [it.offset async for it in self.client.replay(self.topic, start=98)], [98, 99]
-        )
+        async with self.client.replay(self.topic, start=98) as history:
+            self.assertEqual([it.offset async for it in history], [98, 99])
+        self.assertEqual(history.position.offsets, {0: 100})
         async with self.client.consume(self.topic, group=self.topic) as consumer:
             async for record in consumer:
                 if record.offset == 50:
                     break
-            with self.assertRaises(quipu.ClosedError):
-                await consumer.poll(1)
         offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
         self.assertEqual(offsets.offsets[0].next_offset, 50)
 
@@ -792,34 +922,34 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             if record.offset == 2:
                 self.client.stop()
 
-        with mock.patch("quipu.aio.next_transform_size", return_value=500):
-            await self.client.transform(self.topic, handle, group=self.topic)
+        await self.client.transform(self.topic, handle, group=self.topic)
         offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
         self.assertEqual(offsets.offsets[0].next_offset, 3)
 
-    async def test_a_replay_has_a_position_without_being_awaited(self) -> None:
-        await self.client.send(self.topic, "1", key="alice")
-        history = self.client.replay(self.topic, key="alice")
-        self.assertEqual([it.value async for it in history], [b"1"])
-        self.assertEqual(history.position, {0: 1})
+    async def test_a_source_is_opened_only_by_a_block(self) -> None:
+        for source in self.client.replay(self.topic), self.client.consume(self.topic, group="g"):
+            self.assertRaises(TypeError, aiter, source)
+            with self.assertRaises(TypeError):
+                await source
 
-    async def test_a_second_loop_does_not_reopen_a_reader(self) -> None:
-        await self.client.send(self.topic, "cup")
-        history = self.client.replay(self.topic)
-        loop = aiter(history)
-        self.assertRaises(quipu.ConflictError, aiter, history)
-        self.assertEqual([it.value async for it in loop], [b"cup"])
-        self.assertRaises(quipu.ConflictError, aiter, history)
-        follower = self.client.follow(self.topic)
-        async with follower:
-            pass
-        self.assertRaises(quipu.ConflictError, aiter, follower)
+    async def test_a_cancellation_at_any_moment_loses_no_record(self) -> None:
+        async with self.client.producer(self.topic) as producer:
+            for number in range(300):
+                await producer.send(str(number))
+        seen = set()
 
-    async def test_a_loop_reads_the_follower_that_its_block_has_opened(self) -> None:
-        events = self.client.follow(self.topic)
-        async with events:
-            await self.client.send(self.topic, "cup")
-            self.assertEqual((await asyncio.wait_for(anext(aiter(events)), 30)).value, b"cup")
+        async def consume() -> None:
+            async with self.client.consume(self.topic, group=self.topic) as consumer:
+                async for record in consumer:
+                    await asyncio.sleep(0.001)
+                    seen.add(record.offset)
+
+        timeout = 0.001
+        while len(seen) < 300:
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(consume(), timeout)
+            timeout *= 1.3
+            self.assertLess(timeout, 60, "a cancelled member still holds the partition")
 
     async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
         async with self.client.follow(self.topic) as records:
@@ -840,12 +970,12 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             await event.wait()
 
         worker = asyncio.create_task(self.client.work(self.topic, handle))
-        # A lost handler would block `close`.
-        self.addCleanup(self.client._session.connection.close)
         event = await waits.get()
         await asyncio.sleep(0.1)
         gc.collect()
-        self.assertIsNotNone(event())
+        if event() is None:
+            self.client._session.abort()  # The lost handler would block `close`.
+            self.fail("the handler was collected")
         event().set()
         self.client.stop()
         await worker
