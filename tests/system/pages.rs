@@ -66,6 +66,7 @@ pages! {
     sns: "src/docs/clients/sns.md",
     webhooks: "src/docs/clients/webhooks.md",
     patterns: "src/docs/clients/patterns.md",
+    testing: "src/docs/clients/testing.md",
     sizing: "src/docs/operations/sizing.md",
     cluster: "src/docs/operations/cluster.md",
     #[ignore = "needs root, iptables and micromamba, and takes ten minutes"]

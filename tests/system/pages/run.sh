@@ -13,7 +13,7 @@ if [[ $$ != 1 ]]; then
     ROOT=$(realpath "$(dirname "$0")/../../..")
     # The namespaces have no network.
     bash "$ROOT/tests/system/pages/download.sh" "$2"
-    [[ $2 != */go.md ]] || {
+    [[ $2 != */go.md && $2 != */clients/testing.md ]] || {
         go -C "$ROOT/src/sdk/go" mod tidy -diff
         go_settings=(
             GOPROXY="file://$(go env GOMODCACHE)/cache/download" GOSUMDB=off
@@ -66,13 +66,14 @@ run_command() {
         set +m
         local job=$! end=$((SECONDS + 120))
         until has_printed || ! kill -0 $job || ((SECONDS > end)); do sleep 0.1; done
-        kill -- -$job || status=$?
+        kill -INT -- -$job || status=$?
         wait $job || true
     else
         eval "$command" >"$printed" 2>&1 || status=$?
     fi
     cat "$printed"
     ((status == 0)) || fail "the command has ended with status $status"
+    ! grep --text --quiet '^Traceback' "$printed" || fail "the command has printed a traceback"
     has_printed || fail "the command has not printed: ${expected[*]}"
     after "$command"
     command='' expected=() count=$((count + 1))

@@ -138,6 +138,7 @@ prepare() {
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
     patterns) install_library; serve 1; ready 1 ;;
     security) install_library ;;
+    testing) install_library; SOURCE=$ROOT; export PYTEST_PLUGINS=quipu.testing.fixtures ;;
     schemas) install_library; install_packages; ln -s "$ROOT"/target/tools/apicurio/{*.jar,lib} . ;;
     tracing) install_library; install_packages ;;
     kafka-connect)

@@ -9,8 +9,10 @@ import (
 	"fmt"
 	"iter"
 	"log"
+	"net"
 	"os"
 	"os/signal"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -25,7 +27,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := errors.Join(run(ctx, client, os.Args[2], os.Args[3:]), client.Close()); err != nil {
+	if err := errors.Join(run(ctx, client, os.Args[2], os.Args[3:]), client.Close(ctx)); err != nil {
 		log.Fatal(err)
 	}
 }
@@ -58,7 +60,7 @@ func run(ctx context.Context, client *quipu.Client, task string, args []string) 
 		return collect(ctx, client, quipu.ConsumerConfig{Group: args[0], Topics: orders}, args[1])
 	case "follow":
 		return show("follower", 0,
-			client.Follow(ctx, quipu.ReaderConfig{Topic: "orders", Start: quipu.Earliest()}))
+			client.Follow(ctx, quipu.ReaderConfig{Topic: "orders", Start: quipu.Earliest()}).Records())
 	case "transform":
 		config := quipu.ConsumerConfig{Group: args[0], Topics: orders}
 		return client.Transform(ctx, config, func(
@@ -67,6 +69,15 @@ func run(ctx context.Context, client *quipu.Client, task string, args []string) 
 			tx.Send(args[1], quipu.Record{Value: record.Value})
 			return nil
 		})
+	case "store":
+		return store(ctx, client, quipu.ConsumerConfig{Group: args[0], Topics: orders}, args[1])
+	case "count":
+		if err := count(ctx, client, args[0]); ctx.Err() == nil {
+			return err
+		}
+		return nil
+	case "copy":
+		return copyTwice(ctx, client, args[0], args[1])
 	default:
 		config := quipu.WorkerConfig{Queue: args[0], Concurrency: 8, Lease: 5 * time.Second}
 		return client.Work(ctx, config, func(ctx context.Context, job *quipu.Job) error {
@@ -91,7 +102,7 @@ func produce(ctx context.Context, client *quipu.Client) error {
 			return err
 		}
 	}
-	return producer.Close()
+	return producer.Close(ctx)
 }
 
 func collect(
@@ -113,6 +124,89 @@ func collect(
 		time.Sleep(10 * time.Millisecond)
 		if pending = append(pending, *record); len(pending) == 100 {
 			flush(nil)
+		}
+	}
+	return nil
+}
+
+func store(
+	ctx context.Context, client *quipu.Client, config quipu.ConsumerConfig, path string,
+) error {
+	database, err := net.Dial("unix", path)
+	if err != nil {
+		return err
+	}
+	answers := bufio.NewReader(database)
+	ask := func(words ...any) (answer int64) {
+		fmt.Fprintln(database, words...)
+		if _, err := fmt.Fscanln(answers, &answer); err != nil {
+			log.Fatal(err)
+		}
+		return answer
+	}
+	isOwned := map[int]bool{}
+	setOwned := func(partitions []quipu.TopicPartition, owns bool) {
+		for _, it := range partitions {
+			if isOwned[it.Partition] == owns {
+				log.Fatal("the callbacks are inconsistent for ", it)
+			}
+			isOwned[it.Partition] = owns
+		}
+	}
+	config.OnAssign = func(partitions []quipu.TopicPartition) (map[quipu.TopicPartition]int64, error) {
+		setOwned(partitions, true)
+		offsets := map[quipu.TopicPartition]int64{}
+		for _, it := range partitions {
+			offsets[it] = ask("offset", it.Partition)
+		}
+		return offsets, nil
+	}
+	config.OnRevoke = func(partitions []quipu.TopicPartition) { setOwned(partitions, false) }
+	config.OnLost, config.ReuseRecords = config.OnRevoke, true
+	for record, err := range client.Consume(ctx, config) {
+		if err != nil || !isOwned[record.Partition] {
+			return errors.Join(err, errors.New("no record of an assigned partition"))
+		}
+		ask("store", record.Partition, record.Offset, string(record.Value))
+	}
+	return nil
+}
+
+func count(ctx context.Context, client *quipu.Client, topic string) error {
+	key := []byte("counter")
+	number := func(n int) quipu.Record {
+		return quipu.Record{Key: key, Value: []byte(strconv.Itoa(n))}
+	}
+	for count, position := 0, quipu.Position(""); ; time.Sleep(50 * time.Millisecond) {
+		config := quipu.ReaderConfig{Topic: topic, Key: key, Start: quipu.AtPosition(position)}
+		history := client.Replay(ctx, config)
+		for _, err := range history.Records() {
+			if err != nil {
+				return err
+			}
+			count++
+		}
+		position = history.Position()
+		condition := quipu.UnchangedSince(position)
+		if count == 0 {
+			condition = quipu.IfAbsent()
+		}
+		_, err := client.Append(ctx, topic, []quipu.Record{number(count), number(count + 1)}, condition)
+		if err != nil && !errors.Is(err, quipu.ErrConditionFailed) {
+			return err
+		}
+	}
+}
+
+func copyTwice(ctx context.Context, client *quipu.Client, source, topic string) error {
+	for range 2 {
+		for record, err := range client.Replay(ctx, quipu.ReaderConfig{Topic: source}).Records() {
+			if err == nil {
+				_, err = client.Send(ctx, topic, *record, quipu.WithMessageID(fmt.Sprint(record.Offset)))
+			}
+			if err != nil {
+				return err
+			}
 		}
 	}
 	return nil

@@ -3,20 +3,17 @@
 See conformance/mod.rs.
 """
 
-import os
 import signal
 import sys
 import time
+from contextlib import suppress
+
+from tasks import Sink, fields_of, next_numbers, show
 
 import quipu
 
-
-def show(name: str, record: quipu.Record) -> None:
-    os.write(1, f"{name} {record.partition} {record.offset} {record.value.decode()}\n".encode())
-
-
 with quipu.connect(sys.argv[1]) as client:
-    signal.signal(signal.SIGTERM, lambda *_: client.stop())
+    client.stop_on_signals()
     match sys.argv[2:]:
         case ["produce"]:
             with client.producer("orders", compression="zstd") as producer:
@@ -60,3 +57,21 @@ with quipu.connect(sys.argv[1]) as client:
                     transaction.ack(job)
 
             client.work(queue, copy, concurrency=8, lease=5)
+        case ["store", group, path]:
+            sink = Sink(path)
+            for record in client.consume("orders", group=group, **sink.callbacks()):
+                sink.store(record)
+            assert not sink.owned
+        case ["count", topic]:
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+            count, position = 0, ""
+            while True:
+                history = client.replay(topic, key="counter", start=position)
+                count += sum(1 for _ in history)
+                position = str(history.position)
+                with suppress(quipu.ConditionFailedError):
+                    client.append(topic, **next_numbers(count, position))
+                time.sleep(0.05)
+        case ["copy", source, topic]:
+            for record in 2 * list(client.replay(source)):
+                client.send(topic, **fields_of(record))

@@ -1,13 +1,16 @@
 //! The program of the conformance test for the Rust client. See `conformance/mod.rs`.
 
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use std::{env, fs, io};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use quipu::client::{
-    Client, ClientConfig, Codec, Commit, ConsumerConfig, Error, Event, GroupConsumer,
-    GroupConsumerConfig, GroupEvent, OffsetSpec, Output, ProducerConfig, ProducerRecord, Record,
-    Tls, Token, TransformConfig, WorkerConfig,
+    Append, Client, ClientConfig, Codec, Commit, Condition, ConsumerConfig, Error, Event,
+    GroupConsumer, GroupConsumerConfig, GroupEvent, Header, Lost, OffsetSpec, Output, Position,
+    ProducerConfig, ProducerRecord, Record, Revoked, Tls, Token, TransformConfig, WorkerConfig,
 };
 use quipu::proto::v1::WriteRequest;
 use quipu_testing::transactions::records;
@@ -36,6 +39,9 @@ async fn main() -> Result<()> {
         ["follow"] => driver.follow().await,
         ["transform", group, topic] => driver.transform(group, topic).await,
         ["work", queue, topic] => driver.work(queue, topic).await,
+        ["store", group, socket] => driver.store(group, socket).await,
+        ["count", topic] => driver.count(topic).await,
+        ["copy", source, topic] => driver.copy(source, topic).await,
         _ => bail!("unknown task"),
     }
 }
@@ -58,18 +64,13 @@ impl Driver {
     async fn produce(&self) -> Result<()> {
         let config = ProducerConfig { codec: Codec::Zstd, ..ProducerConfig::new(TOPIC) };
         let producer = self.client.producer(config).await?;
-        let mut deliveries = Vec::new();
         for line in io::stdin().lines() {
             let line = line?;
             let (key, value) = line.split_once(':').context("the line has no key")?;
             let [key, value] = [key, value].map(|text| Some(text.as_bytes()));
-            deliveries
-                .push(producer.send(&ProducerRecord { key, value, ..Default::default() }).await?);
+            drop(producer.send(&ProducerRecord { key, value, ..Default::default() }).await?);
         }
-        for delivery in deliveries {
-            delivery.await?;
-        }
-        Ok(())
+        Ok(producer.close(Duration::MAX).await?)
     }
 
     async fn consume(
@@ -129,6 +130,95 @@ impl Driver {
         }
         flush(&mut member, &mut pending).await?;
         Ok(member.close().await?)
+    }
+
+    async fn store(&mut self, group: &str, socket: &str) -> Result<()> {
+        let mut database = BufReader::new(UnixStream::connect(socket)?);
+        let mut ask = |question: String| {
+            database.get_mut().write_all((question + "\n").as_bytes())?;
+            anyhow::Ok((&mut database).lines().next().context("no answer")??.parse::<u64>()?)
+        };
+        let mut member = self.client.group_consumer(GroupConsumerConfig::new(group));
+        let mut owned = BTreeSet::new();
+        while let Some(event) = self.wait(member.next()).await? {
+            match event {
+                GroupEvent::Assigned(partitions) => {
+                    for assigned in partitions {
+                        ensure!(owned.insert(assigned.partition));
+                        let offset = ask(format!("offset {}", assigned.partition))?;
+                        member.start_at(&assigned.name(), offset)?;
+                    }
+                }
+                GroupEvent::Revoked(Revoked { partitions, .. })
+                | GroupEvent::Lost(Lost { partitions, .. }) => {
+                    owned
+                        .retain(|partition| partitions.iter().all(|at| at.partition != *partition));
+                }
+                GroupEvent::Record(record) => {
+                    ensure!(owned.contains(&record.partition));
+                    ask(format!("store {} {} {}", record.partition, record.offset, text(&record)))?;
+                }
+                GroupEvent::Gap(gap) => bail!("{gap:?}"),
+            }
+        }
+        Ok(member.close().await?)
+    }
+
+    async fn count(&mut self, topic: &str) -> Result<()> {
+        const KEY: &str = "counter";
+        let client = self.client.clone();
+        let mut count = 0_u64;
+        let mut saved = String::new();
+        let mut append = async || {
+            let position: Position = saved.parse().expect("a position is valid text");
+            let config = ConsumerConfig::at_position(topic, position);
+            let mut history = client.replay(ConsumerConfig { key: Some(KEY.into()), ..config });
+            while history.next().await?.is_some() {
+                count += 1;
+            }
+            let position = history.position();
+            saved = position.to_string();
+            let numbers = [count.to_string(), (count + 1).to_string()];
+            let key = Some(KEY.as_bytes());
+            let events = numbers.each_ref().map(|number| ProducerRecord {
+                key,
+                value: Some(number.as_bytes()),
+                ..Default::default()
+            });
+            let condition = Some(if count > 0 {
+                Condition::UnchangedSince(&position)
+            } else {
+                Condition::KeyAbsent
+            });
+            match client.append(Append { condition, ..Append::new(topic, &events) }).await {
+                Ok(_) | Err(Error::ConditionFailed(_)) => Ok(()),
+                Err(error) => Err(error),
+            }
+        };
+        while self.wait(append()).await?.is_some() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
+    async fn copy(&self, source: &str, topic: &str) -> Result<()> {
+        let mut records = self.client.replay(ConsumerConfig::new(source, OffsetSpec::Earliest));
+        while let Some(Event::Record(record)) = records.next().await? {
+            let headers = Vec::from_iter(record.headers.iter().map(Header::as_pair));
+            let copy = [ProducerRecord {
+                key: record.key.as_deref(),
+                value: record.value.as_deref(),
+                headers: &headers,
+                event_time_ms: record.event_time_ms,
+            }];
+            let id = record.offset.to_string();
+            for _ in 0..2 {
+                self.client
+                    .append(Append { message_id: Some(&id), ..Append::new(topic, &copy) })
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     async fn follow(&mut self) -> Result<()> {

@@ -4,19 +4,17 @@ See conformance/mod.rs.
 """
 
 import asyncio
-import os
 import signal
 import sys
+from contextlib import suppress
+
+from tasks import Sink, fields_of, next_numbers, show
 
 import quipu.aio
 
 
-def show(name: str, record: quipu.Record) -> None:
-    os.write(1, f"{name} {record.partition} {record.offset} {record.value.decode()}\n".encode())
-
-
 async def run(client: quipu.aio.Client) -> None:
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, client.stop)
+    client.stop_on_signals()
     match sys.argv[2:]:
         case ["produce"]:
             async with client.producer("orders", compression="zstd") as producer:
@@ -29,11 +27,11 @@ async def run(client: quipu.aio.Client) -> None:
                     await asyncio.sleep(float(seconds))
                     show(name, record)
         case ["sink", group]:
-            consumer = await client.consume("orders", group=group)
-            async for batch in consumer.batches(6_000, max_wait=3):
-                await asyncio.sleep(1)
-                for record in batch:
-                    show(str(len(batch)), record)
+            async with client.consume("orders", group=group) as consumer:
+                async for batch in consumer.batches(6_000, max_wait=3):
+                    await asyncio.sleep(1)
+                    for record in batch:
+                        show(str(len(batch)), record)
         case ["collect", group, name]:
             pending: list[quipu.Record] = []
 
@@ -42,15 +40,17 @@ async def run(client: quipu.aio.Client) -> None:
                     show(name, pending.pop(0))
                 assert await member.commit()
 
-            member = await client.consume("orders", group=group, auto_commit=False, on_revoke=flush)
-            async for record in member:
-                await asyncio.sleep(0.01)
-                pending.append(record)
-                if len(pending) == 100:
-                    await flush()
+            options = {"group": group, "auto_commit": False, "on_revoke": flush}
+            async with client.consume("orders", **options) as member:
+                async for record in member:
+                    await asyncio.sleep(0.01)
+                    pending.append(record)
+                    if len(pending) == 100:
+                        await flush()
         case ["follow"]:
-            async for record in client.follow("orders", start="earliest"):
-                show("follower", record)
+            async with client.follow("orders", start="earliest") as records:
+                async for record in records:
+                    show("follower", record)
         case ["transform", group, topic]:
 
             async def add(record: quipu.Record, transaction: quipu.aio.Transaction) -> None:
@@ -65,6 +65,33 @@ async def run(client: quipu.aio.Client) -> None:
                     transaction.ack(job)
 
             await client.work(queue, copy, concurrency=8, lease=5)
+        case ["store", group, path]:
+            sink = Sink(path)
+            async with client.consume("orders", group=group, **sink.callbacks()) as consumer:
+                async for record in consumer:
+                    sink.store(record)
+            assert not sink.owned
+        case ["count", topic]:
+            asyncio.get_running_loop().add_signal_handler(
+                signal.SIGTERM, asyncio.current_task().cancel
+            )
+            with suppress(asyncio.CancelledError):
+                await count(client, topic)
+        case ["copy", source, topic]:
+            async with client.replay(source) as records:
+                for record in 2 * [record async for record in records]:
+                    await client.send(topic, **fields_of(record))
+
+
+async def count(client: quipu.aio.Client, topic: str) -> None:
+    count, position = 0, ""
+    while True:
+        async with client.replay(topic, key="counter", start=position) as history:
+            count += len([event async for event in history])
+        position = str(history.position)
+        with suppress(quipu.ConditionFailedError):
+            await client.append(topic, **next_numbers(count, position))
+        await asyncio.sleep(0.05)
 
 
 async def main() -> None:

@@ -83,6 +83,7 @@ async fn run_own_tests(script: &str) {
     let tested = shell("sdk/own", script, BUILD_TIMEOUT, |shell| {
         shell.env("ROOT", ROOT);
         shell.env("QUIPU_SERVER", servers.join(","));
+        shell.env("QUIPU_PROGRAM", env!("CARGO_BIN_EXE_quipu"));
         shell.env("QUIPU_CA", files.join("ca.crt")).env("QUIPU_TOKEN", files.join("admin.token"));
     });
     expect_success("the tests", &tested.await);

@@ -1,11 +1,12 @@
 //! The cases for the consumers of libraries. Each has a new group, which reads the backlog.
 
-use quipu::proto::v1::{GroupMode, UnsubscribeRequest};
+use quipu::client::{Append, ProducerRecord};
+use quipu::proto::v1::{FetchRequest, GroupMode, StoredRecord, UnsubscribeRequest};
 use quipu_testing::transactions::records;
 use quipu_testing::wait_for;
 use rustix::process::Signal;
 
-use super::{BACKLOG, Test, exit_of, leave};
+use super::{BACKLOG, Test, exit_of, leave, wait_for_success};
 
 /// The group with a short session timeout.
 pub(super) const IMPATIENT: &str = "impatient";
@@ -16,6 +17,25 @@ impl Test {
         self.manual_commits_survive_rebalances().await;
         self.a_deployment_adds_and_removes_a_topic().await;
         self.a_thawed_member_stops_if_its_group_was_created_again().await;
+    }
+
+    pub(super) async fn records_are_written_back_unchanged(&self) {
+        self.cluster.create("original", 1, 3).await;
+        self.cluster.create("copied", 1, 3).await;
+        let headers = [("a", Some(&b"1"[..])), ("null", None), ("a", Some(b""))];
+        for (key, value) in [(Some(&b""[..]), None), (None, Some(&b""[..]))] {
+            let event_time_ms = key.map(|_| 1_700_000_000_001);
+            let record = ProducerRecord { key, value, headers: &headers, event_time_ms };
+            self.client.append(Append::new("original", &[record])).await.unwrap();
+        }
+        wait_for_success("the copy", self.start("copied", &["copy", "original", "copied"])).await;
+        let records = async |topic: &str| {
+            let fetch =
+                FetchRequest { topic: topic.into(), leader_only: true, ..Default::default() };
+            let records = self.client.call(fetch).await.unwrap().records.into_iter();
+            Vec::from_iter(records.map(|record| StoredRecord { append_time_ms: 0, ..record }))
+        };
+        assert_eq!(records("copied").await, records("original").await);
     }
 
     async fn a_slow_sink_gets_full_batches(&self) {

@@ -12,6 +12,11 @@
 //! * `follow` prints all records in the same form, without a group.
 //! * `transform GROUP TOPIC` copies each value to a topic, in a transaction with its offset.
 //! * `work QUEUE TOPIC` copies each value to a topic, in a transaction with its acknowledgement.
+//! * `store GROUP SOCKET` stores each record in the database of `database.py`, and starts each
+//!   partition at the offset there. It fails if the callbacks for its partitions are inconsistent.
+//! * `count TOPIC` appends the next two numbers to the key `counter` again and again, each time
+//!   after catching up from the text of its last position. The first append requires a new key.
+//! * `copy FROM TO` sends each record of a topic twice, with its offset as the message id.
 //!
 //! Generated clients have only the first two tasks. Each loop ends after SIGTERM. All members of a
 //! group append to one file, so its lines have the order in which the records were processed. The
@@ -20,6 +25,8 @@
 mod disconnects;
 mod libraries;
 mod lost_response;
+mod sink;
+mod slow_network;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -61,11 +68,15 @@ pub(super) async fn check(program: Program) {
     // A library would connect to the advertised address, past the proxy.
     if !program.is_library {
         disconnects::check(program).await;
+    } else {
+        slow_network::check(program).await;
     }
     let mut test = Test::start_on(program, Cluster::new(3)).await;
     test.members_come_and_go_during_a_backlog().await;
     if program.is_library {
         test.check_consumers_of_library().await;
+        test.a_sink_with_its_own_offsets_stores_each_record_once().await;
+        test.records_are_written_back_unchanged().await;
     }
     test.client.delete_group("calm", false).await.unwrap();
     test.a_topic_is_created_again().await;
@@ -206,15 +217,22 @@ impl Test {
             self.cluster.create(name, PARTITIONS, 3).await;
             self.create_group(name, mode).await;
         }
+        self.cluster.create("counted", PARTITIONS, 3).await;
         // The follower has to discover the other nodes.
         let mut processes = vec![self.start_at(&self.servers[1..2], "followed", &["follow"])];
         processes.extend(self.start_copiers());
         processes
     }
 
-    fn start_copiers(&self) -> [Process; 2] {
-        [("transform", "transformed"), ("work", "worked")]
-            .map(|(task, name)| self.start(name, &[task, name, name]))
+    fn start_copiers(&self) -> [Process; 4] {
+        let counter = ["count", "counted"].as_slice();
+        [
+            &["transform", "transformed", "transformed"],
+            &["work", "worked", "worked"],
+            counter,
+            counter,
+        ]
+        .map(|arguments| self.start(arguments[1], arguments))
     }
 
     async fn check_tasks_of_libraries(&self, sent: &[(String, String)]) {
@@ -232,6 +250,10 @@ impl Test {
             copied.sort();
             assert!(copied == expected, "{name} has {} records, not {}", copied.len(), sent.len());
         }
+        let counted =
+            Vec::from_iter(self.read("counted").await.into_iter().map(|(_, value)| value));
+        assert!(counted.len() > 20 && counted.len() % 2 == 0, "{} numbers", counted.len());
+        assert_eq!(counted, Vec::from_iter((0..counted.len()).map(|number| number.to_string())));
     }
 
     async fn create_group(&self, name: &str, mode: GroupMode) {
@@ -255,7 +277,7 @@ impl Test {
                 let record = Record { value: Some(value.as_bytes()), ..Record::default() };
                 drop(producer.send_to(number % PARTITIONS, &record).await.unwrap());
             }
-            producer.close().await;
+            producer.close(Duration::MAX).await.unwrap();
         }
     }
 
