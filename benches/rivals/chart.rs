@@ -11,8 +11,9 @@ const STEADY_LOADS: [(&str, &str); 2] = [
     ("steady/partitions=100/rate=5000", "5,000 records per second, 100 partitions"),
 ];
 /// The sides, each with its label.
-const SIDES: [(&str, &str); 3] = [
+const SIDES: [(&str, &str); 4] = [
     ("quipu-r3-synced", "Quipu, synced"),
+    ("quipu-r3-memory", "Quipu, not synced"),
     ("kafka-r3-default", "Kafka, not synced"),
     ("disk", "Limit of the disk"),
 ];

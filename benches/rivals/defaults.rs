@@ -1,7 +1,8 @@
 //! The usual loads: one producer and one consumer of Kafka's Java client, with default settings.
 //!
 //! The same client program uses three brokers of Kafka and three nodes of Quipu. Both clusters run
-//! all loads, in the same order and for the same time, so both are equally warm.
+//! all loads, in the same order and for the same time, so both are equally warm. The flood also
+//! runs with `durability=memory`, which promises what Kafka promises by default.
 
 use std::fs::File;
 use std::io::Write;
@@ -58,19 +59,25 @@ pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtim
                 ("steady", numbers, comparison("steady", parameters, 0.99))
             }
         };
-        let start_warm = |servers| {
+        let start_warm = |servers, name, warm_up_seconds| {
             let mut driver = kafka::drive_java(servers, Vec::new(), root, (name, &numbers))?;
             driver.publish(Duration::from_secs(warm_up_seconds))?;
             Some(driver)
         };
-        let Some(mut kafka) = start_warm(&brokers) else { return };
-        let Some(mut quipu) = start_warm(&nodes.addresses) else { return };
+        let Some(mut kafka) = start_warm(&brokers, name, warm_up_seconds) else { return };
+        let Some(mut quipu) = start_warm(&nodes.addresses, name, warm_up_seconds) else { return };
+        let is_flood = matches!(load, Load::Flood { .. });
+        // Only the new client has to become warm.
+        let mut memory =
+            is_flood.then(|| start_warm(&nodes.addresses, "flood-memory", 15)).flatten();
         let kafka = &mut || lap(&mut kafka, || processes.iter().map(Process::processor_time).sum());
         let quipu = &mut || lap(&mut quipu, || nodes.processor_time());
+        let memory = &mut || lap(memory.as_mut()?, || nodes.processor_time());
         let disk = &mut || Some(write_three_files(root));
         let mut sides: Vec<(&str, TimedLap<'_>)> =
             vec![("kafka-r3-default", kafka), ("quipu-r3-synced", quipu)];
-        if matches!(load, Load::Flood { .. }) {
+        if is_flood {
+            sides.push(("quipu-r3-memory", memory));
             sides.push(("disk", disk));
         }
         board.race(&comparison, &mut sides, ROUNDS);

@@ -36,11 +36,12 @@ import org.apache.kafka.common.serialization.StringSerializer;
  * Clients table KEYS UPDATES SERVERS
  * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
  * Clients flood PARTITIONS RECORD_BYTES SERVERS
+ * Clients flood-memory PARTITIONS RECORD_BYTES SERVERS
  * Clients steady PARTITIONS RECORDS_PER_SECOND RECORD_BYTES SERVERS
  * </pre>
  *
  * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. The
- * last two loads add the median and the 99th percentile of their latencies, in nanoseconds. For a
+ * last three loads add the median and the 99th percentile of their latencies, in nanoseconds. For a
  * table, `lap 0` prints the size of a replica.
  */
 public class Clients {
@@ -66,7 +67,8 @@ public class Clients {
             case "transactions" -> transactions(numbers[0], numbers[1]);
             case "table" -> table(numbers[0], numbers[1]);
             case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
-            case "flood" -> flood(numbers[0], numbers[1]);
+            case "flood" -> flood(numbers[0], numbers[1], Map.of());
+            case "flood-memory" -> flood(numbers[0], numbers[1], Map.of("durability", "memory"));
             case "steady" -> steady(numbers[0], numbers[1], numbers[2]);
             default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
         };
@@ -188,8 +190,9 @@ public class Clients {
      * One producer sends as fast as its buffer allows. The latency ends at the acknowledgement, and
      * most of it is the time in that buffer.
      */
-    static Lap flood(int partitions, int recordBytes) throws Exception {
-        createTopic(partitions, Map.of());
+    static Lap flood(int partitions, int recordBytes, Map<String, String> settings)
+            throws Exception {
+        createTopic(partitions, settings);
         byte[] value = randomBytes(recordBytes);
         var producer = defaultProducer(partitions);
         return (start, end) -> {

@@ -19,7 +19,8 @@ find target/peers -name nats-server -type f -perm -u+x
 build_library_drivers() {
     local built=$PWD/target/peers/libraries source=$PWD/benches/rivals/drivers/libraries
     python3 -m venv "$built/env" || return
-    "$built/env/bin/pip" install --quiet confluent-kafka==2.16.2 ./src/sdk/python || return
+    "$built/env/bin/pip" install --quiet confluent-kafka==2.16.2 'aiokafka[zstd]==0.15.0' \
+        './src/sdk/python[zstd]' || return
     printf '#!/bin/sh\nexec %q %q "$@"\n' "$built/env/bin/python" "$source/driver.py" \
         >"$built/python"
     chmod +x "$built/python"

@@ -1,49 +1,53 @@
-"""Produces and consumes with Quipu's library or with confluent-kafka. See ../../libraries.rs."""
+"""Produces and consumes with Quipu's library or with a Kafka client. See ../../libraries.rs."""
 
+import asyncio
 import itertools
 import os
 import sys
 import time
 import uuid
 
+import aiokafka
 import confluent_kafka
 import quipu
 
-KIND, RECORD_BYTES, SERVERS = sys.argv[1:]
+KIND, *NUMBERS, SERVERS = sys.argv[1:]
+VARIANTS, VALUE_BYTES, HAS_HEADER, IS_COMPRESSED = map(int, NUMBERS)
 TOPIC = "libraries"
-KEYS = [b"%d" % number for number in range(1000)]
-VALUE = os.urandom(int(RECORD_BYTES))
+RECORDS = [(b"%d" % n, os.urandom(VALUE_BYTES // 2).hex().encode()) for n in range(VARIANTS)]
+HEADERS = [("trace", b"0123456789abcdef")] if HAS_HEADER else None
+COMPRESSION = "zstd" if IS_COMPRESSED else None
 
 
 class Quipu:
     def __init__(self):
         self.client = quipu.connect(SERVERS)
-        self.producer = self.client.producer(TOPIC)
+        self.producer = self.client.producer(TOPIC, compression=COMPRESSION)
 
-    def produce(self, keys):
-        for key in keys:
-            self.producer.send(VALUE, key=key)
+    def produce(self, records):
+        for key, value in records:
+            self.producer.send(value, key=key, headers=HEADERS)
         self.producer.flush()
 
     def values(self, group):
-        for record in self.client.consume(TOPIC, group=group):
-            yield record.value
+        with self.client.consume(TOPIC, group=group) as consumer:
+            for record in consumer:
+                yield record.value
 
 
-class Kafka:
+class ConfluentKafka:
     def __init__(self):
-        self.producer = confluent_kafka.Producer(
-            {"bootstrap.servers": SERVERS, "enable.idempotence": True}
-        )
+        config = {"enable.idempotence": True, "compression.type": COMPRESSION or "none"}
+        self.producer = confluent_kafka.Producer({"bootstrap.servers": SERVERS, **config})
 
-    def produce(self, keys):
+    def produce(self, records):
         def check(error, _):
             assert error is None, error
 
-        for key in keys:
+        for key, value in records:
             while True:
                 try:
-                    self.producer.produce(TOPIC, VALUE, key, on_delivery=check)
+                    self.producer.produce(TOPIC, value, key, on_delivery=check, headers=HEADERS)
                     break
                 except BufferError:
                     self.producer.poll(0.01)
@@ -63,9 +67,45 @@ class Kafka:
             consumer.close()
 
 
+class Aiokafka:
+    def __init__(self):
+        self.run = asyncio.Runner().run
+        config = {"enable_idempotence": True, "compression_type": COMPRESSION}
+        self.producer = self.start(aiokafka.AIOKafkaProducer, **config)
+
+    def start(self, kind, *topics, **config):
+        async def start():
+            client = kind(*topics, bootstrap_servers=SERVERS, **config)
+            await client.start()
+            return client
+
+        return self.run(start())
+
+    def produce(self, records):
+        async def send_all():
+            for key, value in records:
+                await self.producer.send(TOPIC, value, key, headers=HEADERS)
+            await self.producer.flush()
+
+        self.run(send_all())
+
+    def values(self, group):
+        config = {"group_id": group, "auto_offset_reset": "earliest"}
+        consumer = self.start(aiokafka.AIOKafkaConsumer, TOPIC, **config)
+        try:
+            while True:
+                # The limit keeps the decoding of most records inside the measured time.
+                batches = self.run(consumer.getmany(timeout_ms=1000, max_records=1000))
+                for records in batches.values():
+                    for record in records:
+                        yield record.value
+        finally:
+            self.run(consumer.stop())
+
+
 def produce(library, count):
     started = time.monotonic_ns()
-    library.produce(itertools.islice(itertools.cycle(KEYS), count))
+    library.produce(itertools.islice(itertools.cycle(RECORDS), count))
     return time.monotonic_ns() - started
 
 
@@ -80,7 +120,7 @@ def consume(library, count):
     return took
 
 
-library = {"quipu": Quipu, "kafka": Kafka}[KIND]()
+library = {"quipu": Quipu, "confluent-kafka": ConfluentKafka, "aiokafka": Aiokafka}[KIND]()
 print("ready", flush=True)
 for line in sys.stdin:
     command, count = line.split()

@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"crypto/rand"
+	"encoding/hex"
 	"fmt"
 	"iter"
 	"log"
@@ -20,7 +21,18 @@ import (
 
 const topic = "libraries"
 
-var ctx = context.Background()
+var (
+	ctx = context.Background()
+
+	kind         = os.Args[1]
+	variants     = must(strconv.Atoi(os.Args[2]))
+	valueBytes   = must(strconv.Atoi(os.Args[3]))
+	hasHeader    = os.Args[4] == "1"
+	isCompressed = os.Args[5] == "1"
+	servers      = os.Args[6]
+)
+
+type record struct{ key, value []byte }
 
 type library interface {
 	send(key, value []byte)
@@ -29,30 +41,35 @@ type library interface {
 }
 
 func main() {
-	kind, servers := os.Args[1], os.Args[3]
-	value := make([]byte, must(strconv.Atoi(os.Args[2])))
-	rand.Read(value)
-	client := map[string]func(string) library{
-		"quipu": connectQuipu,
-		"kafka": connectKafka,
-	}[kind](servers)
+	records := make([]record, variants)
+	for number := range records {
+		noise := make([]byte, valueBytes/2)
+		rand.Read(noise)
+		records[number] = record{[]byte(strconv.Itoa(number)), hex.AppendEncode(nil, noise)}
+	}
+	client := map[string]func() library{
+		"quipu-go":       connectQuipu,
+		"quipu-go-reuse": connectQuipu,
+		"franz-go":       connectKafka,
+	}[kind]()
 	fmt.Println("ready")
 	for {
 		var command string
 		var count int
 		must(fmt.Scan(&command, &count))
 		if command == "produce" {
-			fmt.Println(count, produce(client, value, count).Nanoseconds())
+			fmt.Println(count, produce(client, records, count).Nanoseconds())
 		} else {
 			fmt.Println(count, consume(client, count).Nanoseconds())
 		}
 	}
 }
 
-func produce(client library, value []byte, count int) time.Duration {
+func produce(client library, records []record, count int) time.Duration {
 	started := time.Now()
 	for number := range count {
-		client.send([]byte(strconv.Itoa(number%1000)), value)
+		next := records[number%len(records)]
+		client.send(next.key, next.value)
 	}
 	client.flush()
 	return time.Since(started)
@@ -73,15 +90,21 @@ func consume(client library, count int) time.Duration {
 type quipuLibrary struct {
 	client   *quipu.Client
 	producer *quipu.Producer
+	headers  quipu.Headers
 }
 
-func connectQuipu(servers string) library {
+func connectQuipu() library {
 	client := must(quipu.Connect(ctx, servers))
-	return quipuLibrary{client, must(client.NewProducer(ctx, quipu.ProducerConfig{Topic: topic}))}
+	config := quipu.ProducerConfig{Topic: topic, Compress: isCompressed}
+	library := quipuLibrary{client: client, producer: must(client.NewProducer(ctx, config))}
+	if hasHeader {
+		library.headers = quipu.Headers{{Name: "trace", Value: []byte("0123456789abcdef")}}
+	}
+	return library
 }
 
 func (q quipuLibrary) send(key, value []byte) {
-	must(q.producer.Send(ctx, quipu.Record{Key: key, Value: value}))
+	must(q.producer.Send(ctx, quipu.Record{Key: key, Value: value, Headers: q.headers}))
 }
 
 func (q quipuLibrary) flush() { check(q.producer.Flush(ctx)) }
@@ -89,7 +112,7 @@ func (q quipuLibrary) flush() { check(q.producer.Flush(ctx)) }
 func (q quipuLibrary) values(group string) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for record, err := range q.client.Consume(ctx, quipu.ConsumerConfig{
-			Group: group, Topics: []string{topic},
+			Group: group, Topics: []string{topic}, ReuseRecords: kind == "quipu-go-reuse",
 		}) {
 			if check(err); !yield(record.Value) {
 				return
@@ -101,19 +124,25 @@ func (q quipuLibrary) values(group string) iter.Seq[[]byte] {
 type kafkaLibrary struct {
 	seeds    kgo.Opt
 	producer *kgo.Client
+	headers  []kgo.RecordHeader
 }
 
-func connectKafka(servers string) library {
+func connectKafka() library {
 	seeds := kgo.SeedBrokers(strings.Split(servers, ",")...)
-	// By default, only franz-go would compress the batches, in which all values are equal.
-	return kafkaLibrary{
-		seeds,
-		must(kgo.NewClient(seeds, kgo.ProducerBatchCompression(kgo.NoCompression()))),
+	codec := kgo.NoCompression()
+	if isCompressed {
+		codec = kgo.ZstdCompression()
 	}
+	producer := must(kgo.NewClient(seeds, kgo.ProducerBatchCompression(codec)))
+	library := kafkaLibrary{seeds: seeds, producer: producer}
+	if hasHeader {
+		library.headers = []kgo.RecordHeader{{Key: "trace", Value: []byte("0123456789abcdef")}}
+	}
+	return library
 }
 
 func (k kafkaLibrary) send(key, value []byte) {
-	k.producer.Produce(ctx, &kgo.Record{Topic: topic, Key: key, Value: value},
+	k.producer.Produce(ctx, &kgo.Record{Topic: topic, Key: key, Value: value, Headers: k.headers},
 		func(_ *kgo.Record, err error) { check(err) })
 }
 
