@@ -178,7 +178,7 @@ async fn deleted_records_are_named_and_a_deleted_topic_ends_the_response() {
     topics.delete_records(delete).await.unwrap();
     // An application needs all records after its position. A browser continues with those left.
     assert_eq!(get(node.address, "/topics/t?from=0:0").await.status, 400);
-    let mut following = Following::start(node.address, "t", "last-event-id: 0:0\r\n").await;
+    let mut following = Following::start(node.address, "t?", "last-event-id: 0:0\r\n").await;
     let gap = json!({ "partition": 0, "from_offset": 0, "to_offset": 2, "is_skip": false });
     assert_eq!(following.event().await.unwrap(), json!({ "gap": gap }));
     assert_eq!(following.event().await.unwrap()["value"], "c");

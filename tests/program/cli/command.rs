@@ -281,7 +281,10 @@ async fn null_and_empty_stay_distinct_through_an_import_and_an_export() {
     let headers = serde_json::json!([{"name": "a", "value": null}, {"name": "b", "value": ""}]);
     let line = serde_json::json!({"partition": 0, "key": "", "value": null, "headers": headers});
     out(&quipu(&fake, &["topic", "import", TOPIC, "-"], &line.to_string()).await);
-    let exported = json(&quipu(&fake, &["topic", "export", TOPIC, "-"], "").await);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("orders.jsonl");
+    out(&quipu(&fake, &["topic", "export", TOPIC, file.to_str().unwrap()], "").await);
+    let exported: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
     for field in ["key", "value", "headers"] {
         assert_eq!(exported[field], line[field]);
     }
