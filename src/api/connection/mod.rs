@@ -42,6 +42,8 @@ pub struct Connection {
     pub silence: Silence,
     /// The address of the client.
     pub address: IpAddr,
+    /// The address at which the client has reached the node, if it uses one of the `listeners`.
+    pub advertised: Option<Arc<str>>,
     pub is_encrypted: bool,
     /// The certificate that the client has shown in the TLS handshake.
     pub certificate: Option<Arc<ClientCertificate>>,

@@ -158,6 +158,11 @@ impl Caller {
         Self { method, ..self.clone() }
     }
 
+    /// Reports an error through `quipu doctor`, for a protocol that cannot carry its text.
+    pub fn note_refusal(&self, error: &Error) {
+        self.context().clients().refused.note(self.actor().client(), self.method, error, false);
+    }
+
     /// Returns the user, if the client has logged in.
     pub fn user(&self) -> Option<&Principal> {
         self.login.user.as_ref()

@@ -11,6 +11,7 @@ use quipu_protocol::types::NodeId;
 use super::error::ConfigError;
 use super::key::{DefaultValue, Key, Value};
 use super::load::{ConfigBuilder, find};
+use super::server::ServerConfig;
 use super::table::KEYS;
 
 /// Derives the values of keys that are not set, and checks the configuration as a whole. Adds the
@@ -115,21 +116,19 @@ fn check_oidc(layers: &mut ConfigBuilder) {
 /// a wildcard such as `0.0.0.0`.
 fn check_addresses(layers: &mut ConfigBuilder) {
     let config = &layers.config;
-    let http_listen = config.http_listen.map(|address| ("http_listen", address));
-    let of: Vec<_> = [("listen", config.listen), ("peer_listen", config.peer_listen)]
-        .into_iter()
-        .chain(http_listen)
-        .collect();
+    let mut of = api_listeners(config);
+    of.extend(config.http_listen.map(|address| ("http_listen", address)));
+    let mut advertised = vec![
+        ("advertise", config.advertise.clone()),
+        ("peer_advertise", config.peer_advertise.clone()),
+    ];
+    advertised.extend(config.listeners.iter().map(|extra| ("listeners", extra.advertise.clone())));
     for (n, (name, address)) in of.iter().enumerate() {
         let same = of[..n].iter().find(|(_, other)| collide(*address, *other));
         if let Some((other, other_address)) = same {
             conflict(layers, name, format!("{other} already uses {other_address}"));
         }
     }
-    let advertised = [
-        ("advertise", layers.config.advertise.clone()),
-        ("peer_advertise", layers.config.peer_advertise.clone()),
-    ];
     for (name, text) in advertised {
         let address = text.parse::<SocketAddr>().ok();
         if address.is_some_and(|address| address.ip().is_unspecified()) {
@@ -147,8 +146,7 @@ fn check_tls(layers: &mut ConfigBuilder) {
         (true, TlsMode::Off) => "remove tls.dir, which has no effect then",
         (false, TlsMode::Optional) => "set tls.dir, too: see `quipu keygen --help`",
         (false, TlsMode::Required) => {
-            let addresses = [("listen", config.listen), ("peer_listen", config.peer_listen)];
-            for (name, address) in addresses {
+            for (name, address) in api_listeners(config) {
                 if !address.ip().to_canonical().is_loopback() {
                     let why = "other machines could do everything. Set tls.dir, see `quipu keygen \
                                --help`; or set tls.mode to off in a network that you trust";
@@ -160,6 +158,13 @@ fn check_tls(layers: &mut ConfigBuilder) {
         (true, TlsMode::Required | TlsMode::Optional) | (false, TlsMode::Off) => return,
     };
     conflict(layers, "tls.mode", why.to_owned());
+}
+
+/// Returns the addresses on which the node serves clients and other nodes, with their keys.
+fn api_listeners(config: &ServerConfig) -> Vec<(&'static str, SocketAddr)> {
+    let mut all = vec![("listen", config.listen), ("peer_listen", config.peer_listen)];
+    all.extend(config.listeners.iter().map(|extra| ("listeners", extra.listen)));
+    all
 }
 
 fn collide(a: SocketAddr, b: SocketAddr) -> bool {

@@ -9,7 +9,7 @@ use quipu_api::outbound::endpoint::AllowList;
 use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 
-use super::server::ServerConfig;
+use super::server::{ExtraListener, ServerConfig};
 
 /// A configuration key.
 #[derive(Debug)]
@@ -58,6 +58,7 @@ pub(super) enum Kind {
     Address(Set<SocketAddr>),
     Endpoint(Set<String>),
     Endpoints(Set<Vec<String>>),
+    Listeners(Set<Vec<ExtraListener>>),
     Seeds(Set<Vec<(NodeId, String)>>),
     Directory(Set<PathBuf>),
     File(Set<PathBuf>),
@@ -113,6 +114,11 @@ impl Key {
             Kind::Endpoint(_) => "a host and port like log-1.example.org:7401".to_owned(),
             Kind::Seeds(_) => "a comma-separated list of id@host:port, each node once".to_owned(),
             Kind::Endpoints(_) => "a comma-separated list of host:port".to_owned(),
+            Kind::Listeners(_) => {
+                "a comma-separated list of LISTEN=ADVERTISE like 0.0.0.0:7411=localhost:9092, where \
+                 LISTEN has an IP address"
+                    .to_owned()
+            }
             Kind::Directory(_) => "the path of a directory".to_owned(),
             Kind::File(_) => "the path of a file".to_owned(),
             Kind::Networks(_) => {
@@ -166,9 +172,11 @@ impl Key {
             Kind::Address(set) => set(config, text.parse().ok()?),
             Kind::Endpoint(set) => set(config, Some(text).filter(|t| is_endpoint(t))?.to_owned()),
             Kind::Endpoints(set) => {
-                let endpoints = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-                let checked = |part: &str| is_endpoint(part).then(|| part.to_owned());
-                set(config, endpoints.map(checked).collect::<Option<_>>()?);
+                let checked = |item: &str| is_endpoint(item).then(|| item.to_owned());
+                set(config, items(text).map(checked).collect::<Option<_>>()?);
+            }
+            Kind::Listeners(set) => {
+                set(config, items(text).map(parse_listener).collect::<Option<_>>()?);
             }
             Kind::Networks(set) => set(config, AllowList::parse(text)?),
             Kind::Directory(set) | Kind::File(set) => {
@@ -204,6 +212,19 @@ pub(super) fn seeds_value(seeds: &[(NodeId, String)]) -> Value {
 fn parse_time(text: &str) -> Option<u64> {
     let has_unit = text.ends_with(|c: char| c.is_ascii_alphabetic());
     Some(text).filter(|text| has_unit || *text == "0").and_then(|t| Unit::Milliseconds.parse(t))
+}
+
+/// Splits a comma-separated list, which may be empty.
+fn items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn parse_listener(text: &str) -> Option<ExtraListener> {
+    let (listen, advertise) = text.split_once('=')?;
+    if !is_endpoint(advertise) {
+        return None;
+    }
+    Some(ExtraListener { listen: listen.parse().ok()?, advertise: advertise.to_owned() })
 }
 
 fn parse_seeds(text: &str) -> Option<Vec<(NodeId, String)>> {

@@ -35,6 +35,6 @@ pub use error::{ConfigError, Error};
 pub use key::{DefaultValue, Key, Value};
 pub use load::{Loaded, Setting, ValueSource, load};
 pub use sample::sample;
-pub use server::ServerConfig;
+pub use server::{ExtraListener, ServerConfig};
 pub use suggest::nearest;
 pub use table::KEYS;

@@ -33,6 +33,8 @@ pub struct ServerConfig {
     pub advertise: String,
     /// The address for other nodes to connect to. Port 0 means the port of `peer_listen`.
     pub peer_advertise: String,
+    /// Further ports for clients that cannot reach `advertise`.
+    pub listeners: Vec<ExtraListener>,
     /// All nodes that create the cluster, or some nodes of the existing cluster.
     pub seeds: Vec<(NodeId, String)>,
     /// Join an existing cluster instead of creating one.
@@ -87,6 +89,15 @@ pub struct ServerConfig {
     pub is_web_enabled: bool,
 }
 
+/// A further port for clients. Its Kafka clients see the whole cluster as a single broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExtraListener {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// The address at which clients reach `listen`: `host:port`. Port 0 means the port of `listen`.
+    pub advertise: String,
+}
+
 impl ServerConfig {
     /// Returns the value from which `load` starts. It is not a valid configuration: use `default`
     /// for that.
@@ -108,6 +119,7 @@ impl ServerConfig {
             http_listen: None,
             advertise: String::new(),
             peer_advertise: String::new(),
+            listeners: Vec::new(),
             seeds: Vec::new(),
             join: false,
             rejoin: false,

@@ -98,6 +98,14 @@ pub static KEYS: &[Key] = &[
         Kind::Endpoint(|c, v| c.peer_advertise = v),
         "Address at which other nodes reach this node",
     ),
+    key(
+        "listeners",
+        Text(""),
+        Kind::Listeners(|c, v| c.listeners = v),
+        "Further ports for clients that reach this node at another address than `advertise`, such \
+         as a published port of a container or a load balancer. Kafka clients of such a port see \
+         a single broker, and the node forwards their requests",
+    ),
     // Resources.
     key(
         "shards",

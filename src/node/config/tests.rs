@@ -203,6 +203,7 @@ fn each_type_rejects_invalid_values() {
         ("listen", &["", "localhost:1", "1.2.3.4", "1.2.3.4:65536", "1.2.3.4:x"]),
         ("advertise", &["", "a", ":1", "a:", "a:65536", "a b:1", "[::1:1", "a@b:1", "a:+1"]),
         ("seeds", &["", "1", "1@", "@a:1", "0@a:1", "1@a:1,", "1@a:1,1@b:1", "1@a:1,2@a:1"]),
+        ("listeners", &["127.0.0.1:1", "a:1=b:1", "127.0.0.1:1=b", "=", "127.0.0.1:1=b:1=c:1"]),
         ("join", &["", "yes", "1", "TRUE"]),
         ("rack", &["a b", "ä", &"x".repeat(65)]),
         ("log.level", &["", "inof", "info,debug", "quipu=debug", "info,=debug", "info,a=loud"]),
@@ -220,6 +221,7 @@ fn each_type_rejects_invalid_values() {
         ("listen", "[::1]:1"),
         ("log.level", "warn,quipu_engine::raft=debug,h2=off"),
         ("seeds", "1@a:1, 2@b.c-d:2"),
+        ("listeners", "127.0.0.1:1=a:1, [::1]:2=b:0"),
         ("rack", ""),
     ] {
         loaded(&[(name, text)]);
@@ -284,6 +286,19 @@ fn contradictions_are_rejected() {
         &[("listen", "0.0.0.0:7401"), ("tls.mode", "off")],
         &["invalid advertise 0.0.0.0:7401 (default): set it to an address that others can reach"],
     );
+}
+
+#[test]
+fn further_listeners_follow_the_rules_of_the_first() {
+    for (listeners, expected) in [
+        ("127.0.0.1:7401=a:1", "listen already uses 127.0.0.1:7401"),
+        ("127.0.0.1:9=a:1,127.0.0.1:9=b:1", "listeners already uses 127.0.0.1:9"),
+        ("127.0.0.1:9=0.0.0.0:9", "an address that others can reach"),
+        ("0.0.0.0:9=a:1", "other machines could do everything"),
+    ] {
+        let errors = errors_of(&args(&[("listeners", listeners)]), &[]);
+        assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
+    }
 }
 
 #[test]

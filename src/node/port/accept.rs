@@ -40,7 +40,7 @@ use quipu_protocol::tls::{self, ClientCertificate, NodeTls, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Sleep, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::either::Either;
@@ -84,12 +84,22 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// other responses and pings wait for this data.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
+/// One of the sockets on which a port listens.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    pub(crate) listener: TcpListener,
+    /// The address at which clients reach the socket, unless it is the address of the node.
+    pub(crate) advertised: Option<Arc<str>>,
+}
+
 /// A connection whose protocol is not based on HTTP.
 #[derive(Debug)]
 pub(crate) struct RawConnection {
     pub(crate) stream: Stream,
     /// The first bytes, which were read already.
     pub(crate) received: Vec<u8>,
+    /// See [`Socket::advertised`].
+    pub(crate) advertised: Option<Arc<str>>,
     /// Keeps the place of the connection until it is dropped.
     pub(crate) permit: ConnectionPermit,
 }
@@ -119,19 +129,19 @@ pub(super) struct OtherProtocols {
     pub amqp: RawReceiver,
 }
 
-/// Accepts connections from `listener` until `shutdown` is done. Yields the HTTP connections. With
+/// Accepts connections from `sockets` until `stops` becomes true. Yields the HTTP connections. With
 /// `tls`, clients and nodes must use TLS, unless it is optional.
 ///
-/// The stream ends only after `shutdown`, when all open connections have sent their first bytes. It
-/// never yields an error.
+/// The stream ends only after that, when all open connections have sent their first bytes. It never
+/// yields an error.
 pub(super) fn incoming(
-    listener: TcpListener,
+    sockets: Vec<Socket>,
     kind: Listener,
     tls: Option<Arc<NodeTls>>,
     limits: &Limits,
     clients: Arc<Clients>,
     others: OtherProtocols,
-    shutdown: impl Future<Output = ()> + Send + 'static,
+    stops: &watch::Receiver<bool>,
 ) -> ReceiverStream<io::Result<TcpConnection>> {
     let (ready, connections) = mpsc::channel(READY_MAX);
     let needs_token = kind == Listener::Clients && is_required(tls.as_deref());
@@ -141,6 +151,7 @@ pub(super) fn incoming(
     };
     let acceptor = Acceptor {
         kind,
+        advertised: None,
         tls,
         limiter: Arc::new(ConnectionLimiter::new(kind, limits, needs_token, clients.clone())),
         handshake_timeout: limits.handshake_timeout,
@@ -152,13 +163,17 @@ pub(super) fn incoming(
         refused: Arc::new(Semaphore::new(REFUSED_MAX)),
         log: Arc::default(),
     };
-    tokio::spawn(async move {
-        tokio::select! {
-            () = acceptor.run(&listener) => {}
-            () = shutdown => {}
-        }
-        acceptor.take_waiting(listener);
-    });
+    for Socket { listener, advertised } in sockets {
+        let acceptor = Acceptor { advertised, ..acceptor.clone() };
+        let stopped = super::stopped(stops.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = acceptor.run(&listener) => {}
+                () = stopped => {}
+            }
+            acceptor.take_waiting(listener);
+        });
+    }
     ReceiverStream::new(connections)
 }
 
@@ -177,6 +192,7 @@ pub(super) struct TcpConnection {
     silence: Silence,
     disconnected: Pin<Box<WaitForCancellationFutureOwned>>,
     address: IpAddr,
+    advertised: Option<Arc<str>>,
     certificate: Option<Arc<ClientCertificate>>,
     entry: Arc<ClientEntry>,
     slots: Arc<ConnectionSlots>,
@@ -215,6 +231,7 @@ impl Connected for TcpConnection {
             unread: self.unread.clone(),
             silence: self.silence.clone(),
             address: self.address,
+            advertised: self.advertised.clone(),
             is_encrypted: matches!(self.stream, Either::Right(_)),
             certificate: self.certificate.clone(),
             entry: self.entry.clone(),
@@ -349,6 +366,7 @@ impl AsyncWrite for TcpConnection {
 #[derive(Debug, Clone)]
 struct Acceptor {
     kind: Listener,
+    advertised: Option<Arc<str>>,
     tls: Option<Arc<NodeTls>>,
     limiter: Arc<ConnectionLimiter>,
     handshake_timeout: Duration,
@@ -417,10 +435,10 @@ impl Acceptor {
             };
             match opened {
                 Ok(Ok((stream, Protocol::Kafka { received }))) => {
-                    pass_on(&acceptor.others.kafka, stream, received, decision).await;
+                    acceptor.pass_on(&acceptor.others.kafka, stream, received, decision).await;
                 }
                 Ok(Ok((stream, Protocol::Amqp { received }))) => {
-                    pass_on(&acceptor.others.amqp, stream, received, decision).await;
+                    acceptor.pass_on(&acceptor.others.amqp, stream, received, decision).await;
                 }
                 Ok(Ok((stream, Protocol::Http { received }))) => {
                     if let Decision::Admitted { permit } = &mut decision
@@ -455,6 +473,7 @@ impl Acceptor {
                         client,
                         unread,
                         address: from.ip().to_canonical(),
+                        advertised: acceptor.advertised.clone(),
                         open_streams: Arc::new(Semaphore::new(acceptor.open_streams_max)),
                         open_calls: Arc::new(Semaphore::new(OPEN_CALLS_MAX)),
                         open_responses: Arc::new(Semaphore::new(OPEN_RESPONSES_MAX)),
@@ -469,6 +488,23 @@ impl Acceptor {
                 Err(_) => add(&acceptor.clients.counters.connections_silent, 1),
             }
         });
+    }
+
+    /// Hands a connection to the server of its protocol, or closes the connection if it is refused.
+    async fn pass_on(
+        &self,
+        server: &RawReceiver,
+        stream: Stream,
+        received: Vec<u8>,
+        decision: Decision,
+    ) {
+        if let Decision::Admitted { permit } = decision
+            && let Some(server) = server.get()
+        {
+            let advertised = self.advertised.clone();
+            #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
+            let _ = server.send(RawConnection { stream, received, advertised, permit }).await;
+        }
     }
 
     /// Returns a decision with which a connection stays open for a moment. `None` if there are too
@@ -487,7 +523,7 @@ impl Acceptor {
         set_options(&stream)?;
         let mut stream = match &self.tls {
             Some(tls) if begins_with_tls(&stream).await? => match self.kind {
-                Listener::Clients => tls.accept_client(stream).await?,
+                Listener::Clients => tls.accept_client(stream, self.advertised.as_deref()).await?,
                 Listener::Peers => tls.accept_peer(stream).await?,
             },
             _ => Either::Left(stream),
@@ -532,16 +568,6 @@ impl Acceptor {
         if let Some(count) = self.log.count() {
             tracing::warn!(address = %from.ip(), count, "refusing connections: {error}");
         }
-    }
-}
-
-/// Hands a connection to the server of its protocol, or closes the connection if it is refused.
-async fn pass_on(server: &RawReceiver, stream: Stream, received: Vec<u8>, decision: Decision) {
-    if let Decision::Admitted { permit } = decision
-        && let Some(server) = server.get()
-    {
-        #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
-        let _ = server.send(RawConnection { stream, received, permit }).await;
     }
 }
 
@@ -756,14 +782,17 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let clients = Arc::new(Clients::default());
+        let (stop, stops) = watch::channel(false);
+        // The port closes when the sender is dropped.
+        tokio::spawn(async move { stop.closed().await });
         let incoming = incoming(
-            listener,
+            vec![Socket { listener, advertised: None }],
             Listener::Clients,
             None,
             &limits,
             clients.clone(),
             OtherProtocols { http1: true, ..OtherProtocols::default() },
-            std::future::pending(),
+            &stops,
         );
         (address, clients, Box::pin(incoming))
     }

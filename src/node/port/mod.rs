@@ -1,7 +1,9 @@
 //! The ports of a node: accepts connections, and routes each request to its protocol.
 //!
-//! All clients use one port. The first bytes of a connection tell Kafka and AMQP from HTTP, and the
-//! headers of an HTTP request tell gRPC from AWS and plain HTTP. The other nodes use a second port.
+//! All protocols of clients share a port. The first bytes of a connection tell Kafka and AMQP from
+//! HTTP, and the headers of an HTTP request tell gRPC from AWS and plain HTTP. The setting
+//! `listeners` opens that port on further sockets, which share its limits. The other nodes use a
+//! second port.
 //!
 //! Both ports are open from the start to the end of a node, so that connections survive the
 //! start-up. Until the node runs, calls fail with "starting". After a restart, calls wait a moment
@@ -58,8 +60,8 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower::Service;
 use tower::util::BoxCloneService;
 
-pub(crate) use self::accept::RawConnection;
 use self::accept::{OtherProtocols, RawReceiver};
+pub(crate) use self::accept::{RawConnection, Socket};
 use self::server::server_builder;
 
 /// The services of a node's ports.
@@ -188,10 +190,10 @@ impl Ports {
     /// Serves the port for clients: the API, health, reflection and HTTP.
     pub(crate) fn serve_clients(
         &self,
-        listener: TcpListener,
+        sockets: Vec<Socket>,
         stops: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + 'static {
-        self.serve(Listener::Clients, listener, self.clients.clone(), stops)
+        self.serve(Listener::Clients, sockets, self.clients.clone(), stops)
     }
 
     /// Serves the port for peers: the protocol between nodes, and forwarded calls.
@@ -200,7 +202,8 @@ impl Ports {
         listener: TcpListener,
         stops: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + 'static {
-        self.serve(Listener::Peers, listener, self.peers.clone(), stops)
+        let sockets = vec![Socket { listener, advertised: None }];
+        self.serve(Listener::Peers, sockets, self.peers.clone(), stops)
     }
 
     /// Returns the future that accepts the connections of a port and serves HTTP on them. After
@@ -209,7 +212,7 @@ impl Ports {
     fn serve(
         &self,
         port: Listener,
-        listener: TcpListener,
+        sockets: Vec<Socket>,
         service: PortService,
         stops: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + 'static {
@@ -229,9 +232,8 @@ impl Ports {
             Listener::Peers => OtherProtocols::default(),
         };
         async move {
-            let stopping = stopped(stops.clone());
             let connections =
-                accept::incoming(listener, port, tls, &limits, known_clients, others, stopping);
+                accept::incoming(sockets, port, tls, &limits, known_clients, others, &stops);
             let server = server_builder(port, http1, &limits);
             // The server shuts down when the stream of connections ends, which is usually earlier.
             // The delay gives connections that were just accepted time for their first bytes.
@@ -418,6 +420,7 @@ impl PortService {
             client: connection.map(|from| from.client.clone()).unwrap_or_default(),
             lacks_tls: refusal == Some(Refusal::NoTls),
             has_certificate: connection.is_some_and(|from| from.certificate.is_some()),
+            advertised: connection.and_then(|from| from.advertised.clone()),
             node: self.api.get().map(|api| api.gate().clone()),
         }
     }

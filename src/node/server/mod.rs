@@ -385,16 +385,12 @@ fn registration(
     addresses: Addresses,
     identity: &Identity,
 ) -> cluster::command::Node {
-    let advertised = |advertise: &str, address: SocketAddr| match advertise.strip_suffix(":0") {
-        Some(host) => format!("{host}:{}", address.port()),
-        None => advertise.to_owned(),
-    };
     cluster::command::Node {
         id: config.node_id.0,
         incarnation: 0,
         directory: identity.directory,
-        address: advertised(&config.advertise, addresses.clients),
-        peer_address: advertised(&config.peer_advertise, addresses.peers),
+        address: ports::advertised(&config.advertise, addresses.clients),
+        peer_address: ports::advertised(&config.peer_advertise, addresses.peers),
         rack: config.rack.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: cluster::command::NodeState::Active as i32,

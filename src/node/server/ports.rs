@@ -38,6 +38,8 @@ const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Listeners {
     clients: std::net::TcpListener,
+    /// In the order of [`ServerConfig::listeners`].
+    extra: Vec<std::net::TcpListener>,
     peers: std::net::TcpListener,
     http: Option<std::net::TcpListener>,
 }
@@ -46,20 +48,34 @@ impl Listeners {
     pub(super) fn bind(config: &ServerConfig) -> Result<Self, ServeError> {
         Ok(Self {
             clients: bind(config.listen)?,
+            extra: config
+                .listeners
+                .iter()
+                .map(|extra| bind(extra.listen))
+                .collect::<Result<_, _>>()?,
             peers: bind(config.peer_listen)?,
             http: config.http_listen.map(bind).transpose()?,
         })
     }
 
     pub(super) fn addresses(&self) -> Addresses {
-        let address = |listener: &std::net::TcpListener| {
-            listener.local_addr().expect("a listener has an address")
-        };
         Addresses {
             clients: address(&self.clients),
             peers: address(&self.peers),
             http: self.http.as_ref().map(address),
         }
+    }
+}
+
+fn address(listener: &std::net::TcpListener) -> SocketAddr {
+    listener.local_addr().expect("a listener has an address")
+}
+
+/// Returns an advertised address, with the port of `bound` in place of port 0.
+pub(super) fn advertised(advertise: &str, bound: SocketAddr) -> String {
+    match advertise.strip_suffix(":0") {
+        Some(host) => format!("{host}:{}", bound.port()),
+        None => advertise.to_owned(),
     }
 }
 
@@ -72,10 +88,8 @@ fn bind(address: SocketAddr) -> Result<std::net::TcpListener, ServeError> {
     listen().map_err(|source| ServeError::Listen { address, source })
 }
 
-fn tokio_listener(
-    listener: std::net::TcpListener,
-    address: SocketAddr,
-) -> Result<TcpListener, ServeError> {
+fn tokio_listener(listener: std::net::TcpListener) -> Result<TcpListener, ServeError> {
+    let address = address(&listener);
     TcpListener::from_std(listener).map_err(|source| ServeError::Listen { address, source })
 }
 
@@ -104,9 +118,13 @@ impl Ports {
         opened: &Prepared,
         is_ready: IsReady,
     ) -> Result<Self, ServeError> {
-        let addresses = listeners.addresses();
-        let clients = tokio_listener(listeners.clients, addresses.clients)?;
-        let peers = tokio_listener(listeners.peers, addresses.peers)?;
+        let listener = tokio_listener(listeners.clients)?;
+        let mut clients = vec![port::Socket { listener, advertised: None }];
+        for (listener, extra) in listeners.extra.into_iter().zip(&config.listeners) {
+            let advertised = Some(advertised(&extra.advertise, address(&listener)).into());
+            clients.push(port::Socket { listener: tokio_listener(listener)?, advertised });
+        }
+        let peers = tokio_listener(listeners.peers)?;
         let (metrics, samples) = super::metrics::new();
         let known_clients = Arc::new(Clients::default());
         let peer_server = PeerServer::new(opened.bootstrap.clone());
@@ -145,8 +163,8 @@ impl Ports {
             "systemd",
             service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout),
         ));
-        if let (Some(listener), Some(address)) = (listeners.http, addresses.http) {
-            let listener = tokio_listener(listener, address)?;
+        if let Some(listener) = listeners.http {
+            let listener = tokio_listener(listener)?;
             let connections_max = config.http_connections_max;
             let limits = telemetry::http::Limits { connections_max, ..Default::default() };
             tasks.spawn(runner.guard(
@@ -299,11 +317,11 @@ async fn serve_kafka(
                     // A standby closes the connection, so that the client tries its next address.
                     continue;
                 }
-                let port::RawConnection { stream, received, permit } = connection;
+                let port::RawConnection { stream, received, advertised, permit } = connection;
                 let server = server.clone();
                 let stops = stops.clone();
                 open.spawn(async move {
-                    server.serve(stream, received, permit.client.clone(), stops).await;
+                    server.serve(stream, received, advertised, permit.client.clone(), stops).await;
                     drop(permit);
                 });
             }
@@ -333,7 +351,7 @@ async fn serve_amqp(
                     // A standby closes the connection, so that the client tries its next address.
                     continue;
                 }
-                let port::RawConnection { stream, received, permit } = connection;
+                let port::RawConnection { stream, received, permit, .. } = connection;
                 let server = server.clone();
                 open.spawn(async move {
                     server.serve(stream, &received, permit.client.clone()).await;

@@ -73,10 +73,8 @@ pub struct NodeTls {
     dir: PathBuf,
     is_optional: bool,
     allows_tls12: bool,
-    /// The address in `advertise`, if it is no name.
-    advertised: Option<IpAddr>,
-    /// The name in `advertise`, if it is no address.
-    advertised_name: Option<String>,
+    /// The setting `advertise`.
+    advertise: String,
     current: RwLock<Arc<Certificates>>,
     to_peers: Tls,
     /// Changed files that are not used yet. Locked while the disk is read.
@@ -105,7 +103,6 @@ impl NodeTls {
             tracing::warn!(path = %path.display(), "all users of this machine can read a secret");
         }
         let is_optional = config.mode == TlsMode::Optional;
-        let host = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
         let to_peers = Tls {
             name: Some(ServerName::try_from(PEER_NAME).expect("it is a valid name")),
             is_optional,
@@ -115,8 +112,7 @@ impl NodeTls {
             dir,
             is_optional,
             allows_tls12: config.allows_tls12,
-            advertised: host.trim_matches(['[', ']']).parse().ok(),
-            advertised_name: DnsName::try_from(host).is_ok().then(|| host.to_owned()),
+            advertise: advertise.to_owned(),
             current: RwLock::new(Arc::new(current)),
             to_peers,
             found: Mutex::default(),
@@ -127,9 +123,7 @@ impl NodeTls {
     /// Returns true if `tls.crt` is not valid for the advertised host, so clients do not get it.
     pub fn is_certificate_for_other_host(&self) -> bool {
         let current = self.current();
-        let host =
-            self.advertised.map(|ip| ip.to_string()).or_else(|| self.advertised_name.clone());
-        current.given.is_some() && host.is_some_and(|host| current.given_for(&host).is_none())
+        current.given.is_some() && current.given_for(host_of(&self.advertise)).is_none()
     }
 
     /// Returns true if the node also accepts connections without TLS.
@@ -267,14 +261,20 @@ impl NodeTls {
         self.current.read().expect("no thread panics with the lock").clone()
     }
 
-    /// Makes the handshake with a client.
-    pub async fn accept_client(&self, stream: TcpStream) -> io::Result<Stream> {
+    /// Makes the handshake with a client. `advertised` is the address at which the client reaches
+    /// the node, if that is not `advertise`.
+    pub async fn accept_client(
+        &self,
+        stream: TcpStream,
+        advertised: Option<&str>,
+    ) -> io::Result<Stream> {
         let certificates = self.current();
         let mut config = certificates.for_clients.clone();
         let address = stream.local_addr()?.ip().to_canonical();
         let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
-        let addresses = [address].into_iter().chain(self.advertised).chain(loopback).collect();
-        let advertised_name = self.advertised_name.clone();
+        let host = host_of(advertised.unwrap_or(&self.advertise));
+        let addresses = [address].into_iter().chain(host.parse()).chain(loopback).collect();
+        let advertised_name = DnsName::try_from(host).is_ok().then(|| host.to_owned());
         config.cert_resolver = Arc::new(Resolver { certificates, addresses, advertised_name });
         accept(config.into(), stream).await.map_err(explain)
     }
@@ -284,6 +284,11 @@ impl NodeTls {
         let config = self.current().for_peers.clone();
         accept(config, stream).await
     }
+}
+
+/// Returns the host of `host:port`, without the brackets of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<Stream> {
