@@ -13,7 +13,26 @@ use quipu_protocol::proto::stream;
 use super::error::{self, Refusal};
 use super::failed::FailedBatches;
 use super::messages::apis::Api;
+use super::metadata::Brokers;
 use super::{Server, call};
+
+/// The beginnings of the names of libraries that are known to retry correctly at another node.
+const FOLLOW_REDIRECTS: [&str; 5] =
+    ["apache-kafka-java", "confluent-kafka", "kgo", "librdkafka", "sarama"];
+
+/// What the ApiVersions request of a connection reveals about the client's library.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Greeting {
+    version: i16,
+    follows_redirects: bool,
+}
+
+impl Greeting {
+    pub(super) fn new(version: i16, software: &str) -> Self {
+        let follows_redirects = FOLLOW_REDIRECTS.iter().any(|name| software.starts_with(name));
+        Self { version, follows_redirects }
+    }
+}
 
 /// A client that sends a request, for the function that serves it. A cheap clone.
 #[derive(Debug, Clone)]
@@ -22,8 +41,9 @@ pub(super) struct Client {
     /// The kind of the request.
     pub(super) api: Api,
     pub(super) version: i16,
-    /// The version of the connection's ApiVersions request, if this node has got one.
-    pub(super) greeting_version: Option<i16>,
+    /// The address at which the client reaches the cluster, if it uses one of the `listeners`.
+    pub(super) advertised: Option<Arc<str>>,
+    pub(super) greeting: Option<Greeting>,
     /// The account for the memory of the connection. It also closes the connection.
     pub(super) account: stream::Client,
     pub(super) failed_batches: Arc<FailedBatches>,
@@ -46,15 +66,42 @@ impl Client {
         Refusal::new(error::group_code(&self.server.gate, error), error.to_string())
     }
 
-    /// Returns true if the client cannot choose the node that serves its requests, because several
-    /// nodes share one address. This node must then forward what it cannot serve itself.
-    pub(super) fn is_anywhere(&self) -> bool {
-        !self.is_forwarded && self.server.gate.topology().shares_address()
+    /// Returns the brokers that the client sees.
+    pub(super) fn brokers(&self) -> Brokers {
+        Brokers::of(&self.server.gate, self.advertised.as_deref())
     }
 
-    /// Returns the context of a request to the leader of a partition. Clients send it there
-    /// themselves, if they can.
+    /// Returns true if the client cannot choose the node that serves its requests, because it sees
+    /// several nodes as one broker.
+    pub(super) fn sees_one_broker(&self) -> bool {
+        !self.is_forwarded
+            && (self.advertised.is_some() || self.server.gate.topology().shares_address())
+    }
+
+    /// Returns true if this node must forward the requests that only another node can serve.
+    ///
+    /// The alternative is an error that redirects the client. That saves a hop for all its later
+    /// requests, but some libraries lose records or stop at such an error. Those find a new leader
+    /// when they next refresh their metadata.
+    pub(super) fn needs_forwarding(&self) -> bool {
+        !self.is_forwarded && (!self.follows_redirects() || self.sees_one_broker())
+    }
+
+    /// Returns true if the library of the client is known to handle a change of leaders correctly.
+    pub(super) fn follows_redirects(&self) -> bool {
+        self.greeting.is_some_and(|greeting| greeting.follows_redirects)
+    }
+
+    /// Returns true if a Produce or Metadata request can come from kafkajs. This is an
+    /// approximation, because kafkajs does not name itself. It sends these versions, and on some of
+    /// its connections version 2 of ApiVersions.
+    pub(super) fn may_be_kafkajs(&self) -> bool {
+        matches!((self.api, self.version), (Api::Produce, 7) | (Api::Metadata, 6))
+            && self.greeting.is_none_or(|greeting| greeting.version == 2)
+    }
+
+    /// Returns the context of a request to the leader of a partition.
     pub(super) fn call(&self, timeout_ms: i32) -> RequestContext {
-        RequestContext { may_forward: self.is_anywhere(), ..call(timeout_ms) }
+        RequestContext { may_forward: self.needs_forwarding(), ..call(timeout_ms) }
     }
 }

@@ -33,11 +33,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::client::Client;
+use super::client::{Client, Greeting};
 use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::error::{NONE, UNSUPPORTED_VERSION};
 use super::login::Admission;
 use super::messages::apis::{self, Api, ApiVersionsRequest, SaslAuthenticateRequest};
+use super::metadata::Brokers;
 use super::receive::receive;
 use super::{
     Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, reassign,
@@ -115,11 +116,12 @@ pub(super) async fn serve(
     server: &Server,
     stream: Stream,
     received: Vec<u8>,
+    advertised: Option<Arc<str>>,
     account: proto::stream::Client,
     stops: watch::Receiver<bool>,
 ) {
     let disconnect = account.disconnect().clone();
-    let admission = Admission::new(server, &stream, disconnect.clone());
+    let admission = Admission::new(server, &stream, advertised, disconnect.clone());
     let logged_out = admission.logged_out();
     let not_primary = server.gate.until_not_primary();
     let connection = Connection {
@@ -293,9 +295,13 @@ impl Connection {
                 admitted.connection = self.server.bindings.next_connection();
             }
         }
-        let needs_coordinator = api.is_for_coordinator() || api.is_for_session();
-        let answering = if needs_coordinator && admitted.is_anywhere() {
-            // The client cannot choose a node, so this node may have to forward the request.
+        let is_forwarded = if api == Api::ListGroups || api.is_for_session() {
+            // A client sends these requests to each broker that it sees.
+            admitted.sees_one_broker()
+        } else {
+            api.is_for_coordinator() && admitted.needs_forwarding()
+        };
+        let answering = if is_forwarded {
             let client = admitted.clone();
             let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
             forward::to_coordinator(client, request, here)
@@ -313,7 +319,7 @@ impl Connection {
     fn greet(&mut self, head: Head, mut content: Reader) -> Result<Answering, Malformed> {
         let ApiVersionsRequest { client_software_name, client_software_version } =
             Value::read(&mut content)?;
-        self.admission.greeting_version = Some(head.version);
+        self.admission.greeting = Some(Greeting::new(head.version, &client_software_name));
         if self.software.is_none() && !client_software_name.is_empty() {
             let counters = self.server.gate.counters();
             self.software =
@@ -358,7 +364,10 @@ impl Connection {
         let is_final = matches!(error, quipu_api::Error::Access(_) | quipu_api::Error::TlsRequired);
         if head.api == Api::Metadata && is_final && self.admission.needs_login() {
             let request = Value::read(&mut content).map_err(malformed)?;
-            if let Some(response) = metadata::refuse(&self.server.gate, request, head.version) {
+            let brokers = Brokers::of(&self.server.gate, self.admission.advertised.as_deref());
+            if let Some(response) =
+                metadata::refuse(&self.server.gate, &brokers, request, head.version)
+            {
                 return Ok(head.respond(async { response }));
             }
         }

@@ -136,7 +136,7 @@ pub(super) async fn fetch(
             Ok(fetched) => conversion.respond(wanted, fetched).await,
             Err(code) => Err(code),
         };
-        let data = data.unwrap_or_else(|code| failed(gate, wanted, code, &mut node_endpoints));
+        let data = data.unwrap_or_else(|code| failed(&client, wanted, code, &mut node_endpoints));
         responses[wanted.topic].partitions.push(data);
     }
     FetchResponse { responses, node_endpoints, ..FetchResponse::default() }
@@ -309,7 +309,9 @@ async fn read_one(
         |from| replica.read(from..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO);
     let found = match read(offset).await {
         // Kafka's protocol cannot report a skip, and kafkajs passes one only if records follow.
-        Ok(skip) if skip.is_skip => read(skip.next_offset).await,
+        Ok(skip) if skip.is_skip => {
+            read(skip.next_offset).await.map(|after| Fetched { is_skip: true, ..after })
+        }
         found => found,
     };
     if found.as_ref().is_err_and(waits_for_bucket) {
@@ -395,7 +397,7 @@ async fn wait_for_partition(replica: Replica, found: &Fetched) -> Result<(), Err
 /// that leader and adds its address to `endpoints`, so that the client needs no Metadata request
 /// (KIP-951).
 fn failed(
-    gate: &Gate,
+    client: &Client,
     wanted: &WantedPartition,
     error_code: i16,
     endpoints: &mut Vec<NodeEndpoint>,
@@ -403,7 +405,7 @@ fn failed(
     let mut current = None;
     if error_code == NOT_LEADER_OR_FOLLOWER
         && let Ok(reader) = &wanted.reader
-        && let Some((leader, endpoint)) = current_leader(gate, reader.target().log)
+        && let Some((leader, endpoint)) = current_leader(client, reader.target().log)
     {
         current = Some(leader);
         if !endpoints.contains(&endpoint) {
@@ -441,13 +443,13 @@ impl Conversion<'_> {
         wanted: &WantedPartition,
         fetched: Fetched,
     ) -> Result<PartitionData, i16> {
-        let Fetched { batches, next_offset, high_watermark, log_start, .. } = fetched;
+        let Fetched { next_offset, high_watermark, log_start, .. } = fetched;
         let high_watermark = high_watermark as i64;
         let has_none = next_offset <= wanted.offset.unsigned_abs();
         let records = if has_none || (self.bytes_left == 0 && !self.is_empty) {
             Bytes::new()
         } else {
-            let converted = self.convert(wanted, batches, next_offset).await;
+            let converted = self.convert(wanted, fetched).await;
             converted.map_err(|error| fetch_code(self.gate, &error))?
         };
         Ok(PartitionData {
@@ -463,14 +465,14 @@ impl Conversion<'_> {
     }
 
     /// Converts the stored batches of a partition to Kafka's format, from the offset of the client
-    /// up to `end_offset`, as far as the size limits allow. The result counts as memory of the read
-    /// buffer until it is dropped. Returns no records if that buffer has no room.
+    /// on, as far as the size limits allow. The result counts as memory of the read buffer until it
+    /// is dropped. Returns no records if that buffer has no room.
     async fn convert(
         &mut self,
         wanted: &WantedPartition,
-        batches: Vec<Entry>,
-        end_offset: u64,
+        fetched: Fetched,
     ) -> Result<Bytes, Error> {
+        let Fetched { batches, next_offset: end_offset, is_skip, .. } = fetched;
         // The first partition with records returns at least one, so that the client can always
         // continue.
         let needs_one = self.is_empty;
@@ -500,6 +502,7 @@ impl Conversion<'_> {
             bytes_max,
             needs_one,
             has_zstd: self.has_zstd,
+            begins_with_skip: is_skip,
             first_epoch: self.gate.topology().first_leader_epoch(),
             settings: settings.unwrap_or_default(),
         };
@@ -545,6 +548,8 @@ struct Shape {
     /// True if the client needs at least one record, whatever its size.
     needs_one: bool,
     has_zstd: bool,
+    /// True if the offset of the client lies in offsets that the log has skipped after a loss.
+    begins_with_skip: bool,
     settings: RecordSettings,
     first_epoch: u64,
 }
@@ -553,7 +558,7 @@ struct Shape {
 fn convert(
     batches: &[Entry],
     offsets: Range<u64>,
-    Shape { bytes_max, needs_one, has_zstd, settings, first_epoch }: Shape,
+    Shape { bytes_max, needs_one, has_zstd, begins_with_skip, settings, first_epoch }: Shape,
     scratch: &mut Scratch,
 ) -> Result<Converted, Error> {
     let bytes: usize = batches.iter().map(|batch| batch.payload.len()).sum();
@@ -593,11 +598,12 @@ fn convert(
         }
     }
     if is_complete && next < offsets.end {
-        if !settings.is_compacted {
+        if !settings.is_compacted && !begins_with_skip {
+            // Only an aborted transaction can have left this gap.
             put_gap(next..offsets.end, &mut records);
         } else if records.is_empty() {
-            // Some clients cannot read the end of a transaction, and this topic may never have had
-            // one.
+            // Some clients take the end of a transaction for a record, and this topic may never
+            // have had one.
             put_empty(next..offsets.end, &mut records);
         }
     }

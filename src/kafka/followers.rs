@@ -23,7 +23,6 @@ use quipu_protocol::types::{LogId, ReplicaId};
 use tokio::time::Instant;
 
 use super::client::Client;
-use super::metadata::BrokerIds;
 
 /// Time for which a request waits until the followers on this node know of the commits that their
 /// leaders have shown.
@@ -43,22 +42,23 @@ pub(super) fn preferred(client: &Client, reader: &PartitionReader, rack: &str) -
         return None;
     }
     let (partition, health) = health(client, &state, reader.target().log)?;
+    let brokers = client.brokers();
     for replica in &partition.replicas {
         let Some(other) = state.node(ReplicaId(*replica).node()) else { continue };
         if other.rack != rack {
             continue;
         }
-        if other.address == own.address {
-            // For the client, nodes with the same address are one broker.
+        let id = other.node_id();
+        if brokers.id(id) == brokers.id(node.id()) {
+            // The client cannot tell the two nodes apart.
             continue;
         }
-        let id = other.node_id();
         if !partition.stays_on(id) {
             // The replica is moving to another node.
             continue;
         }
         if health.unavailable(id).is_none() && node.may_lead(id) {
-            return Some(BrokerIds::of(node).get(id));
+            return Some(brokers.id(id));
         }
     }
     None
@@ -73,7 +73,7 @@ pub(super) fn local(client: &Client, reader: &PartitionReader, rack: &str) -> Op
     let node = gate.topology();
     let state = reader.state();
     // Behind one address, a client cannot choose its node, and any local replica saves a hop.
-    if !client.is_anywhere() && state.node(node.id())?.rack != rack {
+    if !client.sees_one_broker() && state.node(node.id())?.rack != rack {
         return None;
     }
     let (partition, health) = health(client, &state, reader.target().log)?;

@@ -1,4 +1,5 @@
-//! Requests that another node serves, because their clients cannot choose one.
+//! Requests that another node serves, because their clients [need
+//! forwarding](Client::needs_forwarding).
 //!
 //! That node checks the user again, so it needs no other rules than for its own clients. Batches
 //! take another way: see [`quipu_api::log::submit`].
@@ -10,7 +11,9 @@ use futures_util::future::BoxFuture;
 use quipu_api::Error;
 use quipu_api::access::{AccessError, Credential, Principal};
 use quipu_api::gate::Origin;
-use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::log::submit::LEADER_WAIT_MAX;
+use quipu_api::peer::{Backoff, CallSource, RequestContext};
+use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
 use quipu_protocol::proto::stream;
 use quipu_protocol::types::NodeId;
@@ -29,26 +32,35 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Forwards a request to the coordinator of all groups, and returns its response.
 ///
 /// `here` serves the request on this node. It runs if this node is the coordinator, or if the
-/// coordinator is unknown or does not answer. In the last two cases, its response tells the client
-/// to look for the coordinator again.
+/// coordinator is unknown or does not answer, and no election ends within a few seconds. In that
+/// case, its response tells the client to look for the coordinator again.
 pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) -> Answering {
     Box::pin(async move {
         let node = client.server.gate.topology();
-        let Some(coordinator) = node.metadata_leader() else { return here.await };
-        if coordinator == node.id() {
-            return here.await;
-        }
-        match client.forward(coordinator, request, COORDINATOR_TIMEOUT).await {
-            Ok(response) => Ok(Some(vec![response])),
-            Err(error) => {
-                // This node answers instead, and tells the client to find the coordinator again.
-                tracing::debug!(
-                    %error,
-                    "the coordinator does not answer the request of a Kafka client"
-                );
-                here.await
+        let give_up_at = Instant::now() + LEADER_WAIT_MAX;
+        let mut pauses = Backoff::default();
+        loop {
+            match node.metadata_leader() {
+                Some(coordinator) if coordinator == node.id() => break,
+                Some(coordinator) => {
+                    match client.forward(coordinator, request.clone(), COORDINATOR_TIMEOUT).await {
+                        Ok(response) => return Ok(Some(vec![response])),
+                        Err(error) if error.effect() == Effect::NotApplied => {}
+                        Err(error) => {
+                            // The response of this node makes the client try again.
+                            tracing::debug!(%error, "the coordinator does not answer");
+                            break;
+                        }
+                    }
+                }
+                None => {}
+            }
+            // After an error, kafka-go joins as a new member, and waits until its old one expires.
+            if !pauses.wait(give_up_at).await {
+                break;
             }
         }
+        here.await
     })
 }
 
@@ -157,7 +169,8 @@ impl Server {
             server: self,
             api: head.api,
             version,
-            greeting_version: None,
+            advertised: None,
+            greeting: None,
             account,
             failed_batches: Default::default(),
             leaders: Default::default(),

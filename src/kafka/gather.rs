@@ -1,5 +1,5 @@
 //! Fetch: applies the quota, and gathers records from the leaders of partitions. Most requests need
-//! no other node. The exceptions are clients that cannot choose a node, and offsets that a
+//! no other node. The exceptions are clients that need forwarding, and offsets that a
 //! [follower](followers) lacks.
 //!
 //! Each leader first returns the records that it has. If these are too few, all leaders wait for
@@ -12,13 +12,15 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_api::gate::{PartitionReader, ReadTurn, to};
 use quipu_api::limits::read_buffer::Space;
+use quipu_api::log::submit::LEADER_WAIT_MAX;
+use quipu_api::peer::Backoff;
 use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
 
 use super::client::Client;
 use super::codec::Bytes;
 use super::connection::Head;
-use super::error::NONE;
+use super::error::{NONE, NOT_LEADER_OR_FOLLOWER};
 use super::fetch::{self, RESPONSE_BYTES_MAX, WAIT_MAX};
 use super::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse,
@@ -62,11 +64,38 @@ pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head)
         request.max_bytes.min(throttle.read_bytes_max().try_into().unwrap_or(i32::MAX));
     // Like Kafka, the node sends an empty response to a client that is far above its quota.
     let response = match client.caller.wait_to_read(THROTTLE_WAIT_MAX).await {
-        Ok(turn) => gather(client, turn, request, head).await,
+        Ok(turn) => gather_across_elections(&client, turn, request, head).await,
         Err(_) => FetchResponse::default(),
     };
     let throttle_time_ms = throttle_ms(throttle.count_read(bytes_of(&response)));
     FetchResponse { throttle_time_ms, ..response }
+}
+
+/// Like [`gather`], but hides a change of leaders from a client that may not survive the error.
+async fn gather_across_elections(
+    client: &Client,
+    turn: ReadTurn,
+    mut request: FetchRequest,
+    head: Head,
+) -> FetchResponse {
+    if client.is_forwarded || client.follows_redirects() {
+        return gather(client.clone(), turn, request, head).await;
+    }
+    let mut give_up_at = None;
+    let mut pauses = Backoff::default();
+    loop {
+        let response = gather(client.clone(), turn, request.clone(), head).await;
+        let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+        if !partitions.any(|partition| partition.error_code == NOT_LEADER_OR_FOLLOWER) {
+            return response;
+        }
+        let give_up_at = *give_up_at.get_or_insert_with(|| Instant::now() + LEADER_WAIT_MAX);
+        if !pauses.wait(give_up_at).await {
+            return response;
+        }
+        // The first attempt may have used up the time for which the client waits.
+        request.max_wait_ms = 0;
+    }
 }
 
 /// Reads the partitions of a request on this node, and asks other leaders for the partitions that
@@ -78,9 +107,8 @@ async fn gather(
     request: FetchRequest,
     head: Head,
 ) -> FetchResponse {
-    // A client that cannot choose its node may send any partition here. A client with a rack may
-    // ask a follower for an offset that the follower lacks.
-    let may_need_others = client.is_anywhere() || !request.rack_id.is_empty();
+    // A client with a rack may ask a follower for an offset that the follower lacks.
+    let may_need_others = client.needs_forwarding() || !request.rack_id.is_empty();
     let parts = if may_need_others { split(&client, turn, &request).await } else { Vec::new() };
     if parts.iter().all(|part| part.leader.is_none()) {
         // This node answers alone. With `true`, the records may wait for memory.
@@ -240,8 +268,8 @@ async fn remote_leader(
         // The follower lacks the offset. Only the leader may say that an offset is out of range.
         return Some(leader);
     }
-    // A client that can choose its node gets an error, and asks the leader itself.
-    if client.is_anywhere() { Some(leader) } else { None }
+    // Any other client receives an error, and asks the leader itself.
+    if client.needs_forwarding() { Some(leader) } else { None }
 }
 
 impl Part {

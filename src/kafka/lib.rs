@@ -35,8 +35,8 @@
 //!   count once.
 //! * **Handlers only translate.** They reach the cluster through [`quipu_api::gate`], which checks
 //!   the permissions of the gRPC call that does the same.
-//! * **Clients can have one address for several nodes.** Then each of these serves all requests.
-//!   Otherwise clients send them to the right node, and no request takes a second way.
+//! * **Every node can serve every request**, because a client may reach all nodes at one address,
+//!   or mishandle a redirect. Other clients are redirected to the right node, which saves a hop.
 //! * **A request that the server does not know closes the connection**, because the client expects
 //!   a response in a certain format.
 
@@ -155,16 +155,17 @@ impl Server {
     }
 
     /// Serves a connection of `client` until it ends. `received` are its first bytes, which were
-    /// read already. When `stops` becomes true, requests that have arrived are answered, and no
-    /// more are read.
+    /// read already. With `advertised`, the client sees a single broker at that address. When
+    /// `stops` becomes true, requests that have arrived are answered, and no more are read.
     pub fn serve(
         &self,
         stream: Stream,
         received: Vec<u8>,
+        advertised: Option<Arc<str>>,
         client: Client,
         stops: watch::Receiver<bool>,
     ) -> BoxFuture<'_, ()> {
-        Box::pin(connection::serve(self, stream, received, client, stops))
+        Box::pin(connection::serve(self, stream, received, advertised, client, stops))
     }
 }
 

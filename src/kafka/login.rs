@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio_util::either::Either;
 
 use super::Server;
-use super::client::Client;
+use super::client::{Client, Greeting};
 use super::codec::Bytes;
 use super::connection::Head;
 use super::error::{
@@ -62,8 +62,9 @@ pub(super) struct Admission {
     pub(super) entry: ClientEntry,
     /// Counts the connection for the connection quota of its user.
     slots: ConnectionSlots,
-    /// The version of the connection's ApiVersions request, if this node has got one.
-    pub(super) greeting_version: Option<i16>,
+    /// See [`Client::advertised`].
+    pub(super) advertised: Option<Arc<str>>,
+    pub(super) greeting: Option<Greeting>,
     failed_batches: Arc<FailedBatches>,
     leaders: Arc<Leaders>,
 }
@@ -71,7 +72,12 @@ pub(super) struct Admission {
 impl Admission {
     /// Creates the state of a new connection, which is not logged in yet, and adds the connection
     /// to the list of clients.
-    pub(super) fn new(server: &Server, stream: &Stream, disconnect: Disconnect) -> Self {
+    pub(super) fn new(
+        server: &Server,
+        stream: &Stream,
+        advertised: Option<Arc<str>>,
+        disconnect: Disconnect,
+    ) -> Self {
         // Only a connection that has ended has no address.
         let address = tls::tcp(stream).peer_addr().unwrap_or(SocketAddr::from(([0; 4], 0)));
         Self {
@@ -87,7 +93,8 @@ impl Admission {
             is_bare: false,
             entry: server.gate.add_connection(address),
             slots: ConnectionSlots::default(),
-            greeting_version: None,
+            advertised,
+            greeting: None,
             failed_batches: Arc::default(),
             leaders: Arc::default(),
         }
@@ -171,7 +178,8 @@ impl Admission {
             server: server.clone(),
             api,
             version,
-            greeting_version: self.greeting_version,
+            advertised: self.advertised.clone(),
+            greeting: self.greeting,
             account: account.clone(),
             failed_batches: self.failed_batches.clone(),
             leaders: self.leaders.clone(),

@@ -7,12 +7,12 @@ use quipu_api::convert::OffsetSpec;
 use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
 use quipu_api::{Error, topic};
-use quipu_engine::cluster::command::Node;
+use quipu_engine::cluster::command::{CLEANUP_POLICY, Node, keeps_all};
 use quipu_protocol::proto::v1::DeleteRecordsRequest as ApiRequest;
 
 use super::client::Client;
 use super::connection::Head;
-use super::error::{self, NONE, STORAGE_ERROR};
+use super::error::{self, NONE, POLICY_VIOLATION, STORAGE_ERROR};
 use super::messages::admin::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest,
     DeleteRecordsResponse, DeleteRecordsTopicResult, DescribeLogDirsPartition,
@@ -43,6 +43,8 @@ pub(super) async fn delete_records(
             let partition_index = partition.partition_index;
             let deleted = match &allowed {
                 Err(code) => Err(*code),
+                // DURABILITY: old records are the current values of their keys. Kafka refuses, too.
+                Ok(topic) if keeps_all_keys(topic) => Err(POLICY_VIOLATION),
                 Ok(topic) => {
                     let deleted = delete_before(&client, topic, partition, timeout_ms).await;
                     deleted.map_err(|error| error::code(gate, &error))
@@ -58,6 +60,14 @@ pub(super) async fn delete_records(
         topics.push(DeleteRecordsTopicResult { name, partitions });
     }
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
+}
+
+/// Returns true for a topic that is compacted, and whose `cleanup.policy` lacks `delete`.
+fn keeps_all_keys(topic: &Authorized<to::Manage>) -> bool {
+    let state = topic.state();
+    state
+        .topic_named(topic.name())
+        .is_some_and(|topic| keeps_all(topic.settings.get(CLEANUP_POLICY)))
 }
 
 /// Deletes the records of a partition before an offset. Returns the new log start.
@@ -104,12 +114,13 @@ pub(super) async fn describe_dirs(
     head: Head,
 ) -> DescribeLogDirsResponse {
     let mut results = vec![describe_dir(&client, &request)];
-    if client.is_anywhere() {
+    if client.sees_one_broker() {
         let node = client.server.gate.topology();
-        let own = node.client_address(node.id());
-        let nodes = node.nodes();
-        let others = nodes.iter().filter(|other| Some(&other.address) == own.as_ref());
-        for other in others.map(Node::node_id).filter(|other| *other != node.id()) {
+        let brokers = client.brokers();
+        for other in node.nodes().iter().map(Node::node_id) {
+            if other == node.id() || brokers.id(other) != brokers.id(node.id()) {
+                continue;
+            }
             let found: DescribeLogDirsResponse =
                 client.ask(other, head, &request, DIRS_TIMEOUT).await.unwrap_or_default();
             results.extend(found.results);
@@ -146,7 +157,7 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
     let root = root.display();
     // Nodes with the same address are one broker for the client, and their directories can have the
     // same path. The id of the node tells them apart.
-    let log_dir = if node.shares_address() {
+    let log_dir = if client.sees_one_broker() || client.is_forwarded {
         format!("node {}: {root}", node.id())
     } else {
         root.to_string()

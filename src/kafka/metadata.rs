@@ -5,11 +5,13 @@
 //!   because some clients lose records for brokers that share an address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::time::Duration;
 
 use quipu_api::convert::{self, check_name};
-use quipu_api::gate::{Authorized, Gate, Topology, to};
+use quipu_api::gate::{Authorized, Gate, to};
+use quipu_api::topic::MISSING_TOPIC_REMEDY;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::Unavailable;
 use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
@@ -65,17 +67,26 @@ pub(super) async fn describe(
         remove_repeated(named, |topic| topic.name.clone().ok_or(topic.topic_id));
     }
     let named = match named {
-        Some(named) => {
-            let may_create =
-                request.allow_auto_topic_creation && client.server.config.creates_topics;
-            Some(find_all(&client, named, may_create).await)
-        }
+        Some(named) => Some(find_all(&client, named, request.allow_auto_topic_creation).await),
         None => None,
     };
-    let ids = BrokerIds::of(gate.topology());
+    let ids = client.brokers();
     let (brokers, live) = brokers(gate, &ids);
+    let sole_leader = sole_leader(&client, &live).map(|node| ids.id(node));
     let shown = |topic: &Topic| {
         let mut shown = shown(gate, topic, &ids, &live);
+        if let Some(sole_leader) = sole_leader {
+            for partition in shown.partitions.iter_mut().filter(|it| it.error_code == NONE) {
+                partition.leader_id = sole_leader;
+            }
+        }
+        if client.sees_one_broker() && !client.follows_redirects() {
+            // This node waits for the election, whereas kafka-go would fail writes for seconds.
+            for partition in &mut shown.partitions {
+                partition.error_code = NONE;
+                partition.leader_id = ids.id(gate.topology().id());
+            }
+        }
         if request.include_topic_authorized_operations {
             shown.topic_authorized_operations = acls::topic_operations(&client, &topic.name);
         }
@@ -87,12 +98,12 @@ pub(super) async fn describe(
     };
     // kafkajs fails without a controller among the brokers. Every node accepts the requests for
     // one.
-    let leader = gate.topology().metadata_leader().map(|leader| ids.get(leader));
+    let leader = gate.topology().metadata_leader().map(|leader| ids.id(leader));
     let leader = leader.filter(|id| brokers.iter().any(|broker| broker.node_id == *id));
     MetadataResponse {
         brokers,
         cluster_id: Some(gate.topology().cluster().0.to_string()),
-        controller_id: leader.unwrap_or_else(|| ids.get(gate.topology().id())),
+        controller_id: leader.unwrap_or_else(|| ids.id(gate.topology().id())),
         topics,
         cluster_authorized_operations: cluster_operations(
             &client,
@@ -100,6 +111,23 @@ pub(super) async fn describe(
         ),
         ..MetadataResponse::default()
     }
+}
+
+/// Returns the node that kafkajs takes for the leader of all partitions. `None` for other clients.
+///
+/// DURABILITY: when kafkajs retries a `send`, it omits the brokers that have already succeeded. If
+/// one of them has taken over a partition from a failed broker, kafkajs drops the records of that
+/// partition and reports success (its issue 1303). Forwarding does not help against a lost
+/// connection, but with a single leader, every retry contains all records.
+fn sole_leader(client: &Client, live: &HashSet<NodeId>) -> Option<NodeId> {
+    if !client.may_be_kafkajs() {
+        return None;
+    }
+    let topology = client.server.gate.topology();
+    // The hash spreads clients over the nodes, and gives the same result whichever node responds.
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let rank = |node: &NodeId| (topology.may_lead(*node), hasher.hash_one((client.address, *node)));
+    live.iter().copied().max_by_key(rank)
 }
 
 /// A topic that a Metadata request names.
@@ -154,12 +182,12 @@ impl Named {
     }
 }
 
-/// Looks up the topics of a request, creates the missing ones if it `may_create` them, and waits
-/// for running elections.
+/// Looks up the topics of a request, creates the missing ones if the client `expects_creation`,
+/// and waits for running elections.
 async fn find_all(
     client: &Client,
     wanted: Vec<MetadataRequestTopic>,
-    may_create: bool,
+    expects_creation: bool,
 ) -> Vec<Named> {
     let gate = &client.server.gate;
     let mut by_id = wanted.iter().filter(|topic| topic.name.is_none());
@@ -180,8 +208,10 @@ async fn find_all(
             if !is_sure {
                 topic.error_code = LEADER_NOT_AVAILABLE;
             }
-            if may_create {
+            if expects_creation && client.server.config.creates_topics {
                 create_missing(client, topic).await;
+            } else if expects_creation && is_sure {
+                report_missing(client, topic);
             }
         }
     }
@@ -277,6 +307,7 @@ fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
 /// if it names none, because an empty list would look like an empty cluster.
 pub(super) fn refuse(
     gate: &Gate,
+    brokers: &Brokers,
     request: MetadataRequest,
     version: i16,
 ) -> Option<MetadataResponse> {
@@ -289,9 +320,7 @@ pub(super) fn refuse(
         ..MetadataResponseTopic::default()
     };
     // Some clients ignore a response without brokers. They are connected to this one.
-    let own = gate.topology().id();
-    let (host, port) = host_and_port(&gate.topology().client_address(own)?);
-    let node_id = BrokerIds::of(gate.topology()).get(own);
+    let NodeEndpoint { node_id, host, port, .. } = brokers.endpoint(gate.topology().id())?;
     Some(MetadataResponse {
         brokers: vec![MetadataResponseBroker { node_id, host, port, rack: None }],
         topics: named.into_iter().map(refused).collect(),
@@ -306,13 +335,12 @@ pub(super) async fn describe_cluster(
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let gate = &client.server.gate;
-
-    let ids = BrokerIds::of(gate.topology());
+    let ids = client.brokers();
     let endpoint_type = request.endpoint_type;
     let described = DescribeClusterResponse {
         endpoint_type,
         cluster_id: gate.topology().cluster().0.to_string(),
-        controller_id: gate.topology().metadata_leader().map_or(-1, |leader| ids.get(leader)),
+        controller_id: gate.topology().metadata_leader().map_or(-1, |leader| ids.id(leader)),
         cluster_authorized_operations: cluster_operations(
             &client,
             request.include_cluster_authorized_operations,
@@ -359,12 +387,22 @@ async fn create_missing(client: &Client, topic: &mut Named) {
     }
 }
 
+/// Tells the operator why a topic is not created. The response has no field for that text.
+fn report_missing(client: &Client, topic: &Named) {
+    let error = Error::UnknownTopic(topic.wanted.name.clone().unwrap_or_default());
+    client.caller.note_refusal(&error);
+    if let Some(count) = client.server.log.count() {
+        let address = client.address;
+        tracing::warn!(%address, count, "refusing Kafka clients: {error}; {MISSING_TOPIC_REMEDY}");
+    }
+}
+
 /// Describes an existing topic with all its partitions. Only the nodes in `live` are named as
 /// leaders.
 fn shown(
     gate: &Gate,
     topic: &Topic,
-    ids: &BrokerIds,
+    ids: &Brokers,
     live: &HashSet<NodeId>,
 ) -> MetadataResponseTopic {
     let partitions = topic.logs().zip(0..);
@@ -385,7 +423,7 @@ fn shown_partition(
     gate: &Gate,
     (log, partition): (LogId, &Partition),
     partition_index: i32,
-    ids: &BrokerIds,
+    ids: &Brokers,
     live: &HashSet<NodeId>,
 ) -> MetadataResponsePartition {
     let leader = gate.topology().leader_of(log).filter(|leader| live.contains(&leader.node));
@@ -394,7 +432,7 @@ fn shown_partition(
     // Raft has no in-sync replica set. A replica is shown as in sync if it runs and is not behind.
     // A replica that is only behind is neither in sync nor offline.
     let in_sync = replicas().filter(|node| health.unavailable(*node).is_none());
-    let id = |node| ids.get(node);
+    let id = |node| ids.id(node);
     let is_offline = |node: &NodeId| {
         health.unavailable(*node).is_some_and(|reason| reason != Unavailable::Behind)
     };
@@ -416,23 +454,35 @@ pub(super) fn is_live(gate: &Gate, id: NodeId) -> bool {
     liveness.has_streams(id) && liveness.is_alive(id, ALIVE_WITHIN)
 }
 
-/// The ids of the nodes for Kafka clients. Nodes with the same address are one broker: some clients
-/// lose the records for brokers that share an address. It has the lowest of their ids, whichever
-/// node answers.
-pub(super) struct BrokerIds(HashMap<NodeId, i32>);
+/// The broker id and the address of each node, as a client sees them.
+///
+/// Nodes with the same address are one broker, because some clients lose the records for brokers
+/// that share an address. That broker has the lowest of their ids, whichever node responds.
+pub(super) struct Brokers(HashMap<NodeId, (i32, String)>);
 
-impl BrokerIds {
-    pub(super) fn of(topology: Topology<'_>) -> Self {
-        let mut by_address = HashMap::new();
-        let id = |node: &Node| {
-            let id = node.node_id();
-            (id, *by_address.entry(node.address.clone()).or_insert(broker_id(id)))
-        };
-        Self(topology.nodes().iter().map(id).collect())
+impl Brokers {
+    /// Returns the brokers for a client that reaches all nodes at `advertised`, or else each node
+    /// at its own address.
+    pub(super) fn of(gate: &Gate, advertised: Option<&str>) -> Self {
+        let mut ids = HashMap::new();
+        let mut brokers = HashMap::new();
+        for node in gate.topology().nodes() {
+            let address = advertised.unwrap_or(&node.address).to_owned();
+            let id = *ids.entry(address.clone()).or_insert(broker_id(node.node_id()));
+            brokers.insert(node.node_id(), (id, address));
+        }
+        Self(brokers)
     }
 
-    pub(super) fn get(&self, node: NodeId) -> i32 {
-        self.0.get(&node).copied().unwrap_or_else(|| broker_id(node))
+    pub(super) fn id(&self, node: NodeId) -> i32 {
+        self.0.get(&node).map_or_else(|| broker_id(node), |(id, _)| *id)
+    }
+
+    /// Returns `None` for a node that is not a member of the cluster.
+    pub(super) fn endpoint(&self, node: NodeId) -> Option<NodeEndpoint> {
+        let (node_id, address) = self.0.get(&node)?;
+        let (host, port) = host_and_port(address);
+        Some(NodeEndpoint { node_id: *node_id, host, port, rack: None })
     }
 }
 
@@ -444,7 +494,7 @@ impl BrokerIds {
 /// If most nodes seem to have ended, and the leader of the metadata too, this one is probably cut
 /// off from them. Clients forget all nodes that are missing in the response. They would not reach
 /// the others any more.
-fn brokers(gate: &Gate, ids: &BrokerIds) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
+fn brokers(gate: &Gate, ids: &Brokers) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
     let liveness = gate.topology().liveness();
     let nodes = gate.topology().nodes();
     let live_count = nodes.iter().filter(|node| is_live(gate, node.node_id())).count();
@@ -456,34 +506,39 @@ fn brokers(gate: &Gate, ids: &BrokerIds) -> (Vec<MetadataResponseBroker>, HashSe
     for node in &nodes {
         let id = node.node_id();
         if live.contains(&id) || liveness.unseen_for(id).is_some_and(|time| time < KNOWN_FOR) {
-            known.insert(ids.get(id), node);
+            known.insert(ids.id(id), node);
         }
     }
-    let brokers = known.into_iter().map(|(node_id, node)| {
-        let (host, port) = host_and_port(&node.address);
+    let brokers = known.into_values().filter_map(|node| {
+        let NodeEndpoint { node_id, host, port, .. } = ids.endpoint(node.node_id())?;
         let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());
-        MetadataResponseBroker { node_id, host, port, rack }
+        Some(MetadataResponseBroker { node_id, host, port, rack })
     });
     (brokers.collect(), live)
 }
 
 /// Returns the leader of a partition for a client that has asked another node.
-pub(super) fn current_leader(gate: &Gate, log: LogId) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
+pub(super) fn current_leader(
+    client: &Client,
+    log: LogId,
+) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
+    if client.is_forwarded {
+        // Only the node with the connection knows which brokers the client sees.
+        return None;
+    }
+    let gate = &client.server.gate;
     let leader = gate.topology().leader_of(log)?;
     if leader.node == gate.topology().id() {
         // The client has just been refused here, and must not be sent to this node again.
         return None;
     }
-    let address = gate.topology().client_address(leader.node)?;
-    let (host, port) = host_and_port(&address);
-    let leader_id = BrokerIds::of(gate.topology()).get(leader.node);
+    let endpoint = client.brokers().endpoint(leader.node)?;
     let leader_epoch = epoch(gate, leader.term);
-    let endpoint = NodeEndpoint { node_id: leader_id, host, port, rack: None };
-    Some((LeaderIdAndEpoch { leader_id, leader_epoch }, endpoint))
+    Some((LeaderIdAndEpoch { leader_id: endpoint.node_id, leader_epoch }, endpoint))
 }
 
 /// Splits an advertised address. An IPv6 address is in brackets.
-pub(super) fn host_and_port(address: &str) -> (String, i32) {
+fn host_and_port(address: &str) -> (String, i32) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
     let host = host.trim_start_matches('[').trim_end_matches(']');
     (host.to_owned(), port.parse().unwrap_or(0))

@@ -8,6 +8,7 @@ use quipu_api::gate::{Authorized, Gate, WriteTurn, to};
 use quipu_api::limits::quota::WAIT_MAX;
 use quipu_api::log::submit::Submitted;
 use quipu_api::peer::RequestContext;
+use quipu_api::topic::MISSING_TOPIC_REMEDY;
 use quipu_protocol::batch::{self, Limits, Measure, kafka, plain_bytes, verify};
 use quipu_protocol::proto::v1::{Acks, ErrorReason};
 use quipu_protocol::types::now_ms;
@@ -65,7 +66,7 @@ impl Submission {
         let stored = match result {
             Ok(submitted) => {
                 let is_repeated = batch.is_some_and(|batch| failed.is_repeated(batch));
-                let may_reuse = may_be_kafkajs(client);
+                let may_reuse = client.may_be_kafkajs();
                 let stored = submitted.outcome(&client.leaders, is_repeated, may_reuse).await;
                 stored.map_err(|error| {
                     let mut failure = Failure::of(gate, &error);
@@ -91,13 +92,6 @@ impl Submission {
     }
 }
 
-/// Returns true if a Produce request can come from kafkajs. This is an approximation, because
-/// kafkajs does not name itself. It sends version 7 of Produce, and on some of its connections
-/// version 2 of ApiVersions.
-fn may_be_kafkajs(client: &Client) -> bool {
-    client.version == 7 && matches!(client.greeting_version, None | Some(2))
-}
-
 /// The reason why a batch is not stored.
 #[derive(Clone, Default)]
 struct Failure {
@@ -118,7 +112,10 @@ impl Failure {
     /// Converts an error. If one record has too many headers, names that record, so that the client
     /// can send the other records again.
     fn of(gate: &Gate, error: &Error) -> Self {
-        let text = Some(error.to_string());
+        let text = Some(match error {
+            Error::UnknownTopic(_) => format!("{error}; {MISSING_TOPIC_REMEDY}"),
+            _ => error.to_string(),
+        });
         let code = error::code(gate, error);
         if let Error::Batch(batch::Error::RecordTooLarge {
             ordinal,
@@ -234,8 +231,7 @@ impl Submissions {
                 let partition = submission.partition;
                 let stored = submission.outcome(client, self.is_transactional).await;
                 is_stored &= stored.is_ok();
-                let gate = &client.server.gate;
-                let mut response = respond(gate, topic, partition, stored, &mut node_endpoints);
+                let mut response = respond(client, topic, partition, stored, &mut node_endpoints);
                 if response.error_code == NONE
                     && let Some(topic) = topic
                 {
@@ -274,7 +270,7 @@ async fn describe_log(topic: &Authorized<to::Write>, response: &mut PartitionPro
 /// Returns the response for a batch. Adds the address of the leader to `endpoints` if the client
 /// has asked another node.
 fn respond(
-    gate: &Gate,
+    client: &Client,
     topic: Option<&Authorized<to::Write>>,
     index: i32,
     stored: Result<i64, Failure>,
@@ -289,7 +285,7 @@ fn respond(
     if code == NOT_LEADER_OR_FOLLOWER
         && let Some(topic) = topic
         && let Ok(target) = topic.find_target(partition_of(index))
-        && let Some((leader, endpoint)) = current_leader(gate, target.log)
+        && let Some((leader, endpoint)) = current_leader(client, target.log)
     {
         current = Some(leader);
         if !endpoints.contains(&endpoint) {

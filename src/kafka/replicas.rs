@@ -69,7 +69,7 @@ pub(super) async fn describe_producers(
 }
 
 /// Returns the producers that the leader of a partition knows. Forwards the question to the leader
-/// only if the client cannot choose its node.
+/// only if the client needs that.
 async fn producers_of(
     client: &Client,
     topic: &str,
@@ -80,7 +80,7 @@ async fn producers_of(
     let allowed = client.caller.authorize_producers(topic).await?;
     let log = allowed.target(partition_of(index)).await?.log;
     match gate.topology().remote_leader(log) {
-        Some(leader) if client.is_anywhere() => {
+        Some(leader) if client.needs_forwarding() => {
             let topics =
                 vec![NamedPartitions { name: topic.to_owned(), partition_indexes: vec![index] }];
             let request = DescribeProducersRequest { topics };

@@ -10,8 +10,8 @@ use quipu::batch::kafka::{Format, Place, to_kafka};
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify};
 use quipu::kafka::codec::{Reader, Value, Writer};
 use quipu::kafka::messages::apis::{
-    Api, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
-    SaslHandshakeResponse,
+    Api, ApiVersionsRequest, ApiVersionsResponse, SaslAuthenticateRequest,
+    SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
 use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, MetadataRequest, MetadataRequestTopic,
@@ -46,7 +46,19 @@ pub struct Client {
 }
 
 impl Client {
+    /// Connects as a library that follows redirects, like Kafka's Java client.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
+        let mut client = Self::connect_unnamed(address).await?;
+        let request = ApiVersionsRequest {
+            client_software_name: "apache-kafka-java".to_owned(),
+            client_software_version: "test".to_owned(),
+        };
+        client.call::<ApiVersionsResponse>(Api::ApiVersions, 3, &request).await?;
+        Ok(client)
+    }
+
+    /// Connects without naming a library, as kafkajs does.
+    pub async fn connect_unnamed(address: SocketAddr) -> io::Result<Self> {
         let stream = tls::open(address).await?;
         let mut client = Self { stream, number: 0, length: None, last_response: Bytes::new() };
         if let Some(token) = tls::required_token() {

@@ -1,12 +1,16 @@
-//! Stores batches of Kafka clients. A client that can reach each node sends its batches to the
-//! leaders. Otherwise the batches of a connection take the same streams to other nodes as those of
-//! a gRPC client.
+//! Stores batches of Kafka clients. Most clients send their batches to the leaders themselves. For
+//! the others, the node forwards the batches over the same streams as those of a gRPC client, and
+//! sends them again after a change of leaders.
 //!
 //! # Invariants
+//! * A batch goes to a new leader only after the earlier batches of its connection and partition
+//!   have their outcome, so that it cannot overtake one that is sent again.
 //! * A transaction cannot continue after a gap in its sequence numbers, because it would commit
 //!   without one of its batches.
 
-use std::sync::{Mutex, MutexGuard};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -14,7 +18,9 @@ use quipu_engine::partition::PendingAppend;
 use quipu_protocol::batch::{Scratch, kafka};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{Acks, ErrorReason, KafkaBatch, ProduceRequest, ProducerSequence};
-use tokio::time::timeout_at;
+use quipu_protocol::types::{LogId, NodeId};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
+use tokio::time::{Instant, timeout_at};
 
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
@@ -24,8 +30,12 @@ use crate::Error;
 use crate::context::{Context, Route};
 use crate::limits::quota::check_space;
 use crate::lookup::PartitionRef;
-use crate::peer::{RequestContext, ResponseReceiver};
+use crate::peer::{Backoff, RequestContext, ResponseReceiver};
 use crate::queue::length;
+
+/// The time for which a forwarded request of a Kafka client waits for the next leader of its
+/// partition. The other partitions of the connection wait with it.
+pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A batch of a Kafka client in this server's format, for its partition.
 pub struct ConvertedBatch {
@@ -66,9 +76,12 @@ pub async fn convert(
 /// A batch that was sent to the leader of its partition.
 pub struct Submitted {
     context: Context,
-    appending: Appending,
+    appending: Result<Appending, Error>,
     checked: ValidatedRequest,
     call: RequestContext,
+    submitted_at: Instant,
+    /// See [`Lane::unanswered`].
+    _in_lane: Option<OwnedRwLockReadGuard<()>>,
 }
 
 /// The source of a batch's outcome.
@@ -81,11 +94,43 @@ enum Appending {
 
 /// The streams over which one Kafka connection sends batches to the leaders on other nodes.
 #[derive(Debug, Default)]
-pub struct Leaders(Mutex<LeaderStreams>);
+pub struct Leaders {
+    streams: Mutex<LeaderStreams>,
+    lanes: Mutex<HashMap<LogId, Lane>>,
+}
+
+/// The batches of one connection for one partition.
+#[derive(Debug, Default)]
+struct Lane {
+    /// The node to which the last batch went.
+    leader: Option<NodeId>,
+    /// Each batch holds a read lock until it has its outcome.
+    unanswered: Arc<RwLock<()>>,
+}
 
 impl Leaders {
     fn lock(&self) -> MutexGuard<'_, LeaderStreams> {
-        self.0.lock().expect("no thread panics with the lock")
+        self.streams.lock().expect("no thread panics with the lock")
+    }
+
+    /// Adds a batch to the lane of its partition. After a change of leaders, first waits until the
+    /// lane is empty.
+    async fn enter_lane(&self, context: &Context, log: LogId) -> OwnedRwLockReadGuard<()> {
+        let leader = match self.lock().route(context, log) {
+            Route::Local(_) => Some(context.node().id()),
+            Route::Remote(node) => Some(node),
+            Route::Unknown => None,
+        };
+        let (former, unanswered) = {
+            let mut lanes = self.lanes.lock().expect("no thread panics with the lock");
+            let lane = lanes.entry(log).or_default();
+            (std::mem::replace(&mut lane.leader, leader), lane.unanswered.clone())
+        };
+        if former == leader {
+            unanswered.read_owned().await
+        } else {
+            unanswered.write_owned().await.downgrade()
+        }
     }
 
     /// Sends a batch to the leader of its partition, after the earlier ones of the connection.
@@ -151,24 +196,36 @@ pub async fn submit(
     if length::is_limited_here(context, &target) {
         length::check_room(context, &target, &checked.batch).await?;
     }
-    let appending = leaders.append(context, &checked, call).await?;
-    Ok(Submitted { context: context.clone(), appending, checked, call })
+    let submitted_at = Instant::now();
+    let mut _in_lane = None;
+    if call.may_forward {
+        let entering = timeout_at(call.deadline, leaders.enter_lane(context, target.log));
+        _in_lane = Some(entering.await.map_err(|_| Error::Overloaded)?);
+    }
+    let appending = leaders.append(context, &checked, call).await;
+    Ok(Submitted { context: context.clone(), appending, checked, call, submitted_at, _in_lane })
 }
 
 /// Waits for the result of an append.
 async fn outcome_of(
     context: &Context,
-    appending: Appending,
+    appending: Result<Appending, Error>,
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Produced {
     let produced = async {
-        match appending {
+        match appending? {
             Appending::Here(appending) => checked.outcome(context, appending).await,
             Appending::There(outcome) => of_remote(outcome.await.ok()),
         }
     };
     timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Returns true if a batch was not stored, only because it did not reach a leader.
+fn has_missed_leader(error: &Error) -> bool {
+    use ErrorReason::{LeaderNotAvailable, NodeDraining, NodeStarting, NotLeader};
+    matches!(error.reason(), Some(NotLeader | LeaderNotAvailable | NodeDraining | NodeStarting))
 }
 
 impl Submitted {
@@ -182,8 +239,18 @@ impl Submitted {
         is_repeated: bool,
         may_reuse_sequence: bool,
     ) -> Produced {
-        let Self { ref context, appending, mut checked, call } = self;
+        let Self { ref context, appending, mut checked, call, submitted_at, _in_lane } = self;
         let mut stored = outcome_of(context, appending, &checked, call).await;
+        let give_up_at = call.deadline.min(submitted_at + LEADER_WAIT_MAX);
+        let mut pauses = Backoff::default();
+        while call.may_forward
+            && stored.as_ref().is_err_and(has_missed_leader)
+            && pauses.wait(give_up_at).await
+        {
+            leaders.lock().note(checked.target.log, stored.as_ref().err());
+            let appending = leaders.append(context, &checked, call).await;
+            stored = outcome_of(context, appending, &checked, call).await;
+        }
         let reason = stored.as_ref().err().and_then(Error::reason);
         if let Some(ErrorReason::UnknownProducerId | ErrorReason::OutOfOrderSequence) = reason {
             // The batch may have overtaken an earlier batch of its producer, so it is sent again.
@@ -197,7 +264,7 @@ impl Submitted {
             if is_repeated && !breaks_transaction {
                 checked.continue_after_gap();
             }
-            let appending = leaders.append(context, &checked, call).await?;
+            let appending = leaders.append(context, &checked, call).await;
             stored = outcome_of(context, appending, &checked, call).await;
         }
         leaders.lock().note(checked.target.log, stored.as_ref().err());

@@ -28,7 +28,8 @@ use crate::messages::groups::{
     DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsRequest,
     ListGroupsResponse, ListedGroup,
 };
-use crate::metadata::{BrokerIds, host_and_port, is_live};
+use crate::messages::records::NodeEndpoint;
+use crate::metadata::is_live;
 use crate::{acls, call, remove_repeated, share};
 
 /// The type of a member that does not use the classic protocol.
@@ -46,14 +47,11 @@ pub(crate) async fn find(
     mut request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     remove_repeated(&mut request.coordinator_keys, String::clone);
-    let node = client.server.gate.topology();
     let leader = coordinator_node(&client.server.gate).await;
-    let ids = BrokerIds::of(node);
-    let address = leader.and_then(|leader| Some((ids.get(leader), node.client_address(leader)?)));
-    let coordinator = |key: String| match &address {
-        Some((node_id, address)) => {
-            let (host, port) = host_and_port(address);
-            Coordinator { key, node_id: *node_id, host, port, ..Coordinator::default() }
+    let endpoint = leader.and_then(|leader| client.brokers().endpoint(leader));
+    let coordinator = |key: String| match endpoint.clone() {
+        Some(NodeEndpoint { node_id, host, port, .. }) => {
+            Coordinator { key, node_id, host, port, ..Coordinator::default() }
         }
         None => Coordinator {
             key,
@@ -100,7 +98,7 @@ fn kind_of(group: &Group) -> (String, &'static str) {
 /// Serves a ListGroups request. Clients ask all nodes, so only the coordinator has groups.
 pub(crate) async fn list(client: Client, request: ListGroupsRequest) -> ListGroupsResponse {
     let gate = &client.server.gate;
-    if !(gate.topology().leads_metadata() || client.is_anywhere()) {
+    if !(gate.topology().leads_metadata() || client.sees_one_broker()) {
         return ListGroupsResponse::default();
     }
     gate.try_catch_up().await;
@@ -162,7 +160,7 @@ pub(crate) async fn describe(
             }
         };
         let mut described = match allowed.find().await {
-            _ if !(gate.topology().leads_metadata() || client.is_anywhere()) => {
+            _ if !(gate.topology().leads_metadata() || client.needs_forwarding()) => {
                 DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
             }
             Ok((state, group)) => {

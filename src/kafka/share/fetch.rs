@@ -211,7 +211,7 @@ async fn find_partitions(
     response: &mut Response,
 ) -> Vec<Served> {
     let gate = &client.server.gate;
-    let serves_all = client.is_forwarded || client.is_anywhere();
+    let serves_all = client.is_forwarded || client.sees_one_broker();
     let wanted: Vec<_> = session.state().partitions.iter().copied().collect();
     let mut served = Vec::new();
     for of_topic in wanted.chunk_by(|a, b| a.0 == b.0) {
@@ -238,7 +238,7 @@ async fn find_partitions(
             }
             response
                 .fail(id, Refusal::new(NOT_LEADER_OR_FOLLOWER, "another node leads the partition"));
-            if let Some((leader, endpoint)) = current_leader(gate, log) {
+            if let Some((leader, endpoint)) = current_leader(client, log) {
                 response.partitions.entry(id).or_default().current_leader = leader;
                 if !response.endpoints.contains(&endpoint) {
                     response.endpoints.push(endpoint);

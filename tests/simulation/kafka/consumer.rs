@@ -475,22 +475,73 @@ async fn a_group_continues_in_the_new_primary() {
 }
 
 #[apply(simulated)]
-async fn lag_begins_with_the_first_commit_in_a_partition() {
+async fn the_lag_of_a_partition_is_unknown_before_the_first_commit() {
     let cluster = Cluster::start(1).await;
     let grpc = cluster.client();
     grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
-    for partition in 0..PARTITIONS {
+    // The last partition stays empty.
+    for partition in 0..PARTITIONS - 1 {
         store_batch(&grpc, TOPIC, partition, 100).await.unwrap();
     }
     let mut member = Member::new(&cluster.addresses()).await;
     member.wait_for_partitions(4).await;
+    let is_listed_with = async |lag, is_lower_bound| {
+        let listed = &grpc.list_groups("").await.unwrap()[0];
+        (listed.lag, listed.lag_is_lower_bound) == (lag, is_lower_bound)
+    };
+    wait_for("an unknown lag", async || is_listed_with(None, true).await).await;
+
     assert_eq!(member.commit(0).await, 0);
     let offsets = grpc.fetch_offsets(GROUP, Vec::new()).await.unwrap();
-    assert_eq!(Vec::from_iter(offsets.iter().map(|offset| offset.lag)), [100, 0, 0, 0]);
-    wait_for("the same lag in the measurements", async || {
-        grpc.list_groups("").await.unwrap()[0].lag == Some(100)
-    })
-    .await;
+    let lags = Vec::from_iter(offsets.iter().map(|offset| offset.lag));
+    assert_eq!(lags, [Some(100), None, None, Some(0)]);
+    assert_eq!(grpc.describe_group(GROUP).await.unwrap().members[0].lag, None);
+    wait_for("a lower bound", async || is_listed_with(Some(100), true).await).await;
+
+    for partition in [1, 2] {
+        assert_eq!(member.commit_offset(partition, 40).await, 0);
+    }
+    wait_for("the whole lag", async || is_listed_with(Some(220), false).await).await;
+}
+
+#[apply(simulated)]
+async fn a_lag_without_the_leaderless_partitions_is_a_lower_bound() {
+    let mut cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    cluster.create_topic(3, 1).await;
+    for partition in 0..3 {
+        store_batch(&grpc, TOPIC, partition, 100).await.unwrap();
+    }
+    quipu_testing::queues::create_group_of(&grpc, GROUP, &[TOPIC]).await;
+    let is_listed_with = async |lag, is_lower_bound| {
+        let Ok(listed) = grpc.list_groups("").await else { return false };
+        (listed[0].lag, listed[0].lag_is_lower_bound) == (Some(lag), is_lower_bound)
+    };
+    wait_for("the whole lag", async || is_listed_with(300, false).await).await;
+    cluster.node(3).kill();
+    wait_for("a lower bound", async || is_listed_with(200, true).await).await;
+}
+
+/// librdkafka works through a backlog one partition after another.
+#[apply(simulated)]
+async fn a_member_is_stalled_only_if_it_advances_on_no_node() {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    cluster.create_topic(3, 3).await;
+    let mut member = Member::new(&cluster.addresses()).await;
+    member.wait_for_partitions(3).await;
+    for partition in 0..3 {
+        store_batch(&grpc, TOPIC, partition, 100).await.unwrap();
+        assert_eq!(member.commit_offset(partition as i32, 1).await, 0);
+    }
+    let is_stalled =
+        async || grpc.describe_group(GROUP).await.unwrap().members[0].stalled_since_ms > 0;
+    for offset in 2..40 {
+        assert_eq!((member.heartbeat().await, member.commit_offset(0, offset).await), (0, 0));
+        sleep(Duration::from_secs(1)).await;
+        assert!(!is_stalled().await, "at offset {offset}");
+    }
+    wait_for("the stall", async || member.heartbeat().await == 0 && is_stalled().await).await;
 }
 
 #[apply(simulated)]

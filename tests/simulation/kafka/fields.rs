@@ -21,9 +21,9 @@ use quipu::kafka::messages::groups::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
 };
 use quipu::kafka::messages::records::{
-    MetadataResponse, PartitionProduceResponse, ProduceResponse,
+    MetadataRequest, MetadataResponse, PartitionProduceResponse, ProduceResponse,
 };
-use quipu::proto::v1::{CreateTopicRequest, DescribeGroupRequest};
+use quipu::proto::v1::{CreateTopicRequest, DescribeGroupRequest, FindProblemsRequest, Finding};
 use quipu::types::now_ms;
 use quipu_testing::kafka::{Client, batch_of, fetch, metadata_of, produce};
 use quipu_testing::share::values_of;
@@ -246,6 +246,42 @@ async fn records_are_deleted_with_a_timeout_of_zero() {
     let response: DeleteRecordsResponse =
         client.call(Api::DeleteRecords, 2, &request).await.unwrap();
     assert_eq!(response.topics[0].partitions[0].low_watermark, 5, "{response:?}");
+}
+
+#[apply(simulated)]
+async fn the_records_of_a_topic_that_is_only_compacted_cannot_be_deleted() {
+    const POLICY_VIOLATION: i16 = 44;
+    for (policy, code) in [("compact", POLICY_VIOLATION), ("compact,delete", 0)] {
+        let (_cluster, mut client) = start(1, &[("cleanup.policy", policy)]).await;
+        let record = Record { key: Some(b"key"), value: Some(b"value"), ..Record::default() };
+        assert_eq!(store(&mut client, batch_of([record], None)).await.error_code, 0);
+        let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
+        let request = DeleteRecordsRequest {
+            topics: vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }],
+            timeout_ms: 10_000,
+        };
+        let response: DeleteRecordsResponse =
+            client.call(Api::DeleteRecords, 2, &request).await.unwrap();
+        assert_eq!(response.topics[0].partitions[0].error_code, code, "{policy}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_missing_topic_is_reported_with_the_setting_that_would_create_it() {
+    const SETTING: &str = "kafka.auto_create_topics";
+    let (cluster, mut client) = start(1, &[]).await;
+    let request = MetadataRequest { allow_auto_topic_creation: true, ..metadata_of("missing") };
+    let found: MetadataResponse = client.call(Api::Metadata, 12, &request).await.unwrap();
+    assert_eq!(found.topics[0].error_code, 3);
+    assert!(cluster.nodes[0].log().contains(SETTING));
+    let problems = cluster.client().call(FindProblemsRequest {}).await.unwrap();
+    let is_reported = |it: &Finding| it.what.contains("missing") && it.remedy.contains(SETTING);
+    assert!(problems.findings.iter().any(is_reported), "{problems:?}");
+
+    let request = produce("missing", nine_records());
+    let mut refused: ProduceResponse = client.call(Api::Produce, 9, &request).await.unwrap();
+    let text = refused.responses.remove(0).partition_responses.remove(0).error_message.unwrap();
+    assert!(text.contains(SETTING), "{text}");
 }
 
 #[apply(simulated)]

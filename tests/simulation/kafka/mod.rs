@@ -5,6 +5,7 @@ pub mod classic;
 mod consumer;
 mod fields;
 pub mod followers;
+mod forwarding;
 pub mod members;
 mod one_address;
 mod share;
@@ -211,7 +212,7 @@ fn records_of(batch: &Bytes) -> Vec<(i64, Bytes)> {
 }
 
 /// Splits the records of a response into batches.
-fn batches(mut records: Bytes) -> impl Iterator<Item = Bytes> {
+pub fn batches(mut records: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let len = u32::from_be_bytes(records.get(8..12)?.try_into().unwrap());
         Some(records.split_to(12 + len as usize))

@@ -112,7 +112,7 @@ async fn kafkajs_gets_no_acknowledgement_for_the_sequence_number_of_a_deleted_ba
     let grpc = cluster.client();
     let topic = grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let log = &topic.partitions[0].log_id;
-    let mut client = connect_to_leader(&cluster.addresses()).await;
+    let mut client = Client::connect_unnamed(cluster.nodes[0].address()).await.unwrap();
     for _ in 0..2 {
         assert_eq!(send_first_batch(&mut client, 7, "first").await, (0, 0));
     }

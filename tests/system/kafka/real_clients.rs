@@ -21,7 +21,7 @@ use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, Produce
 use quipu_testing::load_balancer::balance;
 use quipu_testing::queues::create_group_of;
 use quipu_testing::tls::{admin_token, optional};
-use quipu_testing::{Cluster, wait_for};
+use quipu_testing::{Cluster, free_address, wait_for};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::Mutex;
@@ -380,15 +380,34 @@ async fn read_in_order(client: &Client, topic: &str) -> BTreeSet<String> {
     found
 }
 
+/// The setting through which the nodes advertise the address of a load balancer.
+#[derive(Clone, Copy)]
+enum Setting {
+    Advertise,
+    Listeners,
+}
+
 /// The clients reach the nodes only through a load balancer, while one node after the other is
 /// killed.
-async fn use_one_address(programs: Vec<Program>) {
+async fn use_one_address(programs: Vec<Program>, setting: Setting) {
     build(&programs).await;
     let mut nodes = super::prepare();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    nodes.iter_mut().for_each(|node| node.set(&format!("--advertise={address}")));
-    let addresses = nodes.iter().map(|node| node.addresses.clients).collect();
+    let mut addresses = Vec::new();
+    for node in nodes.iter_mut() {
+        match setting {
+            Setting::Advertise => {
+                node.set(&format!("--advertise={address}"));
+                addresses.push(node.addresses.clients);
+            }
+            Setting::Listeners => {
+                let second = free_address();
+                node.set(&format!("--listeners={second}={address}"));
+                addresses.push(second);
+            }
+        }
+    }
     tokio::spawn(balance(listener, Arc::new(std::sync::Mutex::new(addresses))));
     nodes.start_all().await;
     let client = nodes.client();
@@ -430,13 +449,63 @@ async fn use_one_address(programs: Vec<Program>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_address_is_enough_for_python_and_node_js() {
-    use_one_address(vec![LIBRDKAFKA, KAFKAJS]).await;
+    use_one_address(vec![LIBRDKAFKA, KAFKAJS], Setting::Advertise).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_listener_is_enough_for_librdkafka() {
+    use_one_address(vec![LIBRDKAFKA], Setting::Listeners).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "downloads Kafka"]
+async fn a_second_listener_is_enough_for_java() {
+    java_clients::install().await;
+    use_one_address(vec![JAVA], Setting::Listeners).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the compilers need minutes"]
 async fn one_address_is_enough_for_all_clients() {
-    use_one_address(all().await).await;
+    use_one_address(all().await, Setting::Advertise).await;
+}
+
+/// With their default settings, these libraries lose records or stop if a node redirects them.
+#[tokio::test(flavor = "multi_thread")]
+async fn javascript_clients_survive_drains_and_a_rolling_restart() {
+    const LIBRARIES: [&str; 2] = ["kafkajs", "platformatic"];
+    const PAUSE: Duration = Duration::from_secs(2);
+    let (mut nodes, client, servers) = start().await;
+    for name in LIBRARIES {
+        client.create_topic(NewTopic::new(name).partitions(6)).await.unwrap();
+    }
+    let stop_file = nodes.root().join("stop");
+    let program = |name| Program { name, run: r#"node "$SOURCES/maintenance.js""#, ..KAFKAJS };
+    let work = join_all(LIBRARIES.map(async |name| {
+        program(name).run(&servers, &[name, name, stop_file.to_str().unwrap()]).await
+    }));
+    let maintain = async {
+        for name in LIBRARIES {
+            wait_for_records(&client, &program(name)).await;
+        }
+        for id in 1..=3 {
+            client.drain_node(id).await.unwrap();
+            tokio::time::sleep(PAUSE).await;
+            client.resume_node(id).await.unwrap();
+            tokio::time::sleep(PAUSE).await;
+        }
+        for id in 1..=3 {
+            nodes.node(id).terminate().unwrap();
+            // Longer than the retries of @platformatic/kafka.
+            tokio::time::sleep(3 * PAUSE).await;
+            nodes.node(id).start();
+            nodes.wait_until_healthy().await;
+            tokio::time::sleep(PAUSE).await;
+        }
+        std::fs::write(&stop_file, "").unwrap();
+    };
+    let (printed, ()) = tokio::join!(work, maintain);
+    println!("{printed:?}");
 }
 
 /// The new topic does not know the producers. franz-go refuses to continue in a topic that was

@@ -29,7 +29,6 @@ async function produce(topic) {
   await producer.connect()
   let longest = 0
   for (const [name, compression] of Object.entries(CompressionTypes)) {
-    // If a call has records for several partitions, kafkajs can lose some when a leader changes.
     for (let n = 0; n < 200; n++) {
       const started = Date.now()
       const messages = [{ key: `${n}`, value: `${name.toLowerCase()} ${n}` }]
