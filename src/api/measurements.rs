@@ -1,15 +1,19 @@
 //! Sizes of partitions and lags of groups, as all nodes have last measured them. The call of a
 //! client measures nothing, so it is fast with any number of partitions and groups.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Node;
+use quipu_engine::group::Group;
+use quipu_engine::group::subscription::reads;
 use quipu_protocol::proto::internal::{
-    GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords, ReplicaSize, Stall,
+    Advance, GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords, ReplicaSize,
+    Stall,
 };
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::time::{Instant, timeout};
@@ -75,6 +79,12 @@ impl Measured {
 pub struct Measurements {
     sizes: HashMap<LogId, Size>,
     groups: HashMap<Id, GroupLag>,
+    /// The partitions whose leaders have answered.
+    led: HashSet<LogId>,
+    /// The topics with any other partition.
+    incomplete_topics: Vec<Id>,
+    /// The time of the last advance of each member, by the ids of its group and of itself.
+    advances: HashMap<(Id, Id), i64>,
     pub stalls: Vec<Stall>,
     pub missed: BTreeMap<Id, MissedRecords>,
 }
@@ -90,10 +100,26 @@ impl Measurements {
         self.groups.get(&group)
     }
 
+    /// Returns true if [`Self::lag`] omits partitions, because their leaders have not answered or
+    /// do not know the offset of the group.
+    pub(crate) fn omits_partitions_of(&self, state: &State, group: &Group) -> bool {
+        let mut incomplete = self.incomplete_topics.iter().filter_map(|id| state.topic(*id));
+        self.lag(group.id).is_some_and(|lag| lag.unknown_partitions > 0)
+            || incomplete.any(|topic| reads(group, topic))
+    }
+
+    /// Returns the time at which a member last advanced in any partition.
+    pub(crate) fn last_advance_ms(&self, group: Id, member: Id) -> Option<i64> {
+        self.advances.get(&(group, member)).copied()
+    }
+
     /// Adds the measurements of one node to the totals. Sums the counts of records and the sizes of
     /// replicas, and keeps the maximum of ages, of times and of the size of one replica.
     fn add(&mut self, node: GetMeasurementsResponse) {
-        for ReplicaSize { log_id, bytes } in node.replicas {
+        for ReplicaSize { log_id, bytes, is_leader } in node.replicas {
+            if is_leader {
+                self.led.insert(LogId::of(log_id));
+            }
             let size = self.sizes.entry(LogId::of(log_id)).or_default();
             size.one_replica = size.one_replica.max(bytes);
             size.all_replicas += bytes;
@@ -101,10 +127,16 @@ impl Measurements {
         for lag in node.groups {
             let total = self.groups.entry(lag.group_id.unwrap_or_default()).or_default();
             total.records += lag.records;
+            total.unknown_partitions += lag.unknown_partitions;
             total.seconds = total.seconds.max(lag.seconds);
             if let Some(queue) = &lag.queue {
                 total.queue.get_or_insert_default().add(queue);
             }
+        }
+        for Advance { group_id, member_id, time_ms } in node.advances {
+            let member = (group_id.unwrap_or_default(), member_id.unwrap_or_default());
+            let last_ms = self.advances.entry(member).or_default();
+            *last_ms = time_ms.max(*last_ms);
         }
         self.stalls.extend(node.stalls);
         for missed in node.missed {
@@ -133,6 +165,11 @@ pub async fn collect(context: &Context) -> Result<Arc<Measurements>, Error> {
         let mut all = Measurements::default();
         all.add(of_this_node(context));
         join_all(responses).await.into_iter().flatten().for_each(|node| all.add(node));
+        for topic in state.topics() {
+            if !topic.logs().all(|(log, _)| all.led.contains(&log)) {
+                all.incomplete_topics.push(topic.id);
+            }
+        }
         Ok(all)
     };
     // Only its age makes a shared result outdated, so the check of its content is always true.
@@ -161,8 +198,8 @@ mod tests {
     fn measurements_of_all_nodes_are_added_up() {
         let id = Id { high: 1, low: 2 };
         let node = |bytes, records, seconds| GetMeasurementsResponse {
-            replicas: vec![ReplicaSize { log_id: Some(id), bytes }],
-            groups: vec![GroupLag { group_id: Some(id), records, seconds, queue: None }],
+            replicas: vec![ReplicaSize { log_id: Some(id), bytes, is_leader: false }],
+            groups: vec![GroupLag { group_id: Some(id), records, seconds, ..GroupLag::default() }],
             ..GetMeasurementsResponse::default()
         };
         let mut all = Measurements::default();

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
+use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
 use super::output::{Color, Format, Output, Table, optional, or_dash, time};
 use super::{ExitStatus, completions, node};
@@ -49,7 +50,7 @@ enum Subcommand {
     /// Resize the cluster to nodes 1 to COUNT, and wait for the replicas to move
     Resize(resize::Args),
     /// Finalize an upgrade to enable its new features. The nodes can no longer be downgraded
-    Finalize,
+    Finalize(Confirmation),
 }
 
 /// The options of `quipu cluster move`.
@@ -105,13 +106,25 @@ pub(super) async fn run(
         Subcommand::Move(args) => args.run(client, output).await?,
         Subcommand::Rebalance(args) => rebalance::run(args, client, output).await?,
         Subcommand::Resize(args) => resize::run(args, client, output).await?,
-        Subcommand::Finalize => {
-            client.finalize_upgrade().await?;
-            let text = "the upgrade is finalized; the nodes cannot return to an earlier version";
-            output.result(&json!({"finalized": true}), text)?;
-        }
+        Subcommand::Finalize(confirmation) => finalize(*confirmation, client, output).await?,
     }
     Ok(ExitStatus::Good)
+}
+
+async fn finalize(
+    confirmation: Confirmation,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    if client.describe_cluster().await?.upgrade.is_none() {
+        return output.result(&json!({"finalized": false}), "there is no upgrade to finalize");
+    }
+    if !confirmation.is_given("finalize the upgrade, which rules out a downgrade")? {
+        return output.result(&json!({"finalized": false}), "the upgrade is not finalized");
+    }
+    client.finalize_upgrade().await?;
+    let text = "the upgrade is finalized; the nodes cannot return to an earlier version";
+    output.result(&json!({"finalized": true}), text)
 }
 
 impl Move {

@@ -341,7 +341,7 @@ async fn loss_of_group(client: &Client, group: &str) -> anyhow::Result<Option<St
         GroupMode::Queue | GroupMode::KeyedQueue => {
             let offsets = client.fetch_offsets(group, Vec::new()).await?;
             let sum = |number: fn(&GroupOffset) -> u64| offsets.iter().map(number).sum();
-            let waiting = sum(|offset| offset.lag + offset.delayed.unwrap_or(0));
+            let waiting = sum(|offset| offset.lag() + offset.delayed.unwrap_or(0));
             let dead = sum(|offset| offset.dead_letters.unwrap_or(0));
             format!("{} to process, and {}", count(waiting, "record"), count(dead, "dead letter"))
         }
@@ -400,7 +400,8 @@ pub(super) async fn loss_of_waiting(
     condition: &str,
 ) -> anyhow::Result<Option<String>> {
     let offsets = client.fetch_offsets(name, Vec::new()).await?;
-    let records: u64 = offsets.iter().map(|offset| offset.lag + offset.delayed.unwrap_or(0)).sum();
+    let records: u64 =
+        offsets.iter().map(|offset| offset.lag() + offset.delayed.unwrap_or(0)).sum();
     if records == 0 && offsets.iter().all(|offset| offset.error.is_none()) {
         return Ok(None);
     }

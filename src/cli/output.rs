@@ -232,9 +232,9 @@ fn escape_controls(text: &str) -> String {
     escaped
 }
 
-/// Formats a number that may be missing.
-pub(super) fn optional(number: Option<u64>) -> String {
-    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+/// Formats a value that may be missing.
+pub(super) fn optional(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Formats a text that may be empty.

@@ -339,7 +339,7 @@ impl Purge {
         let name = &self.name;
         find(client, name).await?;
         let offsets = client.fetch_offsets(name, Vec::new()).await?;
-        let records = offsets.iter().map(|offset| offset.lag + offset.delayed.unwrap_or(0)).sum();
+        let records = offsets.iter().map(|offset| offset.lag() + offset.delayed.unwrap_or(0)).sum();
         let waiting = count(records, "record");
         let loss = format!("{name} will never deliver its waiting records. It has {waiting} now.");
         self.confirmation.request(async || Ok(Some(loss))).await?;

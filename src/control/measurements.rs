@@ -61,19 +61,21 @@ impl Task for Measurer {
         let full = find_full_topics(&context.node().state(), &replicas);
         let has_full_topics = !full.is_empty();
         context.clients().full_topics.store(Arc::new(full));
-        let (groups, stalls) = progress::measure(context, &mut self.progress).await;
+        let measured = progress::measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become
         // due.
         let is_done = |lag: &GroupLag| {
             let queue = lag.queue.unwrap_or_default();
             [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]
         };
-        self.pause_max =
-            if !has_full_topics && groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
-        context.feature::<Measured>().set_own(
-            context.counters(),
-            GetMeasurementsResponse { replicas, groups, stalls, ..Default::default() },
-        );
+        self.pause_max = if !has_full_topics && measured.groups.iter().all(is_done) {
+            IDLE_INTERVAL
+        } else {
+            INTERVAL
+        };
+        context
+            .feature::<Measured>()
+            .set_own(context.counters(), GetMeasurementsResponse { replicas, ..measured });
         // Forget the counters of deleted topics and users.
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
@@ -92,5 +94,9 @@ impl Task for Measurer {
 }
 
 fn size_of(handle: &Handle) -> ReplicaSize {
-    ReplicaSize { log_id: Some(handle.log().into()), bytes: handle.reader().used_bytes() }
+    ReplicaSize {
+        log_id: Some(handle.log().into()),
+        bytes: handle.reader().used_bytes(),
+        is_leader: handle.is_leader(),
+    }
 }

@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 55] = [
+const ZERO_WHEN_HEALTHY: [&str; 56] = [
     "quipu_task_failures",
     // `tests/simulation/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",
@@ -43,6 +43,7 @@ const ZERO_WHEN_HEALTHY: [&str; 55] = [
     "quipu_user_calls",
     "quipu_user_throttled_seconds",
     "quipu_group_member_stalled_seconds",
+    "quipu_group_lag_unknown_partitions",
     "quipu_queue_full_partitions",
     "quipu_tls_certificate_validity_seconds",
     "quipu_tls_reload_failed",

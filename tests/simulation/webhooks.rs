@@ -242,6 +242,6 @@ async fn a_planned_stop_waits_for_running_requests() {
     wait_for("the requests", async || endpoint.seen().len() == 8).await;
     cluster.node(leader(&client, TOPIC, 0).await).stop().await;
     sleep(Duration::from_secs(30)).await;
-    assert_eq!(total(&client, QUEUE, |offset| offset.lag + offset.dead_letters()).await, Some(0));
+    assert_eq!(total(&client, QUEUE, |offset| offset.lag() + offset.dead_letters()).await, Some(0));
     assert_eq!(endpoint.seen().len(), 8);
 }

@@ -63,7 +63,7 @@ pub async fn open(client: &Client) -> (u64, u64, u64) {
         assert!(offset.error.is_none(), "{offset:?}");
         let leased = offset.leased.unwrap();
         let retrying = offset.retrying.unwrap();
-        sum = (sum.0 + offset.lag - leased - retrying, sum.1 + leased, sum.2 + retrying);
+        sum = (sum.0 + offset.lag() - leased - retrying, sum.1 + leased, sum.2 + retrying);
     }
     sum
 }

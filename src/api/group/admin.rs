@@ -360,8 +360,7 @@ pub async fn describe(
     Ok(api::DescribeGroupResponse { group: Some(described), next_page_token })
 }
 
-/// Sets the lag of each member, and the time since which the member is stalled. Partitions without
-/// a leader do not count.
+/// Sets the lag of each member, and the time since which the member is stalled.
 async fn add_progress(
     context: &Context,
     state: &State,
@@ -371,9 +370,10 @@ async fn add_progress(
 ) -> Result<(), Error> {
     let deadline = call.deadline.min(Instant::now() + LAG_TIMEOUT);
     let offsets = offsets::measure(context, state, group, RequestContext { deadline, ..call });
-    let mut lags: HashMap<String, u64> = HashMap::new();
+    let mut lags: HashMap<String, Option<u64>> = HashMap::new();
     for offset in offsets.await {
-        *lags.entry(offset.member_id).or_default() += offset.lag;
+        let sum = lags.entry(offset.member_id).or_insert(Some(0));
+        *sum = sum.zip(offset.lag).map(|(sum, lag)| sum + lag);
     }
     let measured = measurements::collect(context).await?;
     let stalls: Vec<_> = measured
@@ -383,7 +383,7 @@ async fn add_progress(
         .map(|stall| (shown_id(stall.member_id), stall.since_ms))
         .collect();
     for member in members {
-        member.lag = lags.get(&member.member_id).copied().unwrap_or(0);
+        member.lag = lags.get(&member.member_id).copied().unwrap_or(Some(0));
         let since = stalls.iter().filter(|(stalled, _)| *stalled == member.member_id);
         member.stalled_since_ms = since.map(|(_, since_ms)| *since_ms).min().unwrap_or(0);
     }
@@ -410,14 +410,20 @@ pub async fn list(
     let from = request.page_token.as_str().max(request.prefix.as_str());
     let groups = state.defined_groups().named_from(from);
     let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
-    let summaries = found.filter(|group| view.has_group(group)).map(|group| api::GroupSummary {
-        name: group.name.clone(),
-        id: group.id.uuid().to_string(),
-        mode: shown_mode(group).into(),
-        topics: group.topics.iter().filter(|entry| view.has_entry(entry)).cloned().collect(),
-        member_count: group.consumers().count() as u32,
-        lag: measured.lag(group.id).map(|lag| lag.records),
-        lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),
+    let summaries = found.filter(|group| view.has_group(group)).map(|group| {
+        let lag_is_lower_bound = measured.omits_partitions_of(&state, group);
+        // A lower bound of 0 says nothing, but looks like good news.
+        let lag = measured.lag(group.id).filter(|lag| lag.records > 0 || !lag_is_lower_bound);
+        api::GroupSummary {
+            name: group.name.clone(),
+            id: group.id.uuid().to_string(),
+            mode: shown_mode(group).into(),
+            topics: group.topics.iter().filter(|entry| view.has_entry(entry)).cloned().collect(),
+            member_count: group.consumers().count() as u32,
+            lag: lag.map(|lag| lag.records),
+            lag_ms: lag.map(|lag| lag.seconds * 1000),
+            lag_is_lower_bound,
+        }
     });
     let mut response = api::ListGroupsResponse::default();
     let (groups, next) = Page::beside(&response).take(summaries, size);
@@ -554,7 +560,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         node_id: member.node,
         partition_count: group.assignments_of(member.id).count() as u32,
         address: member.address.clone(),
-        lag: 0,
+        lag: None,
         stalled_since_ms: 0,
     });
     let partitions = partitions::all(state, group).into_iter();

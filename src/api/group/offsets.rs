@@ -305,7 +305,7 @@ pub async fn fetch(
             // The numbers are estimates, so an unreadable record does not fail the call.
             let delayed =
                 count_delayed(context, &group, &partition, unread, call).await.unwrap_or(0);
-            offset.lag -= delayed;
+            offset.lag = offset.lag.map(|lag| lag - delayed);
             offset.delayed = offset.delayed.map(|known| known + delayed);
         }
         offsets.push(offset);
@@ -369,11 +369,15 @@ fn shown(
             return api::GroupOffset { error: Some(error.detail()), ..shown };
         }
     };
-    if !progress.is_stored
-        && !group.lags_without_offset((target.topic(), &shown.topic), target.partition)
-    {
+    let is_needed =
+        group.first_needed((target.topic(), &shown.topic), target.partition, None).is_some();
+    if !progress.is_stored && (!is_needed || !group.knows_start(target.topic(), target.partition)) {
+        // Wherever the group starts, an empty partition has no lag.
+        let lag = (!is_needed || lag::unread(&progress) == 0).then_some(0);
         let GroupOffset { offset, generation, log_start_offset, high_watermark, .. } = progress;
         return api::GroupOffset {
+            lag,
+            lag_ms: lag,
             next_offset: offset,
             generation,
             log_start_offset,
@@ -398,8 +402,8 @@ fn shown(
         high_watermark: progress.high_watermark,
         // A queue has passed its blocked, leased and retrying records, but has not finished them.
         // Dead letters and delayed records are no lag.
-        lag: unread + progress.blocked + progress.leased + progress.retrying,
-        lag_ms: u64::try_from(age_ms).unwrap_or(0),
+        lag: Some(unread + progress.blocked + progress.leased + progress.retrying),
+        lag_ms: Some(u64::try_from(age_ms).unwrap_or(0)),
         skipped_records: skips::count(&progress.skips, next_offset..next_readable),
         skips: progress.skips,
         leased: is_queue.then_some(progress.leased),

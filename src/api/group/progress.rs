@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
@@ -10,43 +9,106 @@ use quipu_engine::group::Group;
 use quipu_engine::group::subscription::reads;
 use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
-use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
+use quipu_protocol::proto::internal::{
+    Advance, GetMeasurementsResponse, GroupLag, QueueTotals, Stall,
+};
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::task::{spawn_blocking, yield_now};
 
-use crate::Context;
 use crate::queue::scanned::Scanned;
+use crate::{Context, measurements};
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a
 /// record takes longer.
-const STALLED_MIN: Duration = Duration::from_secs(10);
+const STALLED_MIN_MS: i64 = 10_000;
 
-/// The offsets of groups at which members do not advance, although there are records.
+/// What a node remembers about the members of groups from one measurement to the next.
 #[derive(Debug, Default)]
-pub struct Progress(HashMap<(LogId, Id), (u64, Instant)>);
+pub struct Progress {
+    /// By partition and group.
+    partitions: HashMap<(LogId, Id), Seen>,
+    /// The time at which an offset of each member last changed, by group and member.
+    advances: HashMap<(Id, Id), i64>,
+}
+
+/// The state of a group in a partition that is assigned to a member.
+#[derive(Debug, Clone, Copy)]
+struct Seen {
+    member: Id,
+    offset: Option<u64>,
+    /// The time since which this member has had unread records at this offset.
+    waiting_since_ms: Option<i64>,
+}
 
 impl Progress {
-    /// Returns the time since which a group has unread records from the same offset on. `former`
-    /// has the progress at the last measurement.
-    fn note(&mut self, former: &Self, key: (LogId, Id), offset: u64, now: Instant) -> Instant {
-        let known = former.0.get(&key).filter(|(known, _)| *known == offset);
-        let since = known.map_or(now, |(_, since)| *since);
-        self.0.insert(key, (offset, since));
-        since
+    /// Notes the state of a group in a partition, and keeps the `former` start of its wait if that
+    /// wait continues.
+    fn note(&mut self, former: &Self, (log, group): (LogId, Id), mut seen: Seen, now_ms: i64) {
+        if let Some(former) = former.partitions.get(&(log, group))
+            && former.member == seen.member
+        {
+            if former.offset != seen.offset {
+                self.advances.insert((group, seen.member), now_ms);
+            } else if seen.waiting_since_ms.is_some() && former.waiting_since_ms.is_some() {
+                seen.waiting_since_ms = former.waiting_since_ms;
+            }
+        }
+        if let Some(time_ms) = former.advances.get(&(group, seen.member)) {
+            self.advances.entry((group, seen.member)).or_insert(*time_ms);
+        }
+        self.partitions.insert((log, group), seen);
+    }
+
+    /// Returns the partitions whose members have advanced nowhere for a while. A member that works
+    /// through its partitions one after another is healthy, however long the others wait.
+    /// `elsewhere` returns a member's last advance on any node.
+    fn stalls(&self, now_ms: i64, elsewhere: impl Fn(Id, Id) -> Option<i64>) -> Vec<Stall> {
+        let mut stalls = Vec::new();
+        for (&(log, group), seen) in &self.partitions {
+            let Some(waiting_since_ms) = seen.waiting_since_ms else { continue };
+            let here = self.advances.get(&(group, seen.member)).copied();
+            let advanced_ms = here.max(elsewhere(group, seen.member));
+            let since_ms = waiting_since_ms.max(advanced_ms.unwrap_or(0));
+            if now_ms - since_ms >= STALLED_MIN_MS {
+                stalls.push(Stall {
+                    group_id: Some(group),
+                    log_id: Some(log.into()),
+                    member_id: Some(seen.member),
+                    since_ms,
+                });
+            }
+        }
+        stalls
     }
 }
 
-/// Returns the lags of all groups that read a partition which this node leads, and the members that
-/// do not advance. `progress` is kept from one measurement to the next one.
-pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLag>, Vec<Stall>) {
+/// Returns the lags of all groups that read a partition which this node leads, and the progress of
+/// their members. `progress` is kept from one measurement to the next one.
+pub async fn measure(context: &Context, progress: &mut Progress) -> GetMeasurementsResponse {
+    let groups = measure_lags(context, progress).await;
+    let mut stalls = progress.stalls(now_ms(), |_, _| None);
+    if !stalls.is_empty()
+        && let Ok(all) = measurements::collect(context).await
+    {
+        stalls = progress.stalls(now_ms(), |group, member| all.last_advance_ms(group, member));
+    }
+    let advances = progress.advances.iter().map(|(&(group, member), &time_ms)| Advance {
+        group_id: Some(group),
+        member_id: Some(member),
+        time_ms,
+    });
+    GetMeasurementsResponse { groups, stalls, advances: advances.collect(), ..Default::default() }
+}
+
+/// Returns the lags, the largest first, and updates `progress`.
+async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLag> {
     let node = context.node();
     let state = node.state();
     let former = std::mem::take(progress);
     if state.groups().iter().len() == 0 {
-        return (Vec::new(), Vec::new());
+        return Vec::new();
     }
     let mut lags: HashMap<Id, GroupLag> = HashMap::new();
-    let mut stalls = Vec::new();
     // With many groups, looking for those of a topic takes long.
     let mut readers_by_topic: HashMap<Id, Vec<&Arc<Group>>> = HashMap::new();
     for handle in node.registry().handles() {
@@ -67,37 +129,28 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
             readers.iter().filter_map(|group| offset_of(group, topic, partition, &positions));
         for GroupOffset { group, position, offset } in offsets {
             let lag = lags.entry(group.id).or_default();
-            if position.offset.is_none()
-                && !group.lags_without_offset((topic.id, &topic.name), partition)
-            {
-                continue;
-            }
             let log_start = handle.log_start();
             let status = handle.status();
             let cursor = position.queue.map_or(offset, |queue| queue.cursor);
             let without_match = context.feature::<Scanned>().after(log, group.id, cursor);
             let (first, records) =
                 position.lag(offset, without_match, log_start..status.high_watermark, &skips);
-            if records > 0 {
+            let is_known = position.offset.is_some() || group.knows_start(topic.id, partition);
+            if records > 0 && !is_known {
+                lag.unknown_partitions += 1;
+            } else if records > 0 {
                 lag.records += records;
                 lag.seconds = lag.seconds.max(age_seconds(context, &handle, first).await);
             }
             if let Some(counts) = position.queue {
                 lag.queue.get_or_insert_default().add(&totals(group, &counts));
             }
-            if records == 0 {
-                // A member without unread records is not stalled.
-                continue;
-            }
-            let Some(assigned) = group.assignment(topic.id, partition) else { continue };
-            let since = progress.note(&former, (log, group.id), offset, Instant::now());
-            if since.elapsed() >= STALLED_MIN {
-                stalls.push(Stall {
-                    group_id: Some(group.id),
-                    log_id: Some(log.into()),
-                    member_id: Some(assigned.member),
-                    since_ms: now_ms() - since.elapsed().as_millis() as i64,
-                });
+            if let Some(assigned) = group.assignment(topic.id, partition) {
+                let now_ms = now_ms();
+                let waiting_since_ms = (records > 0 && is_known).then_some(now_ms);
+                let seen =
+                    Seen { member: assigned.member, offset: position.offset, waiting_since_ms };
+                progress.note(&former, (log, group.id), seen, now_ms);
             }
         }
         yield_now().await;
@@ -105,7 +158,7 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> (Vec<GroupLa
     let mut lags: Vec<_> =
         lags.into_iter().map(|(id, lag)| GroupLag { group_id: Some(id), ..lag }).collect();
     lags.sort_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
-    (lags, stalls)
+    lags
 }
 
 fn totals(queue: &Group, counts: &QueueCounts) -> QueueTotals {
@@ -225,21 +278,64 @@ fn append_time_ms(reader: &LogReader, offset: u64, access: Access) -> storage::R
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_group_stalls_since_it_has_had_the_same_offset_and_unread_records() {
-        let key = (LogId::of(None), Id::default());
-        let start = Instant::now();
+    const MINUTE_MS: i64 = 60_000;
+
+    /// Measures once a minute, and returns for how many minutes a member was stalled each time.
+    /// Each measurement has the member, offset and lag of every partition.
+    fn stalled_minutes(measurements: &[&[(u64, u64, u64)]]) -> Vec<Option<i64>> {
         let mut former = Progress::default();
-        // The offset at each second, or `None` without unread records.
-        let offsets = [Some(5), Some(5), Some(6), Some(6), None, Some(6), Some(6)];
-        let stalled = offsets.iter().zip(0..).map(|(offset, second)| {
-            let now = start + Duration::from_secs(second);
+        let mut minutes = Vec::new();
+        for (partitions, minute) in measurements.iter().zip(1..) {
+            let now_ms = minute * MINUTE_MS;
             let mut next = Progress::default();
-            let since = offset.map(|offset| next.note(&former, key, offset, now));
+            for (&(member, offset, lag), low) in partitions.iter().zip(1..) {
+                let seen = Seen {
+                    member: Id { high: 0, low: member },
+                    offset: Some(offset),
+                    waiting_since_ms: (lag > 0).then_some(now_ms),
+                };
+                next.note(
+                    &former,
+                    (LogId::of(Some(Id { high: 0, low })), Id::default()),
+                    seen,
+                    now_ms,
+                );
+            }
+            let stalls = next.stalls(now_ms, |_, _| None);
+            minutes.push(stalls.iter().map(|stall| minute - stall.since_ms / MINUTE_MS).max());
             former = next;
-            since.map(|since| (now - since).as_secs())
-        });
-        let expected = [Some(0), Some(1), Some(0), Some(1), None, Some(0), Some(1)];
-        assert_eq!(stalled.collect::<Vec<_>>(), expected);
+        }
+        minutes
+    }
+
+    #[test]
+    fn a_member_stalls_while_it_has_the_same_offset_and_unread_records() {
+        let found = stalled_minutes(&[
+            &[(1, 5, 1)],
+            &[(1, 5, 1)],
+            &[(1, 5, 2)],
+            &[(1, 6, 1)],
+            &[(1, 6, 0)],
+            &[(1, 6, 1)],
+            &[(1, 6, 1)],
+        ]);
+        assert_eq!(found, [None, Some(1), Some(2), None, None, None, Some(1)]);
+    }
+
+    #[test]
+    fn a_member_that_advances_in_another_partition_is_not_stalled() {
+        let found = stalled_minutes(&[
+            &[(1, 5, 9), (1, 0, 9)],
+            &[(1, 5, 9), (1, 1, 8)],
+            &[(1, 5, 9), (1, 9, 0)],
+            &[(1, 5, 9), (1, 9, 0)],
+        ]);
+        assert_eq!(found, [None, None, None, Some(1)]);
+    }
+
+    #[test]
+    fn a_member_does_not_inherit_the_stall_of_its_predecessor() {
+        let found = stalled_minutes(&[&[(1, 5, 1)], &[(1, 5, 1)], &[(2, 5, 1)]]);
+        assert_eq!(found, [None, Some(1), None]);
     }
 }

@@ -131,7 +131,7 @@ pub(super) async fn work(
 async fn wait_until_empty(client: &Client, queue: &str) -> Result<(), Error> {
     loop {
         let offsets = client.fetch_offsets(queue, Vec::new()).await?;
-        if offsets.iter().all(|offset| offset.error.is_none() && offset.lag == 0) {
+        if offsets.iter().all(|offset| offset.lag == Some(0)) {
             return Ok(());
         }
         sleep(END_CHECK_INTERVAL).await;

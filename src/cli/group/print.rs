@@ -79,11 +79,12 @@ fn list(
     }
     let mut table = Table::new(&[headings[0], headings[1], "LAG", "BEHIND", "TOPICS"]);
     for group in groups {
+        let bound = if group.lag_is_lower_bound { ">=" } else { "" };
         table.push(vec![
             group.name.clone(),
             second_column(group),
-            optional(group.lag),
-            or_dash(group.lag_ms.map(duration).unwrap_or_default()),
+            optional(group.lag.map(|lag| format!("{bound}{lag}"))),
+            optional(group.lag_ms.map(|ms| format!("{bound}{}", duration(ms)))),
             group.topics.join(", "),
         ]);
     }
@@ -148,6 +149,9 @@ pub(super) fn described(
             output.line(&format!("the circuit breaker is open in {topic}/{partition}"))?;
         }
         warn(topic, *partition, error.as_ref());
+    }
+    if offsets.iter().any(|offset| offset.lag.is_none() && offset.error.is_none()) {
+        output.line("the lag of a partition is unknown until a Kafka client commits there")?;
     }
     if offsets.iter().any(|offset| offset.skipped_records > 0) {
         output.line("MISSED counts the records that were deleted before they were consumed")?;
@@ -258,7 +262,7 @@ fn member_table(members: &[GroupMember]) -> Table {
             or_dash(&member.address),
             member.node_id.to_string(),
             member.partition_count.to_string(),
-            member.lag.to_string(),
+            optional(member.lag),
             or_dash(stalled_ms.map(duration).unwrap_or_default()),
         ]);
         table.push(row);
@@ -286,9 +290,10 @@ fn offset_table(offsets: &[GroupOffset], partitions: &[GroupPartition]) -> Table
             offset.topic.clone(),
             offset.partition.to_string(),
             optional(committed_offset),
-            optional(known(offset, offset.next_offset)),
-            optional(known(offset, offset.lag)),
-            or_dash(known(offset, offset.lag_ms).map_or_else(String::new, duration)),
+            // The lag is unknown exactly where the next offset is.
+            optional(offset.lag.and(Some(offset.next_offset))),
+            optional(offset.lag),
+            optional(offset.lag_ms.map(duration)),
             optional(known(offset, offset.skipped_records)),
             member,
         ]);
@@ -304,12 +309,12 @@ fn queue_table(offsets: &[GroupOffset]) -> Table {
         table.push(vec![
             offset.topic.clone(),
             offset.partition.to_string(),
-            optional(known(offset, offset.lag)),
+            optional(offset.lag),
             optional(offset.leased),
             optional(offset.retrying),
             optional(offset.delayed),
             optional(offset.dead_letters),
-            or_dash(known(offset, offset.lag_ms).map_or_else(String::new, duration)),
+            optional(offset.lag_ms.map(duration)),
             optional(known(offset, offset.skipped_records)),
         ]);
     }

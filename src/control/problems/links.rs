@@ -171,13 +171,13 @@ fn quoted(known: &[String], new: &[String]) -> String {
 /// Returns a finding if a cluster that copies topics of this one holds back the deletion of old
 /// records.
 pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<Finding> {
-    let lag_ms = offsets.iter().map(|offset| offset.lag_ms).max().unwrap_or(0);
+    let lag_ms = offsets.iter().map(|offset| offset.lag_ms()).max().unwrap_or(0);
     if lag_ms < NEEDED_SECONDS_MAX * 1000 {
         return None;
     }
     let mut by_topic: BTreeMap<&str, u64> = BTreeMap::new();
-    for offset in offsets.iter().filter(|offset| offset.lag > 0) {
-        *by_topic.entry(&offset.topic).or_default() += offset.lag;
+    for offset in offsets.iter().filter(|offset| offset.lag() > 0) {
+        *by_topic.entry(&offset.topic).or_default() += offset.lag();
     }
     let records = count(by_topic.values().sum(), "record");
     let topics: Vec<_> = by_topic.into_keys().collect();

@@ -107,7 +107,7 @@ fn largest<'a>(queues: &'a [Queue], full: &GroupOffset) -> (&'a str, Unfinished,
 fn unfinished(offset: &GroupOffset) -> [(Unfinished, u64); 5] {
     let next = offset.next_offset.max(offset.log_start_offset);
     let new = skips::count(&offset.skips, next..offset.high_watermark);
-    let blocked = offset.lag.saturating_sub(new + offset.leased() + offset.retrying());
+    let blocked = offset.lag().saturating_sub(new + offset.leased() + offset.retrying());
     [
         (Unfinished::Dead, offset.dead_letters()),
         (Unfinished::Retrying, offset.retrying()),
@@ -186,7 +186,7 @@ mod tests {
             partition,
             next_offset: 91,
             high_watermark: 100,
-            lag: 9,
+            lag: Some(9),
             full: Some(full),
             dead_letters: Some(dead),
             delayed: Some(delayed),
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn keyed_records_can_fill_a_queue() {
-        let keyed = GroupOffset { lag: 9 + 80, ..offset(0, true, 1, 1) };
+        let keyed = GroupOffset { lag: Some(9 + 80), ..offset(0, true, 1, 1) };
         let found = check(&[queue("keyed", &[keyed])]);
         assert!(found[0].what.ends_with("80 records behind others of their key"), "{found:?}");
     }

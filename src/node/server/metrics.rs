@@ -115,8 +115,14 @@ impl Snapshot {
         groups.filter_map(move |lag| Some((name(lag)?, lag)))
     }
 
+    /// Returns a measure of each group's lag. A lag that may be larger is not reported as 0.
     fn lags(&self, value: fn(&GroupLag) -> u64) -> Vec<Series> {
-        self.groups().map(|(group, lag)| series(group, value(lag))).collect()
+        let known = self.groups().filter(|(_, lag)| lag.records > 0 || lag.unknown_partitions == 0);
+        known.map(|(group, lag)| series(group, value(lag))).collect()
+    }
+
+    fn unknown_lags(&self) -> Vec<Series> {
+        self.groups().map(|(group, lag)| series(group, lag.unknown_partitions)).collect()
     }
 
     /// Returns a number for each queue.
@@ -545,10 +551,17 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
          the maximum of the nodes",
         Read::Gauges(&["group"], |s| s.lags(|lag| lag.seconds)),
     ),
+    CollectedMetric::new(
+        "quipu_group_lag_unknown_partitions",
+        "Partitions that this node leads and the lag of a group omits, because its Kafka clients \
+         have not committed there yet. Unless the sum over the nodes is 0, the lag is a lower \
+         bound",
+        Read::Gauges(&["group"], Snapshot::unknown_lags),
+    ),
     CollectedMetric::seconds(
         "quipu_group_member_stalled",
-        "Time for which a member has committed nothing, although there are records for it in \
-         partitions that this node leads. Missing while it advances",
+        "Time for which a member has committed in none of its partitions, although one that this \
+         node leads has records for it. Missing while it advances",
         Read::Gauges(&["group", "client", "address"], Snapshot::stalled_members),
     ),
     CollectedMetric::new(

@@ -199,7 +199,7 @@ async fn lags_lengths_and_compaction_leave_out_skipped_offsets() {
     produce(&client, TOPIC, 50..70).await;
     let lag = async |queue| {
         sleep(SETTLE_TIME).await;
-        client.fetch_offsets(queue, Vec::new()).await.unwrap()[0].lag
+        client.fetch_offsets(queue, Vec::new()).await.unwrap()[0].lag()
     };
     create_group_of(&client, "all", &[TOPIC]).await;
     assert_eq!(lag("all").await, 25);

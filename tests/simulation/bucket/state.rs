@@ -101,7 +101,7 @@ async fn a_job_that_a_transaction_holds_is_finished_with_its_result_or_comes_aga
     for copy in copies {
         let results = content(&copy.client(), "results").await;
         let offsets = copy.client().fetch_offsets("jobs", Vec::new()).await.unwrap();
-        assert_eq!((results[&0].len(), offsets[0].lag), (2, 0), "{offsets:?}");
+        assert_eq!((results[&0].len(), offsets[0].lag()), (2, 0), "{offsets:?}");
     }
 }
 

@@ -129,7 +129,7 @@ async fn members_hand_over_partitions_without_repeating_records() {
     let repeated = seen.lock().unwrap().values().filter(|times| **times > 1).count();
     assert_eq!(repeated, 0, "records were repeated");
     let offsets = client.fetch_offsets(GROUP, Vec::new()).await.unwrap();
-    assert!(offsets.iter().all(|at| at.next_offset == 350 && at.lag == 0), "{offsets:?}");
+    assert!(offsets.iter().all(|at| at.next_offset == 350 && at.lag() == 0), "{offsets:?}");
 }
 
 #[apply(simulated)]

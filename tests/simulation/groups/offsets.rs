@@ -51,7 +51,7 @@ async fn offsets_and_lag_are_the_same_on_all_nodes_and_survive_restarts() {
     groups(&cluster, 0).create_group(group()).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     let fresh = fetch(&mut groups(&cluster, 1)).await;
-    assert!(fresh.iter().all(|o| !o.committed && o.lag == 10 && o.lag_ms >= 20), "{fresh:?}");
+    assert!(fresh.iter().all(|o| !o.committed && o.lag() == 10 && o.lag_ms() >= 20), "{fresh:?}");
     for partition in 0..3 {
         let mut client = groups(&cluster, partition);
         let offset = partition as u64 + 3;
@@ -67,7 +67,7 @@ async fn offsets_and_lag_are_the_same_on_all_nodes_and_survive_restarts() {
         for (partition, offset) in found.iter().enumerate() {
             assert_eq!(offset.next_offset, partition as u64 + 3, "{offset:?}");
             assert!(offset.committed && offset.metadata == "m", "{offset:?}");
-            assert_eq!(offset.lag, 10 - offset.next_offset);
+            assert_eq!(offset.lag(), 10 - offset.next_offset);
         }
         cluster.nodes[stopped].restart().await;
     }

@@ -266,5 +266,5 @@ async fn invalid_reports_of_other_clusters_have_no_effect() {
     assert!(matches!(client.report_copies(many).await, Err(Error::InvalidRequest(_))));
     let group = format!("link.{}", report.cluster_id);
     let offsets = client.fetch_offsets(&group, Vec::new()).await.unwrap();
-    assert_eq!((offsets.len(), offsets[0].next_offset, offsets[0].lag), (1, 0, 10));
+    assert_eq!((offsets.len(), offsets[0].next_offset, offsets[0].lag()), (1, 0, 10));
 }

@@ -75,7 +75,7 @@ async fn records_expire_without_a_worker() {
     ack(&client, &next(&client, QUEUE).await).await;
     sleep(Duration::from_secs(25)).await;
     send_one(&client, TOPIC, "key", "young", Duration::ZERO).await;
-    assert_eq!(total(&client, "plain", |offset| offset.lag).await, Some(5_001));
+    assert_eq!(total(&client, "plain", |offset| offset.lag()).await, Some(5_001));
     for (name, ..) in queues {
         wait_for_lag(&client, name, 1).await;
     }

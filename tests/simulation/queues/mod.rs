@@ -428,7 +428,7 @@ async fn delayed_records_come_at_their_time_although_the_leader_dies() {
     assert_eq!((value(&first), first.attempt), ("now", 1));
     ack(&client, &first).await;
     let offsets = client.fetch_offsets(QUEUE, vec![]).await.unwrap();
-    assert_eq!((offsets[0].delayed, offsets[0].lag), (Some(5), 0));
+    assert_eq!((offsets[0].delayed, offsets[0].lag()), (Some(5), 0));
     let leader = leader(&client, TOPIC, 0).await;
     nodes.node(leader).kill();
     let mut received = BTreeSet::new();
@@ -478,7 +478,7 @@ async fn a_keyed_queue_delivers_the_records_of_a_key_one_after_the_other() {
         ack(&client, &next).await;
     }
     ack(&client, &b).await;
-    assert_eq!(client.fetch_offsets("keyed", vec![]).await.unwrap()[0].lag, 0);
+    assert_eq!(client.fetch_offsets("keyed", vec![]).await.unwrap()[0].lag(), 0);
 }
 
 #[apply(simulated)]

@@ -219,7 +219,10 @@ impl Run {
         assert_eq!(std::mem::take(&mut self.seen.borrow_mut().warned), ["group", "stored"].into());
         for (name, _) in GROUPS {
             let found = self.client().fetch_offsets(name, Vec::new()).await.unwrap().remove(0);
-            assert!(found.lag <= self.next_value.into() && found.dead_letters() == 0, "{found:?}");
+            assert!(
+                found.lag() <= self.next_value.into() && found.dead_letters() == 0,
+                "{found:?}"
+            );
         }
     }
 }

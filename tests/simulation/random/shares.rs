@@ -87,9 +87,8 @@ pub async fn run() {
             "a check of a consumer has failed"
         );
         let offsets = client.fetch_offsets(QUEUE, vec![]).await;
-        if offsets.as_ref().is_ok_and(|offsets| {
-            offsets.iter().all(|offset| offset.error.is_none() && offset.lag == 0)
-        }) {
+        if offsets.as_ref().is_ok_and(|offsets| offsets.iter().all(|offset| offset.lag == Some(0)))
+        {
             break;
         }
         assert!(Instant::now() < until, "the queue has unfinished records: {offsets:?}");

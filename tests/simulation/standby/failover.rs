@@ -11,6 +11,7 @@ use quipu::proto::v1::{
     ProduceRequest, RecordBatch, ResendDivergedRequest,
 };
 use quipu_testing::amqp::{bind, durable, exchange};
+use quipu_testing::kafka::fetch;
 use quipu_testing::load::{Load, TOPIC, numbers, read_all};
 use quipu_testing::{queues, tls, wait_for};
 use tokio::time::sleep;
@@ -18,10 +19,27 @@ use tokio::time::sleep;
 use super::{Pair, SETTLE_TIME, diverged, is_serving, kill, operator_of, resend, values};
 use crate::amqp;
 use crate::cluster::Cluster;
+use crate::kafka;
 use crate::kafka::transactions::Producer;
 use crate::kernel::{self, Network};
 use crate::links::{group, produce};
 use crate::node::Node;
+
+/// kafka-go would hand a control batch to the application as a record.
+#[apply(simulated)]
+async fn a_kafka_consumer_gets_no_control_batch_for_skipped_offsets() {
+    let mut pair = Pair::start(1).await;
+    pair.lose(async |_| {}).await;
+    let mut consumer = kafka::connect_to_leader(&pair.primary().addresses()).await;
+    let data = fetch(&mut consumer, TOPIC, 100).await.unwrap();
+    assert!(data.error_code == 0 && data.high_watermark > 100, "{data:?}");
+    let is_control = |batch: Bytes| batch[22] & 0x20 != 0;
+    assert!(!kafka::batches(data.records.unwrap_or_default()).any(is_control));
+
+    produce(&pair.client(), TOPIC, 100..101).await;
+    let mut offset = 100;
+    wait_for("the record", async || kafka::poll(&mut consumer, &mut offset).await.pop()).await;
+}
 
 #[apply(simulated)]
 async fn a_former_primary_sets_aside_what_was_not_copied_and_resends_it() {

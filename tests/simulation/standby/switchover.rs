@@ -56,7 +56,7 @@ async fn a_worker_finishes_its_job_in_the_new_primary() {
         pair.switch_over().await;
         worker.process(&job, async { Ok::<(), String>(()) }).await.await.unwrap();
     }
-    assert_eq!(client.fetch_offsets("jobs", Vec::new()).await.unwrap()[0].lag, 96);
+    assert_eq!(client.fetch_offsets("jobs", Vec::new()).await.unwrap()[0].lag(), 96);
 }
 
 /// The other cluster could not learn the outcome of an open transaction.

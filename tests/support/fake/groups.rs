@@ -270,8 +270,8 @@ fn offsets() -> Vec<api::GroupOffset> {
         committed: is_committed,
         member_id: "m1".into(),
         high_watermark: 100,
-        lag: 100 - next_offset,
-        lag_ms: 61_500,
+        lag: Some(100 - next_offset),
+        lag_ms: Some(61_500),
         ..Default::default()
     };
     vec![offset(0, 40, true), offset(1, 0, false)]

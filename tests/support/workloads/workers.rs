@@ -296,7 +296,7 @@ async fn redrive_and_check(client: &Client, queue: &str) -> Result<()> {
     let failed = client.call(redrive).await?.records;
     ensure!(failed == 0, "{failed} records had failed");
     for offset in client.fetch_offsets(queue, Vec::new()).await? {
-        ensure!(offset.error.is_none() && offset.lag == 0, "{offset:?}");
+        ensure!(offset.lag == Some(0), "{offset:?}");
     }
     Ok(())
 }

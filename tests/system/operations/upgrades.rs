@@ -71,7 +71,7 @@ fn has_level(cluster: &Cluster, level: u32) -> bool {
 }
 
 fn expect_refusal(cluster: &Cluster, expected: &str) {
-    let refused = cluster.try_run(&["cluster", "finalize"]);
+    let refused = cluster.try_run(&["cluster", "finalize", "--yes"]);
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(reason.contains(expected), "{reason}");
 }
@@ -130,7 +130,7 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
 
     assert!(has_level(&cluster, LEVEL));
     assert_eq!(used_additions(&cluster), [""; 0]);
-    cluster.run(&["cluster", "finalize"]);
+    cluster.run(&["cluster", "finalize", "--yes"]);
     wait_for("all nodes to use the next level", async || {
         has_level(&cluster, NEXT_LEVEL).then_some(())
     })

@@ -719,8 +719,8 @@ type StoppedReplica struct {
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Why the replica is stopped.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// True if the log is missing, is corrupt or has diverged from the other replicas, in which case a
-	// new replica replaces it. False if the replica restarts once the cause is resolved.
+	// True if the log is missing, is corrupt or has diverged from the other replicas, in which case
+	// the leader repairs it. False if the replica restarts once the cause is resolved.
 	Lost          bool `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -846,8 +846,7 @@ func (x *Webhook) GetTimeoutMs() uint32 {
 // The settings of a webhook that are not secret.
 type WebhookSummary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The host and port of the URL. Empty if the queue has moved here from another cluster without
-	// its URL.
+	// The host and port of the URL. Empty if the queue was restored without its URL.
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
 	// The number of secrets.
 	SecretCount uint32 `protobuf:"varint,2,opt,name=secret_count,json=secretCount,proto3" json:"secret_count,omitempty"`
@@ -1283,10 +1282,10 @@ type GroupMember struct {
 	// The IP address of the client.
 	Address string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
 	// The number of records in these partitions that the member has not committed. Only in the
-	// response of DescribeGroup.
-	Lag uint64 `protobuf:"varint,8,opt,name=lag,proto3" json:"lag,omitempty"`
-	// The time since which the member has committed nothing in a partition with pending records, in
-	// milliseconds since the Unix epoch. 0 if the member is making progress.
+	// response of DescribeGroup, and absent if the lag of one of the partitions is unknown.
+	Lag *uint64 `protobuf:"varint,8,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	// The time since which the member has committed in none of its partitions, although records are
+	// waiting, in milliseconds since the Unix epoch. 0 if the member is making progress.
 	StalledSinceMs int64 `protobuf:"varint,9,opt,name=stalled_since_ms,json=stalledSinceMs,proto3" json:"stalled_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1372,8 +1371,8 @@ func (x *GroupMember) GetAddress() string {
 }
 
 func (x *GroupMember) GetLag() uint64 {
-	if x != nil {
-		return x.Lag
+	if x != nil && x.Lag != nil {
+		return *x.Lag
 	}
 	return 0
 }
@@ -1654,13 +1653,15 @@ type GroupSummary struct {
 	Topics []string `protobuf:"bytes,4,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The number of members.
 	MemberCount uint32 `protobuf:"varint,5,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
-	// The number of records that the group has not committed, as of a few seconds ago. Absent if not
-	// yet measured.
+	// The number of records that the group has not committed, as of a few seconds ago. Absent if
+	// unknown.
 	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// The age of the oldest of these records, in milliseconds.
-	LagMs         *uint64 `protobuf:"varint,7,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LagMs *uint64 `protobuf:"varint,7,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
+	// True if `lag` and `lag_ms` omit partitions whose lag is unknown. See `GroupOffset.lag`.
+	LagIsLowerBound bool `protobuf:"varint,8,opt,name=lag_is_lower_bound,json=lagIsLowerBound,proto3" json:"lag_is_lower_bound,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *GroupSummary) Reset() {
@@ -1740,6 +1741,13 @@ func (x *GroupSummary) GetLagMs() uint64 {
 		return *x.LagMs
 	}
 	return 0
+}
+
+func (x *GroupSummary) GetLagIsLowerBound() bool {
+	if x != nil {
+		return x.LagIsLowerBound
+	}
+	return false
 }
 
 // Response of ListGroups.
@@ -3021,11 +3029,12 @@ type GroupOffset struct {
 	LogStartOffset uint64 `protobuf:"varint,9,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,10,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	// The number of records that the group has not committed. 0 if Kafka clients use the group and it
-	// has neither a committed offset nor a start offset in the partition.
-	Lag uint64 `protobuf:"varint,11,opt,name=lag,proto3" json:"lag,omitempty"`
-	// The age of the oldest of these records, in milliseconds. 0 if there is none.
-	LagMs uint64 `protobuf:"varint,12,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
+	// The number of records that the group has not committed. Absent if it is unknown: after an
+	// `error`, and before the first commit of Kafka clients, which choose their own start offsets.
+	Lag *uint64 `protobuf:"varint,11,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	// The age of the oldest of these records, in milliseconds, or 0 if there is none. Absent without
+	// `lag`.
+	LagMs *uint64 `protobuf:"varint,12,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
 	// The number of records that retention removed before the group committed them.
 	SkippedRecords uint64 `protobuf:"varint,13,opt,name=skipped_records,json=skippedRecords,proto3" json:"skipped_records,omitempty"`
 	// The reason why the offset is unknown. In that case, only `topic`, `partition` and `member_id`
@@ -3154,15 +3163,15 @@ func (x *GroupOffset) GetHighWatermark() uint64 {
 }
 
 func (x *GroupOffset) GetLag() uint64 {
-	if x != nil {
-		return x.Lag
+	if x != nil && x.Lag != nil {
+		return *x.Lag
 	}
 	return 0
 }
 
 func (x *GroupOffset) GetLagMs() uint64 {
-	if x != nil {
-		return x.LagMs
+	if x != nil && x.LagMs != nil {
+		return *x.LagMs
 	}
 	return 0
 }
@@ -3656,7 +3665,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
 	"\x11_breaker_failuresB\x11\n" +
-	"\x0f_returned_first\"\x94\x02\n" +
+	"\x0f_returned_first\"\xa1\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1f\n" +
 	"\vinstance_id\x18\x02 \x01(\tR\n" +
@@ -3665,9 +3674,10 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x04rack\x18\x04 \x01(\tR\x04rack\x12\x17\n" +
 	"\anode_id\x18\x05 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fpartition_count\x18\x06 \x01(\rR\x0epartitionCount\x12\x18\n" +
-	"\aaddress\x18\a \x01(\tR\aaddress\x12\x10\n" +
-	"\x03lag\x18\b \x01(\x04R\x03lag\x12(\n" +
-	"\x10stalled_since_ms\x18\t \x01(\x03R\x0estalledSinceMs\"\xab\x01\n" +
+	"\aaddress\x18\a \x01(\tR\aaddress\x12\x15\n" +
+	"\x03lag\x18\b \x01(\x04H\x00R\x03lag\x88\x01\x01\x12(\n" +
+	"\x10stalled_since_ms\x18\t \x01(\x03R\x0estalledSinceMsB\x06\n" +
+	"\x04_lag\"\xab\x01\n" +
 	"\x0eGroupPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1b\n" +
@@ -3687,7 +3697,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\xdc\x01\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x89\x02\n" +
 	"\fGroupSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3695,7 +3705,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x06topics\x18\x04 \x03(\tR\x06topics\x12!\n" +
 	"\fmember_count\x18\x05 \x01(\rR\vmemberCount\x12\x15\n" +
 	"\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
-	"\x06lag_ms\x18\a \x01(\x04H\x01R\x05lagMs\x88\x01\x01B\x06\n" +
+	"\x06lag_ms\x18\a \x01(\x04H\x01R\x05lagMs\x88\x01\x01\x12+\n" +
+	"\x12lag_is_lower_bound\x18\b \x01(\bR\x0flagIsLowerBoundB\x06\n" +
 	"\x04_lagB\t\n" +
 	"\a_lag_ms\"l\n" +
 	"\x12ListGroupsResponse\x12.\n" +
@@ -3793,7 +3804,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12!\n" +
-	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\x8e\x06\n" +
+	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\xab\x06\n" +
 	"\vGroupOffset\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n" +
@@ -3808,18 +3819,20 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\tmember_id\x18\b \x01(\tR\bmemberId\x12(\n" +
 	"\x10log_start_offset\x18\t \x01(\x04R\x0elogStartOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\n" +
-	" \x01(\x04R\rhighWatermark\x12\x10\n" +
-	"\x03lag\x18\v \x01(\x04R\x03lag\x12\x15\n" +
-	"\x06lag_ms\x18\f \x01(\x04R\x05lagMs\x12'\n" +
+	" \x01(\x04R\rhighWatermark\x12\x15\n" +
+	"\x03lag\x18\v \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
+	"\x06lag_ms\x18\f \x01(\x04H\x01R\x05lagMs\x88\x01\x01\x12'\n" +
 	"\x0fskipped_records\x18\r \x01(\x04R\x0eskippedRecords\x12+\n" +
 	"\x05error\x18\x0e \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\x12\x1b\n" +
-	"\x06leased\x18\x0f \x01(\x04H\x00R\x06leased\x88\x01\x01\x12\x1f\n" +
-	"\bretrying\x18\x10 \x01(\x04H\x01R\bretrying\x88\x01\x01\x12&\n" +
-	"\fdead_letters\x18\x11 \x01(\x04H\x02R\vdeadLetters\x88\x01\x01\x12\x1d\n" +
-	"\adelayed\x18\x12 \x01(\x04H\x03R\adelayed\x88\x01\x01\x12\x17\n" +
-	"\x04full\x18\x15 \x01(\bH\x04R\x04full\x88\x01\x01\x12&\n" +
-	"\fbreaker_open\x18\x16 \x01(\bH\x05R\vbreakerOpen\x88\x01\x01\x12+\n" +
-	"\x05skips\x18\x17 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\t\n" +
+	"\x06leased\x18\x0f \x01(\x04H\x02R\x06leased\x88\x01\x01\x12\x1f\n" +
+	"\bretrying\x18\x10 \x01(\x04H\x03R\bretrying\x88\x01\x01\x12&\n" +
+	"\fdead_letters\x18\x11 \x01(\x04H\x04R\vdeadLetters\x88\x01\x01\x12\x1d\n" +
+	"\adelayed\x18\x12 \x01(\x04H\x05R\adelayed\x88\x01\x01\x12\x17\n" +
+	"\x04full\x18\x15 \x01(\bH\x06R\x04full\x88\x01\x01\x12&\n" +
+	"\fbreaker_open\x18\x16 \x01(\bH\aR\vbreakerOpen\x88\x01\x01\x12+\n" +
+	"\x05skips\x18\x17 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\x06\n" +
+	"\x04_lagB\t\n" +
+	"\a_lag_msB\t\n" +
 	"\a_leasedB\v\n" +
 	"\t_retryingB\x0f\n" +
 	"\r_dead_lettersB\n" +
@@ -4065,6 +4078,7 @@ func file_quipu_v1_group_proto_init() {
 	file_quipu_v1_group_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[10].OneofWrappers = []any{}
+	file_quipu_v1_group_proto_msgTypes[11].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[16].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[18].OneofWrappers = []any{}
 	file_quipu_v1_group_proto_msgTypes[32].OneofWrappers = []any{

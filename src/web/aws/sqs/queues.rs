@@ -269,7 +269,7 @@ async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, 
     let mut counts = [0; 3];
     for offset in offsets(caller, name, true).await? {
         let leased = offset.leased.unwrap_or(0);
-        counts[0] += offset.lag.saturating_sub(leased);
+        counts[0] += offset.lag().saturating_sub(leased);
         counts[1] += offset.delayed.unwrap_or(0);
         counts[2] += leased;
     }

@@ -389,7 +389,7 @@ pub async fn check_jobs(client: &Client, expected_results: RangeInclusive<usize>
         results.len()
     );
     let jobs = quipu::skips::count(&restored.skips, 0..restored.high_watermark);
-    assert_eq!(restored.lag + results.len() as u64, jobs, "{restored:?}");
+    assert_eq!(restored.lag() + results.len() as u64, jobs, "{restored:?}");
     if restored.leased > Some(0) {
         // The time of a queue stands still until its next command.
         finish_job(client).await;

@@ -110,8 +110,8 @@ impl Snapshot {
             let delayed = found.delayed.unwrap_or(0);
             let mut offset = GroupOffset {
                 generation: 0,
-                lag_ms: 0,
-                lag: found.lag + delayed,
+                lag_ms: None,
+                lag: Some(found.lag() + delayed),
                 retrying: found.retrying.map(|retrying| retrying + delayed),
                 delayed: None,
                 next_offset: found.next_offset % SKIP_OFFSETS,
@@ -127,7 +127,7 @@ impl Snapshot {
                 // The queue looks for matching records in the background, at any time. This scan
                 // also moves the queue past deleted records.
                 offset.next_offset = 0;
-                offset.lag = 0;
+                offset.lag = Some(0);
                 offset.skipped_records = 0;
             }
             self.add(&subject, &format!("offset of {name}"), offset);

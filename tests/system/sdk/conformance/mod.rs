@@ -346,7 +346,7 @@ impl Test {
         let wait = Wait::with_limit(&format!("the commits of {group}"), 3 * TIMEOUT);
         wait.until(async || {
             let offsets = self.client.fetch_offsets(group, Vec::new()).await.unwrap_or_default();
-            let is_done = offsets.iter().all(|found| found.error.is_none() && found.lag == 0);
+            let is_done = offsets.iter().all(|found| found.lag == Some(0));
             if is_done && !offsets.is_empty() { Ok(()) } else { Err(offsets) }
         })
         .await

@@ -329,7 +329,7 @@ class ListGroupsRequest(_message.Message):
     def __init__(self, prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class GroupSummary(_message.Message):
-    __slots__ = ("name", "id", "mode", "topics", "member_count", "lag", "lag_ms")
+    __slots__ = ("name", "id", "mode", "topics", "member_count", "lag", "lag_ms", "lag_is_lower_bound")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -337,6 +337,7 @@ class GroupSummary(_message.Message):
     MEMBER_COUNT_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    LAG_IS_LOWER_BOUND_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     mode: GroupMode
@@ -344,7 +345,8 @@ class GroupSummary(_message.Message):
     member_count: int
     lag: int
     lag_ms: int
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., member_count: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ...) -> None: ...
+    lag_is_lower_bound: bool
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., member_count: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., lag_is_lower_bound: bool = ...) -> None: ...
 
 class ListGroupsResponse(_message.Message):
     __slots__ = ("groups", "next_page_token")
