@@ -24,6 +24,8 @@ use super::exception::{Code, Exception};
 pub(super) const TTL_MS_MAX: u64 = 315_360_000_000;
 /// The number of redeliveries that RabbitMQ 4 allows in a quorum queue by default.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
+/// The highest delivery limit, which stands for none.
+const UNREACHABLE_LIMIT: u64 = i32::MAX as u64;
 const EXCHANGE: &str = "x-dead-letter-exchange";
 const ROUTING_KEY: &str = "x-dead-letter-routing-key";
 
@@ -43,9 +45,9 @@ pub(super) fn queue_of(
     let mut arguments = Arguments { given: &declare.arguments, read: BTreeMap::new() };
     let stored = stored_name(virtual_host, name).into_owned();
     let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=255)?.unwrap_or(0) as u8;
+    let failures_max = arguments.failures_max()?;
     Ok(Group {
         id: Uuid::new_v4().into(),
-
         topics: (0..=priority_level(priority_max, priority_max))
             .rev()
             .map(|priority| priority_topic(&stored, priority))
@@ -55,13 +57,14 @@ pub(super) fn queue_of(
         session_timeout_ms: SESSION_TIMEOUT_MS,
         expire_after_idle_ms: arguments.number("x-expires", 1..=TTL_MS_MAX)?.unwrap_or(0),
         kind: GroupKind::from(QueueSettings {
-            returns_first: true,
+            // Without a limit, a quorum queue puts a requeued message at the back, because it would
+            // otherwise block the others forever.
+            returns_first: failures_max != UNREACHABLE_LIMIT as u32 + 1,
             // In a group, 0 stands for "no limit".
             ttl_ms: arguments
                 .number("x-message-ttl", 0..=TTL_MS_MAX)?
                 .map_or(0, |ttl_ms| ttl_ms.max(1)),
-
-            failures_max: arguments.failures_max()?,
+            failures_max,
             max_length: arguments.max_length()?,
             dead_letter_route: arguments.dead_letter_route(virtual_host)?,
             declaration: Some(Declaration {
@@ -193,15 +196,15 @@ impl Arguments<'_> {
     }
 
     fn failures_max(&mut self) -> Result<u32, Exception> {
-        const LIMIT_MAX: u64 = i32::MAX as u64;
         let name = "x-delivery-limit";
         let is_quorum = self.given.get("x-queue-type").and_then(Value::as_text) == Some("quorum");
         let limit =
             if self.given.get(name).and_then(Value::as_integer).is_some_and(i64::is_negative) {
                 // A quorum queue still counts the deliveries, for the header `x-delivery-count`.
-                is_quorum.then_some(LIMIT_MAX)
+                is_quorum.then_some(UNREACHABLE_LIMIT)
             } else {
-                self.number(name, 0..=LIMIT_MAX)?.or(is_quorum.then_some(QUORUM_DELIVERY_LIMIT))
+                self.number(name, 0..=UNREACHABLE_LIMIT)?
+                    .or(is_quorum.then_some(QUORUM_DELIVERY_LIMIT))
             };
         // The limit counts the deliveries after the first one.
         Ok(limit.map_or(UNLIMITED_FAILURES, |limit| limit as u32 + 1))

@@ -317,6 +317,14 @@ impl Consumers {
 
         client.throttle.wait_to_read(Duration::MAX).await?;
         let (worker, queue) = readable_queue(client, caller, &get.queue).await?;
+        if queue.has_single_active_consumer() {
+            // A consumer becomes active only while nobody else holds a message.
+            return Err(Code::ResourceLocked.because(format!(
+                "queue '{}' has x-single-active-consumer, so use basic.consume instead of \
+                 basic.get",
+                get.queue
+            )));
+        }
         let source = worker.source(&queue);
         for wait in GET_WAITS {
             // Only this count proves that the queue is empty: a search also finds nothing while the

@@ -375,9 +375,12 @@ impl Action {
             {
                 Self::Postpone
             }
-            // Without a backoff, a short outage would use up all attempts. Only a queue that keeps
-            // the order of RabbitMQ redelivers immediately.
-            Outcome::Requeue => Self::Fail { backs_off: !queue.settings().returns_first },
+            // Without a backoff, a short outage would use up all attempts. Only a queue that
+            // behaves like one of RabbitMQ redelivers immediately.
+            Outcome::Requeue => Self::Fail {
+                backs_off: !queue.settings().returns_first
+                    && queue.settings().declaration.is_none(),
+            },
             // Applications of RabbitMQ reject messages in order to drop them.
             Outcome::Reject
                 if queue.settings().declaration.is_some()

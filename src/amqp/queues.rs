@@ -132,6 +132,16 @@ fn name_is_taken(allowed: &Authorized<to::Describe>, queue: &Group) -> Exception
     let topic = queue.topics.iter().find_map(|topic| state.topic_named(topic));
     let text = match topic {
         Some(topic) if !topic.accepts_records() => allowed.read_only_error(&topic.name).to_string(),
+        Some(topic)
+            if let Some(owner) = state.owner_of(topic)
+                && owner.name != *name =>
+        {
+            format!(
+                "the queue '{}' already stores its messages in the topic '{}', which '{name}' \
+                 would need, too; use another name",
+                owner.name, topic.name
+            )
+        }
         // DURABILITY: the topic would be deleted together with the new queue.
         Some(topic) if state.groups().named(name).is_none() => format!(
             "the topic '{topic}' exists without a queue; run `quipu topic delete {topic}`, or \

@@ -504,7 +504,7 @@ async fn the_end_of_a_queue_deletes_no_records_that_others_read() {
     consumer.consume(JOBS, 1).await.unwrap();
     consumer.close().await.unwrap();
     assert_eq!(grpc.list_groups(JOBS).await.unwrap(), []);
-    assert_eq!(grpc.fetch_offsets("audit", Vec::new()).await.unwrap()[0].lag, 1);
+    assert_eq!(grpc.fetch_offsets("audit", Vec::new()).await.unwrap()[0].lag(), 1);
     grpc.describe_topic("orders").await.unwrap();
 }
 
@@ -801,6 +801,46 @@ async fn a_quorum_queue_counts_deliveries_and_limits_them_by_default() {
         }
         assert_eq!(client.get(JOBS).await.unwrap().is_none(), is_limited);
     }
+}
+
+#[apply(simulated)]
+async fn a_failing_message_does_not_block_a_quorum_queue_without_a_limit() {
+    let arguments = Table::default().with("x-queue-type", "quorum").with("x-delivery-limit", -1);
+    let (_cluster, mut client) = start(1, arguments).await;
+    publish(&mut client, &["bad", "good", "good"]).await;
+    client.consume(JOBS, 1).await.unwrap();
+    let mut good = 0;
+    for _ in 0..6 {
+        let delivery = client.delivery().await.unwrap();
+        if delivery.body == "good" {
+            good += 1;
+            client.ack(&delivery).await.unwrap();
+        } else {
+            client.reject(&delivery, true).await.unwrap();
+        }
+    }
+    assert_eq!(good, 2);
+}
+
+#[apply(simulated)]
+async fn nobody_can_hold_a_message_back_from_a_single_active_consumer() {
+    let arguments = Table::default().with("x-single-active-consumer", true);
+    let (cluster, mut tool) = start(1, arguments).await;
+    publish(&mut tool, &["first"]).await;
+    assert_eq!(tool.get(JOBS).await.unwrap_err().code, 405);
+    let mut consumer = connect(&cluster, 1).await;
+    consumer.consume(JOBS, 1).await.unwrap();
+    assert_eq!(consumer.delivery().await.unwrap().body, "first");
+}
+
+#[apply(simulated)]
+async fn a_name_collision_does_not_advise_deleting_another_queue() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 1).await;
+    client.declare(durable("jobs.priority-1", Table::default())).await.unwrap();
+    let arguments = Table::default().with("x-max-priority", 3);
+    let text = client.declare(durable(JOBS, arguments)).await.unwrap_err().text;
+    assert!(text.contains("the queue 'jobs.priority-1'") && !text.contains("delete"), "{text}");
 }
 
 #[apply(simulated)]

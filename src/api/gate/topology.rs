@@ -27,10 +27,6 @@ impl<'a> Topology<'a> {
         self.0.node().liveness()
     }
 
-    pub fn client_address(self, node: NodeId) -> Option<String> {
-        self.0.node().client_address(node)
-    }
-
     pub fn shares_address(self) -> bool {
         self.0.node().shares_address()
     }

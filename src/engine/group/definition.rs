@@ -225,17 +225,16 @@ impl Group {
         }
     }
 
-    /// Returns true if unread records of a partition count as lag although the group has no offset
-    /// there. Kafka clients choose their own start, so their lag begins with the first commit.
-    pub fn lags_without_offset(&self, topic: (Id, &str), partition: u32) -> bool {
+    /// Returns true if the group's position in a partition is known before its first commit there.
+    /// Kafka clients choose their own start, and do not report it.
+    pub fn knows_start(&self, topic: Id, partition: u32) -> bool {
         let is_of_kafka = match self.mode() {
             Mode::Classic => true,
             Mode::Ordered if self.members.is_empty() => self.start.offset.is_none(),
             Mode::Ordered => self.members.iter().any(|member| member.kafka.is_some()),
             Mode::Queue | Mode::KeyedQueue | Mode::Link => false,
         };
-        let has_start = !is_of_kafka || self.start_offset(topic.0, partition).is_some();
-        has_start && self.first_needed(topic, partition, None).is_some()
+        !is_of_kafka || self.start_offset(topic, partition).is_some()
     }
 
     /// Returns the offset at which the group starts in a partition. `None` if the group has no
