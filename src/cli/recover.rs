@@ -64,7 +64,7 @@ To restore deleted topics or a lost cluster from a bucket, see `quipu backup res
 JSON:
   --metadata     {node, recovered, and the fields of RecoverMetadataResponse}
   --partition    {name, partition, node, recovered, and the fields of RecoverPartitionResponse}
-  --all          [{name, partition, node, log_end_offset, silent_nodes, recovered, error}]
+  --all          [{name, partition, node, log_end_offset, missing, silent_nodes, recovered, error}]
 Capitalized names are API messages: see cluster.proto and topic.proto in proto/quipu/v1.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {

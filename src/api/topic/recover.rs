@@ -126,7 +126,7 @@ pub async fn recover(
         0
     } else {
         if request.node == 0 {
-            request.node = newest(&request, &copies)?;
+            request.node = newest(&request, &copies, &silent_nodes)?;
         }
         check(&request, &copies, &silent_nodes)?
     };
@@ -169,7 +169,12 @@ pub async fn recover(
 fn newest(
     request: &api::RecoverPartitionRequest,
     copies: &[api::PartitionCopy],
+    silent_nodes: &[u64],
 ) -> Result<u64, Error> {
+    if let ([only], []) = (copies, silent_nodes) {
+        // There is nothing to choose from, whatever the copy lacks.
+        return Ok(only.node);
+    }
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
     let newest = copies.iter().max_by_key(|copy| {
         (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
@@ -351,7 +356,7 @@ mod tests {
     #[test]
     fn the_newest_copy_is_preferably_a_whole_one() {
         let request = api::RecoverPartitionRequest::default();
-        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies).ok();
+        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies, &[]).ok();
         assert_eq!(newest(&[copy(1, 2, 9), copy(2, 3, 5), copy(3, 3, 4)]), Some(2));
         let damaged = |of: api::PartitionCopy| api::PartitionCopy {
             missing: vec![api::OffsetRange { start: 0, end: 1 }],
@@ -359,12 +364,13 @@ mod tests {
         };
         assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 5))]), Some(1));
         assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 6))]), None, "the operator decides");
+        assert_eq!(newest(&[damaged(copy(2, 3, 6))]), Some(2), "there is no choice");
     }
 
     #[test]
     fn a_diverged_copy_is_never_chosen() {
         let request = api::RecoverPartitionRequest::default();
-        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies).ok();
+        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies, &[]).ok();
         let diverged =
             api::PartitionCopy { state: api::CopyState::Diverged.into(), ..copy(1, 3, 9) };
         assert_eq!(newest(&[diverged.clone(), copy(2, 3, 5)]), Some(2));

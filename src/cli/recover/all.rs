@@ -9,7 +9,7 @@ use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
 use super::Args;
-use super::partition::{NO_COPY, print_silent_nodes};
+use super::partition::{NO_COPY, missing_in, print_silent_nodes};
 use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// The number of partitions that are inspected or recovered concurrently.
@@ -24,6 +24,8 @@ struct Partition {
     node: Option<u64>,
     /// End of the copy on that node. `None` without a copy.
     log_end_offset: Option<u64>,
+    /// The records that the copy lacks. Empty if it is complete.
+    missing: String,
     /// Nodes that did not answer. They can have a newer copy.
     silent_nodes: Vec<u64>,
     recovered: bool,
@@ -87,6 +89,7 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
         partition,
         node: None,
         log_end_offset: None,
+        missing: String::new(),
         silent_nodes: Vec::new(),
         recovered: false,
         error: None,
@@ -96,6 +99,7 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
             found.node = plan.replicas.first().copied();
             let copy = plan.copies.iter().find(|copy| Some(copy.node) == found.node);
             found.log_end_offset = copy.map(|copy| copy.log_end_offset);
+            found.missing = copy.map(missing_in).unwrap_or_default();
             found.silent_nodes = plan.silent_nodes;
         }
         Err(error) => found.error = Some(error.to_string()),
@@ -124,7 +128,8 @@ fn print_plan(partitions: &[Partition], output: &mut Output) -> anyhow::Result<(
     if partitions.is_empty() {
         return output.line("all partitions have a leader");
     }
-    let mut table = Table::new(&["TOPIC", "PARTITION", "COPY ON NODE", "END", "PROBLEM"]);
+    let mut table =
+        Table::new(&["TOPIC", "PARTITION", "COPY ON NODE", "END", "MISSING", "PROBLEM"]);
     for found in partitions {
         let loss = if found.log_end_offset.is_none() { NO_COPY } else { "" };
         table.push(vec![
@@ -132,6 +137,7 @@ fn print_plan(partitions: &[Partition], output: &mut Output) -> anyhow::Result<(
             found.partition.to_string(),
             optional(found.node),
             optional(found.log_end_offset),
+            or_dash(&found.missing),
             or_dash(found.error.as_deref().unwrap_or(loss)),
         ]);
     }

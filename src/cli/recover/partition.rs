@@ -77,7 +77,7 @@ fn print_plan(
             copy.log_start_offset.to_string(),
             copy.log_end_offset.to_string(),
             copy.end_time_ms.map_or_else(|| "-".to_owned(), time),
-            missing_in(copy),
+            or_dash(missing_in(copy)),
         ]);
     }
     table.print(output, 0)?;
@@ -112,7 +112,7 @@ fn state_of(copy: &PartitionCopy) -> &'static str {
 }
 
 /// Describes the records that a copy lacks.
-fn missing_in(copy: &PartitionCopy) -> String {
+pub(super) fn missing_in(copy: &PartitionCopy) -> String {
     let ranges = copy.missing.iter().map(|range| format!("{}-{}", range.start, range.end - 1));
     let mut parts: Vec<String> = ranges.collect();
     if copy.lost_entries > 0 {
@@ -121,7 +121,7 @@ fn missing_in(copy: &PartitionCopy) -> String {
     if copy.checked_offset < copy.log_end_offset {
         parts.push(format!("not checked from {}", copy.checked_offset));
     }
-    or_dash(parts.join(", "))
+    parts.join(", ")
 }
 
 #[derive(Serialize)]

@@ -1,6 +1,7 @@
 //! Rules about single nodes: their disks, files, limits and clients.
 
 use quipu_api::tasks::LASTING;
+use quipu_api::topic::MISSING_TOPIC_REMEDY;
 use quipu_protocol::proto::v1::{
     DescribeNodeResponse, ErrorReason, Finding, OffsetRange, QuarantinedLog, RefusedCall,
     StoppedReplica, TaskFailure, UncompactedPartition,
@@ -134,7 +135,7 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
         let names: Vec<&str> = others.iter().map(|log| log.name.as_str()).collect();
         let what = format!("logs in quarantine: {}", names.join(", "));
         let remedy = "delete them from the directory `quarantine` if their partitions have leaders \
-                      and all records; if one has no leader: quipu recover";
+                      and all records; if one has no leader: quipu recover --all";
         findings.push(Finding::note(about, what, remedy));
     }
     findings
@@ -144,8 +145,8 @@ fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
     let about = format!("{}/{}", stopped.topic, stopped.partition);
     let what = format!("the replica on {node} does not run: {}", stopped.reason);
     let remedy = if stopped.lost {
-        "start the nodes with the other replicas, which replace it; if a majority of them is \
-             lost: quipu recover"
+        "none while the partition has a leader, which repairs this replica; if it has none, \
+         because most replicas are lost for good: quipu recover --all"
     } else {
         "remove the cause, then restart the node"
     };
@@ -224,13 +225,11 @@ fn of_refused(call: &RefusedCall) -> Finding {
             // administrator.
             if remedy.ends_with("--admin`") {
                 (cause, "find out why; the audit log has the calls")
-            } else if call.method == "Kafka/Metadata" && remedy.contains(" --read ") {
-                // Producers send this request too, and any permission for the topic allows it.
-                (cause, "use `quipu user grant` with --write for a producer, --read for a consumer")
             } else {
                 (cause, remedy)
             }
         }
+        ErrorReason::UnknownTopic => (error.message.as_str(), MISSING_TOPIC_REMEDY),
         ErrorReason::TlsRequired => {
             ("it does not use TLS", "give it ca.crt and a token: see `quipu user create --help`")
         }
@@ -242,7 +241,9 @@ fn of_refused(call: &RefusedCall) -> Finding {
         "were refused in the last hour"
     };
     let calls = match error.reason() {
-        ErrorReason::PermissionDenied => format!("calls of {}", call.method),
+        ErrorReason::PermissionDenied | ErrorReason::UnknownTopic => {
+            format!("calls of {}", call.method)
+        }
         _ => "its calls".to_owned(),
     };
     let what = format!("{calls} {effect}: {cause}");
@@ -293,15 +294,6 @@ mod tests {
             let found = check(&described);
             assert!(found.len() == 1 && found[0].is_problem, "{n}: {found:?}");
         }
-    }
-
-    #[test]
-    fn a_refused_metadata_request_may_come_from_a_producer() {
-        let mut call = RefusedCall { method: "Kafka/Metadata".to_owned(), ..Default::default() };
-        let error = call.error.get_or_insert_default();
-        error.set_reason(ErrorReason::PermissionDenied);
-        error.message = "p may not read topic t: `quipu user grant p --read t`".to_owned();
-        assert!(of_refused(&call).remedy.contains("--write"));
     }
 
     #[test]

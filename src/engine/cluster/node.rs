@@ -474,7 +474,7 @@ impl Node {
                     log,
                     replica,
                     reason,
-                    is_lost: found.diverged.is_some(),
+                    is_lost: found.diverged.is_some() || found.has_lost_tail,
                 });
             }
         }

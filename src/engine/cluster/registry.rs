@@ -76,8 +76,8 @@ pub struct StoppedReplica {
     pub replica: ReplicaId,
     /// Reason why it does not run.
     pub reason: String,
-    /// True if its log is missing or corrupt, or contradicts that of its group: it must be replaced
-    /// by one with another id. False if it can run once the cause is resolved.
+    /// True if its log is missing or corrupt, or contradicts that of its group, so that only a
+    /// leader or a recovery can repair it. False if it can run once the cause is resolved.
     pub is_lost: bool,
 }
 
