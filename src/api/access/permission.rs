@@ -36,11 +36,15 @@ pub(super) fn check(
         } else if result.is_ok()
             && let Some(name) = find_denied(state, user, &need, is_newest)
         {
-            result = Err(AccessError::Denied {
-                user: user.name.clone(),
-                permission: need.permission,
-                name,
-            });
+            let permission = match (need.object, need.permission) {
+                // Any permission for the topic would do, and the request does not reveal which
+                // one the client needs next.
+                (Object::Described, Permission::Read) => Permission::Describe,
+                // `--manage` would also allow the deletion of the topic.
+                (Object::NewTopic, Permission::Manage) => Permission::Create,
+                (_, permission) => permission,
+            };
+            result = Err(AccessError::Denied { user: user.name.clone(), permission, name });
         }
     });
     if has_sufficient { Ok(()) } else { result }
@@ -156,7 +160,7 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
         Permission::Write => ("write", "topic", "--write"),
         Permission::Manage => ("manage", "topic", "--manage"),
         Permission::Group => ("use", "group", "--group"),
-        Permission::Describe => ("describe", "topic", "--describe"),
+        Permission::Describe => ("use", "topic", "--write"),
         Permission::Create => ("create", "topic", "--create"),
         Permission::TransactionalId => ("use", "transactional id", "--transactional-id"),
         Permission::Monitor => ("monitor", "the cluster", "--monitor"),
@@ -176,10 +180,14 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
     } else {
         format!("{what}{object}")
     };
-    format!(
-        "{user} may not {verb} {object_name}: an administrator can allow it with `quipu user \
-         grant {user} {flag}{object}`"
-    )
+    let command = |flag| format!("`quipu user grant {user} {flag}{object}`");
+    let remedy = match permission {
+        Permission::Describe => {
+            format!("{} for a producer, or {} for a consumer", command(flag), command("--read"))
+        }
+        _ => command(flag),
+    };
+    format!("{user} may not {verb} {object_name}: an administrator can allow it with {remedy}")
 }
 
 /// Returns the name of the topic or group that the user's grants must match. Returns `None` if the

@@ -36,6 +36,9 @@ use crate::page::page_size;
 use crate::peer::RequestContext;
 use crate::{Freshness, convert, group};
 
+/// The remedy for a Kafka client that expects its topic to be created on first use.
+pub const MISSING_TOPIC_REMEDY: &str = "create it with `quipu topic create`, or set \
+    `kafka.auto_create_topics`, which only `quipu dev` enables by default";
 /// Names of request fields. Kafka clients get a specific error code if one of them is invalid.
 pub const PARTITIONS: &str = "partitions";
 pub const REPLICAS: &str = "replicas";

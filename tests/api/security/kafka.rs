@@ -81,6 +81,24 @@ async fn start(root: &std::path::Path, mode: TlsMode) -> (Servers, TlsConfig, So
     (cluster, tls, address)
 }
 
+/// A producer asks for the metadata first, so this is the refusal that its operator sees.
+#[tokio::test]
+async fn a_client_that_may_not_describe_a_topic_is_told_both_permissions() {
+    let root = temp_dir();
+    let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
+    let admin = client(&cluster, Some(&tls));
+    let mut producer = Client::connect_with_tls(address, &tls).await;
+    producer.log_in(&create_user(&admin, "shop", &[]).await).await;
+    assert!(REFUSED.contains(&try_request(&mut producer, Api::Metadata).await.0));
+    let problems = admin.call(api::FindProblemsRequest {}).await.unwrap();
+    let remedy = "`quipu user grant shop --write t` for a producer";
+    assert!(problems.findings.iter().any(|it| it.remedy.contains(remedy)), "{problems:?}");
+
+    assert!(REFUSED.contains(&try_request(&mut producer, Api::CreateTopics).await.0));
+    let problems = admin.call(api::FindProblemsRequest {}).await.unwrap();
+    assert!(problems.findings.iter().any(|it| it.remedy.contains("--create")), "{problems:?}");
+}
+
 async fn call<R: Value>(client: &mut Client, api: Api, version: i16, request: &impl Value) -> R {
     client.call(api, version, request).await.unwrap()
 }
