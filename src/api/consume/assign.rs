@@ -159,7 +159,9 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
     };
     let offsets = request.position.as_ref().map(|from| &from.offsets);
     let common_start = || match (&request.start, offsets) {
-        (None, Some(_)) => Ok(OffsetSpec::Earliest),
+        (None, Some(_)) if request.allow_gaps => Ok(OffsetSpec::Earliest),
+        // The reader has seen no record of this partition, so it must not miss a deleted one.
+        (None, Some(_)) => Ok(OffsetSpec::Offset(0)),
         (start, _) => parse_offset_spec("start", start.clone()),
     };
     let mut partitions = request.partitions.clone();
