@@ -7,7 +7,7 @@ partition.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from ._connection import Connection
 from ._encode import encode_with_key, fill_batch
@@ -78,7 +78,7 @@ def append_request(
     message_id: str | None,
 ) -> ProduceRequest:
     """Returns the request for the arguments of `Client.append`."""
-    if isinstance(records, str | bytes | Record):
+    if isinstance(records, str | bytes | Record | Mapping):
         raise TypeError("records must be a list: put a single record in brackets")
     if (unchanged_since is None) != if_absent:
         raise InvalidArgumentError("give either unchanged_since or if_absent=True")

@@ -311,7 +311,13 @@ class Session:
             self.runtime.post(self._add_loop, member)
             member.joined.result()
 
-        return self.runtime.submit(join)
+        def give_up() -> None:
+            member.stop()
+            joined.set_result(None)
+
+        joined = self.runtime.submit(join)
+        self.runtime.post(self.runtime.limit, joined, None, give_up)
+        return joined
 
     def cursor(self, request: ConsumeAssign) -> Cursor:
         """Creates the state of a reader, which does nothing until it is opened."""

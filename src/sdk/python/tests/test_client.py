@@ -135,6 +135,7 @@ class ServiceTest(ClusterTest):
         self.client.send(self.topic, "unread", partition=0)
         self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=3))
         self.assertRaises(quipu.StalePositionError, resume)
+        self.assertRaises(quipu.StalePositionError, self.client.replay, self.topic, start="")
         self.client.call(DeleteTopicRequest(name=self.topic))
         self.client.create_topic(self.topic)
         self.fill(3)
@@ -412,6 +413,13 @@ class ProducerTest(ClusterTest):
             threading.Timer(0.1, self.client.stop).start()
             self.assertRaisesRegex(quipu.UnavailableError, "stopped", producer.send, "pot")
             self.assertRaisesRegex(quipu.DeliveryError, "was closed", producer.close)
+
+    @mock.patch("quipu._runtime.STOP_TIMEOUT", 0.1)
+    def test_a_stop_ends_a_consumer_that_starts_during_an_outage(self) -> None:
+        connection = self.client._session.connection
+        with mock.patch.object(connection, "attempt", side_effect=quipu.UnavailableError("down")):
+            threading.Timer(0.1, self.client.stop).start()
+            self.assertEqual(list(self.client.consume(self.topic, group=self.group)), [])
 
     def test_a_callback_can_wait_for_its_producer(self) -> None:
         done = []
