@@ -32,6 +32,7 @@ mod records;
 use std::future::poll_fn;
 use std::num::NonZero;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::thread::available_parallelism;
 
 use bytes::{Bytes, BytesMut};
@@ -110,20 +111,22 @@ pub struct Source {
     pub lacks_tls: bool,
     /// True if the client has shown a certificate.
     pub has_certificate: bool,
+    /// The address at which the client has reached the node, if it uses one of the `listeners`.
+    pub advertised: Option<Arc<str>>,
     /// The node, once it runs.
     pub node: Option<Gate>,
 }
 
 impl Source {
-    /// Returns true for the host in the address of a node.
+    /// Returns true for the host in the address of a node, or of the listener of the client.
     fn is_node(&self, name: &str) -> bool {
-        let Some(gate) = &self.node else { return false };
-        for node in gate.topology().nodes() {
-            if node.address.rsplit_once(':').is_some_and(|(host, _)| host == name) {
-                return true;
-            }
+        let has_name =
+            |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| host == name);
+        if self.advertised.as_deref().is_some_and(has_name) {
+            return true;
         }
-        false
+        let Some(gate) = &self.node else { return false };
+        gate.topology().nodes().iter().any(|node| has_name(&node.address))
     }
 }
 

@@ -38,6 +38,7 @@ export async function cluster() {
   const found = problems(), { groups } = await callPages('GroupService/ListGroups')
   if (page.cluster.topic_count === 0 && found.ok) return welcome()
   const { produced, fetched, lag } = lastHour()
+  const lagBound = sumOf('quipu_group_lag_unknown_partitions') > 0 ? 'at least ' : ''
   const slowestWrite = Math.max(
     ...PRODUCE.map(method => slowest('quipu_rpc_request_duration_seconds', { method })))
   return [
@@ -50,7 +51,8 @@ export async function cluster() {
         value: rate(rateOf('quipu_topic_fetched_records_total')) },
       { label: 'Lag', unit: 'records', line: lag,
         // Only the leaders of partitions report lags.
-        value: page.cluster.offline_partitions ? '–' : count(sumOf('quipu_group_lag_records')) },
+        value: page.cluster.offline_partitions ? '–'
+          : lagBound + count(sumOf('quipu_group_lag_records')) },
       { label: 'Produce p99', value: slowestWrite ? duration(slowestWrite) : '–' }),
     nodes(),
     h('h2', {}, 'Backup'),

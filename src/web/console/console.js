@@ -4,7 +4,7 @@ import { address, placeOf } from './address.js'
 import { call } from './calls.js'
 import { clients } from './clients.js'
 import { cluster, isHealthy } from './cluster.js'
-import { h, morph, withCommands } from './elements.js'
+import { button, h, morph, withCommands } from './elements.js'
 import { exchange, exchanges } from './exchanges.js'
 import { group, groups, queues } from './groups.js'
 import { links } from './links.js'
@@ -86,7 +86,8 @@ function show(content) {
         placeholder: 'Find a name, or orders/0@500',
         'aria-label': 'Find a name, or go to a record',
         oninput: find,
-      }))),
+      })),
+      localStorage.token !== undefined && button('Sign out', signOut)),
     h('nav', {}, Object.entries(SECTIONS).map(([name, screens]) => h('a', {
       href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
     }, name[0].toUpperCase() + name.slice(1), badge(name)))),
@@ -146,6 +147,12 @@ function signIn({ message } = {}) {
     h('button.go', {}, 'Sign in'))
 }
 
+// Forgets the token. The reload also discards all that the page has read with it.
+function signOut() {
+  localStorage.removeItem('token')
+  location.reload()
+}
+
 let timer
 
 // Reads the state of the cluster, and draws the screen. Repeats this while somebody sees the page.
@@ -193,4 +200,6 @@ addEventListener('hashchange', () => {
 })
 addEventListener('visibilitychange', refresh)
 addEventListener('keydown', pressKey)
+// Signing in or out applies to all tabs.
+addEventListener('storage', ({ key }) => key === 'token' && location.reload())
 refresh()

@@ -37,7 +37,6 @@ const shortName = name => name.replace(/^(link\.\w{8})[\w-]+/, '$1…')
 
 export const groupLink = group => link(shortName(group.name), nounOf(group), group.name)
 
-const lagOf = group => Number(group.lag ?? 0)
 const oldestOf = group => Number(group.lag_ms ?? 0)
 const deadLettersOf = ({ name }) => sumOf('quipu_queue_dead_letters', { group: name })
 
@@ -45,10 +44,23 @@ const needsAttention = group => oldestOf(group) > 2000 || deadLettersOf(group) >
 
 const age = ms => h('span', { class: ms > LATE_MS && 'warn' }, duration(ms))
 
-// Returns how the lag changes.
-function progress(name, lag) {
+// Returns the lag of a group, which may be unknown in some or all of its partitions.
+function lagText({ lag, lag_is_lower_bound }) {
+  if (lag === undefined) return 'unknown'
+  return lag_is_lower_bound ? `at least ${count(lag)}` : count(lag)
+}
+
+// Adds up the lags of partitions, in the form that ListGroups returns.
+function totalLag(offsets) {
+  const lag = sum(offsets, offset => Number(offset.lag ?? 0))
+  const lag_is_lower_bound = offsets.some(offset => offset.lag === undefined)
+  return { lag: lag_is_lower_bound && lag === 0 ? undefined : lag, lag_is_lower_bound }
+}
+
+// Returns how the lag changes. Only a complete lag allows a forecast.
+function progress(name, { lag = 0, lag_is_lower_bound }) {
   const change = trend('quipu_group_lag_records', { group: name })
-  if (lag < 20 || change === undefined) return ''
+  if (lag_is_lower_bound || lag < 20 || change === undefined) return ''
   if (change > 0.2) return h('span.warn', {}, `grows by ${rate(change)}/s`)
   return change < -0.2 ? `done in ${duration(lag / -change * 1000)}` : 'stays'
 }
@@ -57,9 +69,9 @@ function progress(name, lag) {
 const COLUMNS = {
   'Name': ['', groupLink],
   'Kind': ['x', ({ mode }) => KINDS[mode]],
-  'Lag': ['n', group => count(group.lag)],
+  'Lag': ['n', lagText],
   'Oldest': ['n', group => oldestOf(group) > 0 && age(oldestOf(group))],
-  'Trend': ['x', group => progress(group.name, lagOf(group))],
+  'Trend': ['x', group => progress(group.name, group)],
   'Dead letters':
     ['n', group => deadLettersOf(group) > 0 && h('span.bad', {}, count(deadLettersOf(group)))],
   'Members': ['n', group => count(group.member_count)],
@@ -178,8 +190,8 @@ function remove(group, offsets) {
   const state = isQueue(group)
     ? `It has ${some(total('lag') + total('delayed'), 'unfinished record')} and `
       + `${some(total('dead_letters'), 'dead letter')}.`
-    : `It has ${some(group.members.length, 'member')} and a lag of `
-      + `${some(total('lag'), 'record')}.`
+    : `It has ${some(group.members.length, 'member')}, and its lag is `
+      + `${lagText(totalLag(offsets))}.`
   ask({
     title: `Delete the ${nounOf(group)} ${shortName(group.name)}?`,
     text: `${state} Its offsets are deleted permanently. Its topics stay, but no longer keep `
@@ -200,34 +212,38 @@ const nameOf = ({ member_id, instance_id, client_id }) =>
 // Names a member that is connected, but does not continue.
 const stalled = member => h('div.note', {}, h('b', {}, nameOf(member)),
   ` at ${member.address} has committed nothing since `, time(member.stalled_since_ms),
-  `, although there are ${some(Number(member.lag), 'record')} for it.`,
+  ', although records are waiting for it.',
   h('div.dim', {}, 'See the log of this client. If you end it, other members get its partitions.'))
 
 function consumerGroup({ name, members }, offsets, filters) {
   const names = new Map(members.map(member =>
     [member.member_id, h('span', { title: member.address }, nameOf(member))]))
-  const lag = sum(offsets, offset => Number(offset.lag))
-  const most = Math.max(1, ...offsets.map(offset => Number(offset.lag)))
-  const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms)))
+  const total = totalLag(offsets), { lag } = total
+  const most = Math.max(1, ...offsets.map(offset => Number(offset.lag ?? 0)))
+  const oldest = Math.max(0, ...offsets.map(oldestOf))
+  const lacksCommit = offsets.some(({ lag, error }) => lag === undefined && !error)
   const nextRecord = ({ topic, partition, next_offset }) =>
     recordsAt(topic, { partition, from: next_offset })
   const row = offset => ({ cells: [
     offset.topic,
     `${offset.partition}`,
-    h('a', { href: nextRecord(offset) }, count(offset.next_offset)),
-    count(offset.high_watermark),
-    count(offset.lag),
-    h('meter', { max: most, value: offset.lag }),
+    offset.lag === undefined ? '–' : h('a', { href: nextRecord(offset) }, count(offset.next_offset)),
+    offset.error ? '–' : count(offset.high_watermark),
+    lagText(offset),
+    offset.lag !== undefined && h('meter', { max: most, value: offset.lag }),
     offset.lag > 0 && age(offset.lag_ms),
     names.get(offset.member_id)?.cloneNode(true) ?? h('span.bad', {}, 'none'),
   ] })
   return [
     members.filter(({ stalled_since_ms }) => Number(stalled_since_ms) > 0).map(stalled),
+    lacksCommit && h('p.dim', {},
+      'The lag of a partition is unknown until a Kafka client commits there.'),
     figures(
-      { label: 'Lag', value: count(lag), unit: 'records', line: lastHour(name).lag },
+      { label: 'Lag', value: lagText(total), unit: lag !== undefined && 'records',
+        line: !total.lag_is_lower_bound && lastHour(name).lag },
       { label: 'Age of the oldest record', value: lag > 0 ? duration(oldest) : '–',
         kind: oldest > LATE_MS && 'warn' },
-      { label: 'Trend', value: progress(name, lag) || (lag > 0 ? '–' : 'up to date') },
+      { label: 'Trend', value: progress(name, total) || (lag === 0 ? 'up to date' : '–') },
       { label: 'Members', value: count(members.length), kind: members.length === 0 && 'bad' }),
     table([['Topic', 'b'], ['Partition', 'n'], ['Offset', 'n x'], ['End', 'n x'], ['Lag', 'n'],
       ['Share of the highest lag', 'x'], ['Oldest', 'n'], ['Member', 'w m']],

@@ -20,8 +20,11 @@ export async function queue({ name, paused, topics, webhook }, offsets, filters)
   const dead = total('dead_letters')
   const waiting = Math.max(0, total('lag') - total('leased') - total('retrying'))
   const idle = total('lag') - total('leased') - total('delayed')
-  const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms)))
+  const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms ?? 0)))
+  const silent = offsets.filter(offset => offset.error).length
   return [
+    silent > 0 && h('div.note.bad', {},
+      `These numbers omit ${some(silent, 'partition')} without a leader that answers.`),
     isBreakerOpen && h('div.note.bad', {},
       'The circuit breaker is open, because many records in a row have failed. ' +
       'The records wait until a probe succeeds.'),
@@ -64,13 +67,14 @@ async function deadLetters(group, total) {
     `${failures}`, time(failed_ms), textOf(fromBase64(record?.key)),
     describeValue(fromBase64(record?.value)).line,
   ] })
-  const change = (...what) => () => settle(group, error, ...what)
+  const change = (...what) => () => settle({ group, error, exact_error: true }, ...what)
   return [
     table([['Records', 'n'], ['Error', 'w m'], ['First', 'x'], ['Last', 'x']], errors.map(byError)),
     records.length < total && h('p.dim', {},
       `The table shows the first ${count(records.length)} of ${count(total)} dead letters.`),
     h('div.row', {}, button('Redrive…', change('RedriveRecords'), 'go'),
       button('Redrive one…', change('RedriveRecords', 1)),
+      button('Redrive all…', () => settle({ group }, 'RedriveRecords')),
       h('span.grow'), button('Drop…', change('DropRecords'), 'no')),
     table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']],
       failed.slice(0, SHOWN_MAX).map(row)),
@@ -78,14 +82,13 @@ async function deadLetters(group, total) {
   ]
 }
 
-// Redrives or drops the dead letters with an error. The first call only counts them.
-function settle(group, error, method, max_records = 0) {
+// Redrives or drops the dead letters that a filter selects. The first call only counts them.
+function settle(filter, method, max_records = 0) {
   const isDrop = method === 'DropRecords', action = isDrop ? 'Drop' : 'Redrive'
-  const filter = { group, error, exact_error: true }
   const change = validate_only =>
     call(`QueueService/${method}`, { filter, max_records, validate_only })
   ask({
-    title: `${action} these dead letters?`,
+    title: `${action} ${filter.exact_error ? 'these' : 'all'} dead letters?`,
     action,
     kind: isDrop ? 'no' : 'go',
     preview: async () => {
@@ -93,7 +96,8 @@ function settle(group, error, method, max_records = 0) {
       const effect = isDrop
         ? 'No worker will ever process them.'
         : 'They wait for workers again, with a new count of failures.'
-      return [[h('code', {}, error), h('br'), effect],
+      const error = filter.exact_error && [h('code', {}, filter.error), h('br')]
+      return [[error, effect],
         `${action} ${some(Number(records), 'record')}`]
     },
     run: async () => {

@@ -53,8 +53,28 @@ async function scramKeys(user, token, hash, bits) {
   return base64(await subtle.digest(hash, await sign('Client Key')), await sign('Server Key'))
 }
 
-// Creates a user, with an external identity or else with a token. The cluster gets only hashes of
-// the token.
+// Returns a new token, and its hashes, which are all that the cluster receives.
+async function newToken(user) {
+  const digits = [...crypto.getRandomValues(new Uint8Array(16))]
+    .map(byte => byte.toString(16).padStart(2, '0')).join('')
+  const token = `quipu_${user}_${digits}`
+  const hashes = {
+    sha256: base64(await crypto.subtle.digest('SHA-256', utf8(token))),
+    scram_sha256: await scramKeys(user, token, 'SHA-256', 256),
+    scram_sha512: await scramKeys(user, token, 'SHA-512', 512),
+  }
+  return { token, hashes }
+}
+
+const showToken = (user, token) => ask({
+  title: `The token of ${user}`,
+  action: 'Done',
+  preview: async () =>
+    [['Nobody can read it again. ', h('br'), h('code', {}, token), ' ', copyButton(token)]],
+  run: async () => {},
+})
+
+// Creates a user, with an external identity or else with a token.
 const create = () => ask({
   title: 'New user',
   action: 'Create',
@@ -71,23 +91,66 @@ const create = () => ask({
       return call('UserService/CreateUser', { ...user, identities: [identity.trim()] })
         .then(page.draw)
     }
-    const hex = bytes =>
-      [...new Uint8Array(bytes)].map(byte => byte.toString(16).padStart(2, '0')).join('')
-    const token = `quipu_${name}_${hex(crypto.getRandomValues(new Uint8Array(16)))}`
-    const tokens = [{
-      sha256: base64(await crypto.subtle.digest('SHA-256', utf8(token))),
-      scram_sha256: await scramKeys(name, token, 'SHA-256', 256),
-      scram_sha512: await scramKeys(name, token, 'SHA-512', 512),
-    }]
-    await call('UserService/CreateUser', { ...user, tokens })
+    const { token, hashes } = await newToken(name)
+    await call('UserService/CreateUser', { ...user, tokens: [hashes] })
     page.draw()
-    ask({
-      title: `The token of ${name}`,
-      action: 'Done',
-      preview: async () =>
-        [['Nobody can read it again. ', h('br'), h('code', {}, token), ' ', copyButton(token)]],
-      run: async () => {},
+    showToken(name, token)
+  },
+})
+
+// Returns the days for which a token was issued, or the empty text if it never expires.
+const lifetimeOf = ({ created_ms, expires_ms } = {}) =>
+  Number(expires_ms) ? Math.max(1, Math.round((expires_ms - created_ms) / DAY_MS)) : ''
+
+const rotate = ({ name, tokens }) => ask({
+  title: `New token for ${name}`,
+  action: 'Create token',
+  fields: [
+    { name: 'days', label: 'Days until it expires', type: 'number', min: 1, placeholder: 'never',
+      value: lifetimeOf(tokens.at(-1)) },
+    { name: 'former', label: 'The current tokens', when: () => tokens.length > 0, options: [
+      ['keep', 'stay valid until you revoke them'],
+      ['revoke', 'are revoked now, which disconnects their clients'],
+    ] },
+  ],
+  run: async ({ days, former }) => {
+    const { token, hashes } = await newToken(name)
+    await call('UserService/AlterUser', {
+      name,
+      add_tokens: [{ ...hashes, expires_ms: days ? Date.now() + days * DAY_MS : 0 }],
+      revoke_tokens: former === 'revoke' ? tokens.map(({ id }) => id) : [],
     })
+    page.draw()
+    showToken(name, token)
+  },
+})
+
+const revokeToken = (name, { id, created_ms }) => ask({
+  title: `Revoke the token ${id} of ${name}?`,
+  text: `It was created on ${date(created_ms)}. Clients that still use it are disconnected.`,
+  action: 'Revoke',
+  kind: 'no',
+  run: async () => {
+    await call('UserService/AlterUser', { name, revoke_tokens: [id] })
+    page.draw()
+  },
+})
+
+const remove = name => ask({
+  title: `Delete the user ${name}?`,
+  text: 'Its tokens and permissions are deleted permanently, and its clients are disconnected. '
+    + 'Its topics and groups stay.',
+  fields: [{ name: 'routes', label: 'If bindings or dead-letter routes depend on it', options: [
+    ['ROUTE_ACTION_UNSPECIFIED', 'list them, and do not delete the user'],
+    ['ROUTE_ACTION_UNBIND', 'remove them'],
+    ['ROUTE_ACTION_KEEP', 'keep them'],
+  ] }],
+  confirmation: name,
+  action: 'Delete',
+  kind: 'no',
+  run: async ({ routes }) => {
+    await call('UserService/DeleteUser', { name, routes })
+    page.draw()
   },
 })
 
@@ -194,6 +257,11 @@ export async function users() {
         button(`Revoke ${nameOf(grant.permission)} ${grant.name}…`,
           () => revoke(picked.name, grant), 'no')),
       button('Quota…', () => setQuota(picked)), button('Grant…', () => grant(picked.name), 'go'))],
+    picked && [h('h2', {}, `Logins of ${picked.name}`), h('div.row', {},
+      picked.tokens.map(token =>
+        button(`Revoke token ${token.id}…`, () => revokeToken(picked.name, token), 'no')),
+      button('Rotate token…', () => rotate(picked), 'go'), h('span.grow'),
+      button('Delete user…', () => remove(picked.name), 'no'))],
     terminal("quipu user create shop --write 'orders*' > shop.token"),
   ]
 }

@@ -3,6 +3,7 @@
 
 const assert = require('node:assert/strict')
 const { execFileSync } = require('node:child_process')
+const { createHash } = require('node:crypto')
 const fs = require('node:fs')
 const { chromium } = require('playwright-core')
 
@@ -16,7 +17,7 @@ const SCREENS = ['cluster', 'topics', 'topic/orders', 'topic/orders/partitions',
 // Not UTC, so that a time in the wrong zone fails the test.
 const ZONE = { id: 'Asia/Kolkata', aheadMs: 5.5 * 36e5 }
 // The browser reports each response with such a status as an error. Some steps provoke them.
-const REFUSAL = /the server responded with a status of 40[0349]/
+const REFUSAL = /the server responded with a status of 40[01349]/
 
 async function main() {
   const browser = await chromium.launch({
@@ -53,7 +54,13 @@ async function main() {
       await page.setViewportSize(size)
       await manageNode(page)
     }
+    for (const size of [DESKTOP, PHONE]) {
+      await page.setViewportSize(size)
+      await redriveAll(page, `refunds-${size.width}`)
+      await manageLogins(page, `leaked-${size.width}`)
+    }
     await workWithoutPermission(page, token)
+    await signOut(page)
     assert.deepEqual(errors.filter(error => !REFUSAL.test(error)), [])
   } finally {
     await browser.close()
@@ -645,6 +652,90 @@ async function manageNode(page) {
   await field('to confirm').fill('node 3')
   await button('Remove').click()
   await refusal(/replica/)
+}
+
+// Saves a picture of the page for a person to look at, if SCREENSHOTS names a directory.
+async function picture(page, name) {
+  const { SCREENSHOTS } = process.env
+  const { width } = page.viewportSize()
+  if (SCREENSHOTS) await page.screenshot({ path: `${SCREENSHOTS}/${name}-${width}.png` })
+}
+
+async function redriveAll(page, name) {
+  const { button, open, row, submit } = partsOf(page)
+  console.log('redrive the dead letters of all errors')
+  await call(page, 'TopicService/CreateTopic', { name, partition_count: 1 })
+  await call(page, 'GroupService/CreateGroup', { name, mode: 'GROUP_MODE_QUEUE', topics: [name],
+    start: { boundary: 'LOG_BOUNDARY_EARLIEST' } })
+  await produce(page, name, 0, numbered('refund', 0, 3))
+  for (const error of ['timeout', 'timeout', 'no route']) {
+    const { deliveries: [{ receipt }] } =
+      await call(page, 'QueueService/Receive', { group: name, max_records: 1, wait_ms: 60_000 })
+    await call(page, 'QueueService/Nack', { receipts: [receipt], error, dead_letter: true })
+  }
+  await open(`queue/${name}`)
+  await row('no route').waitFor()
+  await button('Redrive all…').click()
+  await button('Redrive 3 records').waitFor()
+  await picture(page, 'redrive-all')
+  await submit('Redrive 3 records')
+  await page.getByText('None. Records come here after too many failures.').waitFor()
+}
+
+async function manageLogins(page, name) {
+  const { button, dialog, field, fits, open, row, submit } = partsOf(page)
+  const isValid = async token => (await page.request.post(`${NODE}/quipu.v1.UserService/ListUsers`,
+    { data: {}, headers: { authorization: `Bearer ${token}` } })).ok()
+  const rotate = async former => {
+    await button('Rotate token…').click()
+    await field('Days until').fill('30')
+    if (former) await field('The current tokens').selectOption(former)
+    await fits()
+    await picture(page, 'rotate-token')
+    await button('Create token').click()
+    const token = await page.locator('dialog code').innerText()
+    await submit('Done')
+    // The screen shows the id of the token.
+    const id = createHash('sha256').update(token).digest('hex').slice(0, 8)
+    await button(`Revoke token ${id}…`).waitFor()
+    return { token, id }
+  }
+  console.log('rotate the token of a user, first gently and then at once')
+  await call(page, 'UserService/CreateUser', { name })
+  await open('users')
+  await row(name).click()
+  const first = await rotate(), second = await rotate('keep')
+  assert.ok(await isValid(first.token) && await isValid(second.token))
+  await fits()
+  await picture(page, 'logins')
+  await button(`Revoke token ${first.id}…`).click()
+  await submit('Revoke')
+  assert.ok(!await isValid(first.token) && await isValid(second.token))
+  await button(`Revoke token ${first.id}…`).waitFor({ state: 'detached' })
+  const third = await rotate('revoke')
+  assert.ok(!await isValid(second.token) && await isValid(third.token))
+
+  console.log('delete the user')
+  await button('Delete user…').click()
+  assert.ok(await dialog.getByRole('button', { name: 'Delete' }).isDisabled())
+  await field('to confirm').fill(name)
+  await picture(page, 'delete-user')
+  await submit('Delete')
+  await row(name).waitFor({ state: 'detached' })
+  assert.ok(!await isValid(third.token))
+}
+
+async function signOut(page) {
+  const { button, heading } = partsOf(page)
+  console.log('sign out, which applies to all tabs')
+  const other = await page.context().newPage()
+  await other.goto(NODE)
+  await partsOf(other).button('Sign out').waitFor()
+  await button('Sign out').click()
+  await heading('Sign in')
+  await partsOf(other).heading('Sign in')
+  assert.equal(await page.evaluate(() => localStorage.length), 0)
+  await picture(page, 'signed-out')
 }
 
 async function workWithoutPermission(page, token) {
