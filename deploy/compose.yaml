@@ -8,8 +8,9 @@
 #   docker compose -f deploy/compose.yaml exec quipu-1 /quipu user create shop --write 'orders*' > shop.token
 #   docker compose -f deploy/compose.yaml cp quipu-1:/etc/quipu/tls/ca.crt .
 #
-# Clients in the same network use quipu-1:7401, quipu-2:7401 and quipu-3:7401. On the host, use one of
-# the ports 7401 to 7403: the node forwards requests to the leaders. Clients need ca.crt and a token.
+# Clients in the same network use quipu-1:7401, quipu-2:7401 and quipu-3:7401. On the host, use
+# localhost:7401, localhost:7402 and localhost:7403, which lead to a second listener of each node.
+# Clients need ca.crt and a token.
 #
 # Tested with podman-compose, but with a binary that was not built on Alpine. It has no command `cp`: use `podman cp`.
 
@@ -61,7 +62,8 @@ services:
       QUIPU_NODE_ID: "1"
       QUIPU_ADVERTISE: quipu-1:7401
       QUIPU_PEER_ADVERTISE: quipu-1:7501
-    ports: ["127.0.0.1:7401:7401", "127.0.0.1:7601:7601"]
+      QUIPU_LISTENERS: 0.0.0.0:7411=localhost:7401
+    ports: ["127.0.0.1:7401:7411", "127.0.0.1:7601:7601"]
     volumes: ["quipu-1:/var/lib/quipu", "tls:/etc/quipu/tls"]
 
   quipu-2:
@@ -72,7 +74,8 @@ services:
       QUIPU_NODE_ID: "2"
       QUIPU_ADVERTISE: quipu-2:7401
       QUIPU_PEER_ADVERTISE: quipu-2:7501
-    ports: ["127.0.0.1:7402:7401", "127.0.0.1:7602:7601"]
+      QUIPU_LISTENERS: 0.0.0.0:7411=localhost:7402
+    ports: ["127.0.0.1:7402:7411", "127.0.0.1:7602:7601"]
     volumes: ["quipu-2:/var/lib/quipu", "tls:/etc/quipu/tls"]
 
   quipu-3:
@@ -83,7 +86,8 @@ services:
       QUIPU_NODE_ID: "3"
       QUIPU_ADVERTISE: quipu-3:7401
       QUIPU_PEER_ADVERTISE: quipu-3:7501
-    ports: ["127.0.0.1:7403:7401", "127.0.0.1:7603:7601"]
+      QUIPU_LISTENERS: 0.0.0.0:7411=localhost:7403
+    ports: ["127.0.0.1:7403:7411", "127.0.0.1:7603:7601"]
     volumes: ["quipu-3:/var/lib/quipu", "tls:/etc/quipu/tls"]
 
 volumes:

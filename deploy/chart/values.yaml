@@ -58,8 +58,8 @@ serviceAccountTokens:
 
 # Access from outside of Kubernetes.
 external:
-  # The HOST:PORT at which clients reach the cluster. The nodes advertise it to all clients. With `{id}` in the address, each
-  # node gets a service of its own, for example "quipu-{id}.example.org:7401". Empty for no access.
+  # The HOST:PORT at which clients outside reach the cluster. Empty for no access. With `{id}` in the address, for example
+  # "quipu-{id}.example.org:7401", each node gets a service of its own, whose address clients inside must be able to reach, too.
   address: ""
   # LoadBalancer or NodePort. The service gets the port of `address`.
   type: LoadBalancer

@@ -42,3 +42,13 @@ securityContext:
   capabilities:
     drop: [ALL]
 {{- end }}
+
+{{/* The address that each node advertises. Only with an external address of its own, a node advertises that one to all clients. */}}
+{{- define "quipu.advertise" -}}
+{{ ternary .Values.external.address (printf "%s-{id}.%s.svc:7401" .Release.Name .Release.Namespace) (contains "{id}" .Values.external.address) }}
+{{- end }}
+
+{{/* The external address, if all nodes share it. Its clients use a second listener on port 7411. */}}
+{{- define "quipu.sharedAddress" -}}
+{{ ternary "" .Values.external.address (contains "{id}" .Values.external.address) }}
+{{- end }}

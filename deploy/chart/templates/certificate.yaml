@@ -2,7 +2,8 @@
 {{- /* The short name of the service is missing on purpose: the jobs of the chart use it, and trust only `ca.crt`. */}}
 {{- $hosts := list (printf "%s.%s.svc" .Release.Name .Release.Namespace) }}
 {{- $hosts = append $hosts (printf "%s.cluster.local" (first $hosts)) }}
-{{- $advertise := .Values.external.address | default (printf "%s-{id}.%s.svc:7401" .Release.Name .Release.Namespace) }}
+{{- $advertise := include "quipu.advertise" . }}
+{{- with include "quipu.sharedAddress" . }}{{ $hosts = append $hosts (regexReplaceAll ":[0-9]+$" . "") }}{{ end }}
 {{- range splitList " " (include "quipu.ids" .) }}
 {{- $hosts = append $hosts (regexReplaceAll ":[0-9]+$" (replace "{id}" . $advertise) "") }}
 {{- end }}

@@ -22,6 +22,7 @@ spec:
   ingress:
     - ports:
         - port: 7401
+        - port: 7411
     # The probes of the kubelet need no rule.
     - from:
         - namespaceSelector:

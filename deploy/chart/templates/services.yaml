@@ -61,7 +61,7 @@ spec:
   ports:
     - name: clients
       port: {{ $port }}
-      targetPort: 7401
+      targetPort: {{ ternary 7401 7411 $isPerNode }}
       {{- if eq $external.type "NodePort" }}
       nodePort: {{ $port }}
       {{- end }}
@@ -90,6 +90,7 @@ spec:
   ports:
     - name: clients
       port: 7401
+      targetPort: {{ if include "quipu.sharedAddress" $ }}7411{{ else }}7401{{ end }}
     - name: health
       port: 7601
 {{- end }}

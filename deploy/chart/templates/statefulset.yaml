@@ -4,7 +4,7 @@
 {{- range untilStep 1 (int (add1 (min 3 .Values.replicas))) 1 }}
 {{- $seeds = append $seeds (printf "%d@%s-%d:7501" . $name .) }}
 {{- end }}
-{{- $advertise := .Values.external.address | default (printf "%s-{id}.%s.svc:7401" $name .Release.Namespace) }}
+{{- $advertise := include "quipu.advertise" . }}
 {{- $settings := dict
   "data_dir" "/var/lib/quipu/data"
   "listen" "0.0.0.0:7401"
@@ -16,6 +16,7 @@
   "rejoin" "true"
   "tls.dir" "/etc/quipu/tls"
 }}
+{{- with include "quipu.sharedAddress" . }}{{ $_ := set $settings "listeners" (printf "0.0.0.0:7411=%s" .) }}{{ end }}
 {{- with .Values.standby.clusterName }}{{ $_ := set $settings "cluster_name" . }}{{ end }}
 {{- with .Values.standby.peer }}{{ $_ := set $settings "standby.peer" . }}{{ end }}
 {{- if .Values.serviceAccountTokens.enabled }}
@@ -111,6 +112,10 @@ spec:
           ports:
             - name: clients
               containerPort: 7401
+            {{- if include "quipu.sharedAddress" . }}
+            - name: external
+              containerPort: 7411
+            {{- end }}
             - name: peers
               containerPort: 7501
             - name: http
