@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use quipu_api::exchange::names::stored_name;
 use quipu_api::exchange::publish::KEY_BYTES_MAX;
 use quipu_api::group::admin::SESSION_TIMEOUT_MS;
+use quipu_api::names::stored_name;
 use quipu_engine::group::{
     DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, PRIORITY_ARGUMENT, QueueSettings,
     Start, StartOffset, UNLIMITED_FAILURES, priority_level, priority_topic,

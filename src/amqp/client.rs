@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quipu_api::exchange::names::stored_name;
 use quipu_api::gate::{Caller, Gate};
 use quipu_api::limits::quota::Throttle;
+use quipu_api::names::stored_name;
 use quipu_api::queue::declared::Membership;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{Group, Member, QueueRole};

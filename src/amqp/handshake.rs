@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quipu_api::Error;
-use quipu_api::access::{AccessError, Credential, invalid, password};
-use quipu_api::cluster::clients::ClientEntry;
-use quipu_api::exchange::names::RESERVED_PREFIX;
+use quipu_api::access::{Credential, password};
+use quipu_api::clients::connections::ClientEntry;
+use quipu_api::error::{AccessError, invalid};
 use quipu_api::gate::{Caller, Origin};
 use quipu_api::limits::quota::ConnectionSlots;
+use quipu_api::names::RESERVED_PREFIX;
 use quipu_protocol::tls::{self, ClientCertificate, Stream};
 use tokio_util::either::Either;
 
@@ -115,7 +116,7 @@ impl Peer {
         let counted = caller.throttle().connect(&self.slots);
         counted.map_err(|error| Code::NotAllowed.because(error))?;
         if let Some(user) = caller.user() {
-            self.entry.note_user(user);
+            user.show_on(&self.entry);
         }
         Ok(caller)
     }

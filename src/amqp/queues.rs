@@ -7,9 +7,9 @@
 //! * The owner of an exclusive queue is a member of that queue, so that the queue does not outlive
 //!   a failed node.
 
-use quipu_api::exchange::names::RESERVED_PREFIX;
-use quipu_api::gate::{Authorized, Caller, to};
 use quipu_api::{Error, Freshness};
+use quipu_api::gate::{Authorized, Caller, Spare, to};
+use quipu_api::names::RESERVED_PREFIX;
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX};
 
@@ -148,8 +148,7 @@ fn name_is_taken(allowed: &Authorized<to::Describe>, queue: &Group) -> Exception
              create a queue for it: see `quipu queue create --help`",
             topic = topic.name
         ),
-        // Another client has declared the queue at the same time. The next attempt finds it.
-        _ => return Error::NoLeader.into(),
+        _ => return Error::NotReady("another client is declaring the queue").into(),
     };
     Code::PreconditionFailed.because(text)
 }
@@ -164,7 +163,7 @@ pub(super) async fn purge(
     allowed.wait_for_transactions(&queue, call()).await?;
     let length = allowed.measure(&queue, call()).await?;
     if length.waiting + length.delayed > 0 {
-        allowed.purge(&queue, call()).await?;
+        allowed.purge(&queue, Spare::DeadLettersAndLeases, call()).await?;
     }
     Ok(QueuePurgeOk { messages: count(length.waiting + length.delayed) })
 }

@@ -79,9 +79,9 @@ pub(crate) async fn execute_in_generation(
         tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
         for outcome in &mut outcomes {
             // The metadata does not have the later generation yet, so the caller must not get the
-            // rejection. With `NoLeader`, the caller tries again.
+            // rejection. The caller tries again instead.
             if outcome.as_ref().is_err_and(|error| error.generation().is_some()) {
-                *outcome = Err(Error::NoLeader);
+                *outcome = Err(Error::NotReady("a reset of the offsets is not complete yet"));
             }
         }
     }

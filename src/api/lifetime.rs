@@ -9,13 +9,12 @@ use quipu_protocol::proto::stream::Share;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use super::context::Context;
-use super::counters::OpenStream;
-use super::error::Error;
-use super::limits::calls::Holder;
-use super::limits::quota::Throttle;
-use super::limits::read_buffer::Disconnect;
-use super::silence::Silence;
+use crate::{Context, Error};
+use crate::connection::silence::Silence;
+use crate::counters::OpenStream;
+use crate::limits::calls::Holder;
+use crate::limits::quota::Throttle;
+use crate::limits::read_buffer::Disconnect;
 use crate::peer::CallSource;
 
 /// The messages of one side of a stream.

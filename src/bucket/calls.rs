@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quipu_api::{Context, Error, Freshness};
 use quipu_api::access::View;
-use quipu_api::bucket::BucketError;
 use quipu_api::bucket::store::Store;
 use quipu_api::cluster::{is_alive, node};
+use quipu_api::error::BucketError;
 use quipu_api::peer::RequestContext;
 use quipu_api::tasks::join_limited;
-use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease, Restore};
 use quipu_engine::cluster::command::Node;
@@ -386,7 +386,7 @@ async fn add_times(
     bucket: &Bucket,
     response: &mut api::DescribeBucketResponse,
 ) -> Result<(), BucketError> {
-    let history = History::list(context.store()?).await?;
+    let history = History::list(context.bucket().store()?).await?;
     if let Some(first_ms) = history.first_ms().await?
         && let Some(latest_ms) = history.latest(|_| true).await?
         && first_ms.max(bucket.oldest_ms) <= latest_ms

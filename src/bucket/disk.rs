@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quipu_api::Context;
 use quipu_api::tasks::{Failures, Task};
-use quipu_api::topic::settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
+use quipu_api::topic_settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::cluster::tick;
 use quipu_engine::partition::Handle;

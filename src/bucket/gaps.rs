@@ -19,8 +19,8 @@
 
 use std::ops::Range;
 
-use quipu_api::bucket::BucketError;
 use quipu_api::bucket::store::{Store, damaged, object_path};
+use quipu_api::error::BucketError;
 use quipu_engine::partition::archive::{Archive, Names, Object, ObjectName, Summary};
 use quipu_protocol::types::{Id, LogId};
 

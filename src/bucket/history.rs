@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use quipu_api::bucket::BucketError;
 use quipu_api::bucket::store::{Store, damaged};
+use quipu_api::error::BucketError;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Recovery, Topic, topic_of};
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};

@@ -171,7 +171,7 @@ impl Uploader<'_> {
     ) -> Result<(Vec<Gap>, u64), Error> {
         let log = self.handle.log();
         let _request = self.shared.reserve(0).await;
-        let store = self.shared.context.store()?;
+        let store = self.shared.context.bucket().store()?;
         let directory = Directory::list(&store, archive.directory, suspects).await?;
         let log_start = self.handle.status().log_start;
         let start_offset =
@@ -306,7 +306,7 @@ impl Uploader<'_> {
     /// Uploads the compacted records again, up to the last object that has only such records.
     async fn renew_base(&self, archive: &mut Archive) -> Result<(), Error> {
         let compacted_end = self.handle.reader().compacted_end();
-        let names = self.shared.context.store()?.names(archive.directory).await?;
+        let names = self.shared.context.bucket().store()?.names(archive.directory).await?;
         let boundary = names.back_from(archive.last).find(|name| name.end_offset <= compacted_end);
         let known_end = archive.base.map_or(0, |base| base.end_offset).max(self.handle.log_start());
         match boundary {

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quipu_api::bucket::BucketError;
-use quipu_api::bucket::store::{OWNER, Store, damaged};
-use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error, Freshness};
+use quipu_api::bucket::store::{OWNER, Store, damaged};
+use quipu_api::error::BucketError;
+use quipu_api::tasks::{Failures, Task};
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease};
 use quipu_engine::partition::archive::CLOCK_JUMP_MS;
 use quipu_engine::wait;
@@ -104,7 +104,7 @@ impl Permit {
             return None;
         }
         // If the node cannot use the URL, the next check of the owner reports that.
-        self.context.store().ok()
+        self.context.bucket().store().ok()
     }
 
     /// Stores an object, and makes sure that the right bucket has it.
@@ -327,7 +327,7 @@ impl OwnerCheck {
             return Ok(None);
         }
         // With a missing or another owner, the regular check fails anyway.
-        let Some(owner) = Owner::read(&self.context.store()?).await? else { return Ok(None) };
+        let Some(owner) = Owner::read(&self.context.bucket().store()?).await? else { return Ok(None) };
         if !owner.is(bucket) {
             return Ok(None);
         }
@@ -340,7 +340,7 @@ impl OwnerCheck {
     /// Compares the object `owner` with the lease in the metadata. Extends the permit of this node
     /// if the two match, and revokes the permit otherwise.
     async fn check(&self) -> Result<(), Error> {
-        let store = self.context.store()?;
+        let store = self.context.bucket().store()?;
         let checked_at = Instant::now();
         let owner = Owner::read(&store).await?;
         // The metadata is read after the bucket, because a renewal changes the metadata first.

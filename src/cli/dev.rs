@@ -262,7 +262,7 @@ fn node_configs(
             kafka: quipu_kafka::Config { creates_topics: true, ..quipu_kafka::Config::default() },
             limits: quipu_api::Limits {
                 connections_max: CONNECTIONS_MAX,
-                webhook_allow: quipu_api::outbound::endpoint::AllowList::parse(
+                webhook_allow: quipu_api::limits::allow_list::AllowList::parse(
                     "loopback,private,public",
                 )
                 .expect("the list is valid"),

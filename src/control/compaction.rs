@@ -12,12 +12,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::clock::{self, ReliableTime};
-use quipu_api::counters::add;
-use quipu_api::group::progress::group_offsets;
-use quipu_api::obstacle::{Cause, Obstacle, Obstacles};
-use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, peer};
+use quipu_api::clock::{self, ReliableTime};
+use quipu_api::context::obstacle::{Cause, Obstacle, Obstacles};
+use quipu_api::counters::add;
+use quipu_api::group::measure::group_offsets;
+use quipu_api::tasks::{Failures, Task};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::group::Mode;
@@ -115,7 +115,7 @@ impl Task for Compaction {
         self.start_pass().await;
         let failures = self.failures.lasting(self.config.delay);
         let problems = failures.chain(self.obstacles.lasting(self.config.delay)).collect();
-        self.context.feature::<Obstacles>().0.store(Arc::new(problems));
+        self.context.obstacles().0.store(Arc::new(problems));
         Ok(())
     }
 

@@ -57,7 +57,7 @@ pub(crate) async fn publish_groups(context: Context) {
     let mut states = context.node().watch_state();
     loop {
         let state = states.borrow_and_update().clone();
-        context.feature::<Sessions>().follow(&state);
+        context.sessions().follow(&state);
         if states.changed().await.is_err() {
             return;
         }
@@ -82,7 +82,7 @@ impl Task for SessionExpiry {
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node();
         let now = std::time::Instant::now();
-        let overdue = self.context.feature::<Sessions>().expired(|| node.state(), node.id(), now);
+        let overdue = self.context.sessions().expired(|| node.state(), node.id(), now);
         Ok(remove_members(&self.context, overdue).await?)
     }
 

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use quipu_api::{Context, Error};
 use quipu_api::commands::execute_one;
 use quipu_api::convert::OffsetSpec;
-use quipu_api::group::partitions;
-use quipu_api::log::offsets::look_up;
 use quipu_api::peer::{CallSource, RequestContext};
+use quipu_api::progress::partitions;
+use quipu_api::read::offsets::look_up;
 use quipu_api::tasks::{Failures, Task};
-use quipu_api::{Context, Error};
 use quipu_engine::cluster::Rounds;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::Group;

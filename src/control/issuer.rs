@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quipu_api::Context;
-use quipu_api::access::Issuer;
+use quipu_api::oidc::Issuer;
 use quipu_api::outbound::endpoint::Endpoint;
 use quipu_api::outbound::http_client::Connector;
 use quipu_api::tasks::{Failures, Task};

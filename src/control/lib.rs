@@ -57,7 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_api::Context;
-use quipu_api::access::audit;
+use quipu_api::clients::audit;
 use quipu_api::outbound::http_client::Connector;
 use quipu_engine::cluster::command;
 use quipu_engine::partition::CompactionConfig;
@@ -96,7 +96,7 @@ pub fn start_tasks(
     tasks.spawn(runner.guard("disk", disk::watch(node.clone(), config.slow_disk_timeout)));
     tasks.spawn(runner.guard("heartbeats", heartbeat::announce(context.clone())));
     tasks.spawn(runner.guard("groups", coordinator::publish_groups(context.clone())));
-    tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clone())));
+    tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clients().clone())));
 
     // The nodes and replicas of the cluster.
     let (found, present) = watch::channel(None);

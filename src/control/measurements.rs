@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_api::Context;
-use quipu_api::group::progress::{self, Progress};
+use quipu_api::context::measurements::Measured;
+use quipu_api::group::measure::{self, Progress};
 use quipu_api::limits::quota::find_full_topics;
-use quipu_api::measurements::Measured;
 use quipu_api::tasks::{Failures, Task};
 use quipu_engine::cluster::{Rounds, tick};
 use quipu_engine::partition::Handle;
@@ -74,7 +74,7 @@ impl Task for Measurer {
             INTERVAL
         };
         context
-            .feature::<Measured>()
+            .measured()
             .set_own(context.counters(), GetMeasurementsResponse { replicas, ..measured });
         // Forget the counters of deleted topics and users.
         let state = context.node().state();

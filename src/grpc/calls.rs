@@ -32,25 +32,24 @@ use futures_util::future::{BoxFuture, FutureExt as _, select};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
-use quipu_api::access::audit::Change;
+use quipu_api::{Context, Counters, Error, cluster, commands, consume, exchange, group, queue, topic, transaction};
 use quipu_api::access::{Credential, Principal, user};
+use quipu_api::clients::audit::Change;
 use quipu_api::connection::{Connection, Listener};
+use quipu_api::context::measurements;
+use quipu_api::context::primary::Availability;
 use quipu_api::exchange::publisher::Publisher;
-use quipu_api::gate::{Caller, Gate, Origin};
+use quipu_api::gate::{self, Caller, Gate, Origin};
+use quipu_api::gate::work::WorkStream;
 use quipu_api::lifetime::{Messages, StreamContext};
 use quipu_api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use quipu_api::limits::calls::{CallPermit, Holder};
 use quipu_api::limits::quota::{Throttle, WAIT_MAX};
-use quipu_api::log::{conditional, fetch, init_producer, offsets, produce, produce_stream};
 use quipu_api::peer::RequestContext;
-use quipu_api::primary::Availability;
 use quipu_api::queue::session::Session;
-use quipu_api::queue::work::WorkStream;
+use quipu_api::read::{fetch, offsets};
 use quipu_api::shared::Shared;
-use quipu_api::{
-    Context, Counters, Error, cluster, commands, consume, exchange, group, measurements, queue,
-    topic, transaction,
-};
+use quipu_api::write::{conditional, init_producer, produce, produce_stream};
 use quipu_control::problems;
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_link::standby;
@@ -259,7 +258,7 @@ fn dispatch(call: Call) -> Answering {
         Method::Restore => unary!(call, quipu_bucket::restore::calls::start),
         Method::CancelRestore => unary!(call, quipu_bucket::restore::calls::cancel),
         Method::CheckBucket => unary!(call, quipu_bucket::calls::check),
-        Method::UploadTail => unary!(call, quipu_api::bucket::flush::serve),
+        Method::UploadTail => unary!(call, quipu_api::topic::flush::serve),
         Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
         Method::CreateTopic => unary!(call, topic::create),
         Method::DescribeTopic => unary!(call, topic::describe),
@@ -275,7 +274,7 @@ fn dispatch(call: Call) -> Answering {
             if !conditional::has_condition(&request) {
                 return produce::produce(&call.state, request, call.context).await;
             }
-            Box::pin(conditional::produce(&call.state, &call.caller, request, call.context)).await
+            Box::pin(gate::produce_conditionally(&call.state, &call.caller, request, call.context)).await
         }),
         Method::ProduceStream => call.stream(async |state, caller, request, stream| {
             // A client may send to several topics, and lack the permission for one of them. So a
@@ -284,7 +283,8 @@ fn dispatch(call: Call) -> Answering {
             let requests = requests(request, PRODUCE_MESSAGE_BYTES_MAX)?
                 .map_ok(|BoundedProduce(request)| request);
             let requests = checked(requests.boxed(), caller.clone(), reject);
-            produce_stream::produce_stream(state, requests, stream, caller).await
+            let logged_out = caller.is_checked().then(|| caller.logged_out().boxed());
+            produce_stream::produce_stream(state, requests, stream, logged_out).await
         }),
         Method::Fetch => call.unary(async |call, mut request: FetchRequest| {
             let throttle = call.caller.throttle();
@@ -301,7 +301,7 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeGroup => unary!(call, group::admin::describe),
         Method::ListGroups => list!(call, group::admin::list),
         Method::AlterGroup => unary!(call, group::admin::alter),
-        Method::Subscribe => with_caller!(call, group::subscribe::subscribe),
+        Method::Subscribe => with_caller!(call, gate::subscribe),
         Method::Unsubscribe => unary!(call, group::subscribe::unsubscribe),
         Method::TraceRecord => unary!(call, group::trace::trace),
         Method::DeleteGroup => unary!(call, group::admin::delete_call),
@@ -327,7 +327,7 @@ fn dispatch(call: Call) -> Answering {
         Method::ListExchanges => list!(call, exchange::list),
         Method::DeleteExchange => unary!(call, exchange::delete),
         Method::Bind => unary!(call, exchange::bind),
-        Method::Unbind => with_caller!(call, exchange::unbind),
+        Method::Unbind => with_caller!(call, gate::unbind),
         Method::ListBindings => list!(call, exchange::list_bindings),
         Method::Publish => call.unary(async |call, request| {
             let publisher = &call.features.publisher;
@@ -693,7 +693,7 @@ async fn authenticate(
         caller.throttle().connect(&connection.slots)?;
         connection.client.set_known();
         if let Some(user) = caller.user() {
-            connection.entry.note_user(user);
+            user.show_on(&connection.entry);
         }
     }
 

@@ -11,7 +11,7 @@ use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use quipu_api::Error;
-use quipu_api::log::produce_stream::StreamRequest;
+use quipu_api::write::produce_stream::StreamRequest;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::stream::{BytesList, DecodeMessage};
 use tonic::Status;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quipu_api::Error;
 use quipu_api::gate::Caller;
-use quipu_api::log::submit::Leaders;
 use quipu_api::peer::RequestContext;
+use quipu_api::write::submit::Leaders;
 use quipu_protocol::proto::internal::ClientConnection;
 use quipu_protocol::proto::stream;
 

@@ -18,7 +18,7 @@ use quipu_api::Error;
 use quipu_api::counters::add;
 use quipu_api::gate::{Authorized, Gate, PartitionReader, ReadTurn, Replica, to};
 use quipu_api::limits::read_buffer::Disconnect;
-use quipu_api::log::fetch::waits_for_bucket;
+use quipu_api::read::fetch::waits_for_bucket;
 use quipu_engine::partition::Fetched;
 use quipu_engine::storage::Entry;
 use quipu_protocol::batch::kafka::{

@@ -2,14 +2,15 @@
 //! forwarding](Client::needs_forwarding).
 //!
 //! That node checks the user again, so it needs no other rules than for its own clients. Batches
-//! take another way: see [`quipu_api::log::submit`].
+//! take another way: see [`quipu_api::write::submit`].
 
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use futures_util::future::BoxFuture;
 use quipu_api::Error;
-use quipu_api::access::{AccessError, Credential, Principal};
+use quipu_api::access::{Credential, Principal};
+use quipu_api::error::AccessError;
 use quipu_api::gate::Origin;
 use quipu_api::log::submit::LEADER_WAIT_MAX;
 use quipu_api::peer::{Backoff, CallSource, RequestContext};

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_api::gate::{PartitionReader, ReadTurn, to};
 use quipu_api::limits::read_buffer::Space;
-use quipu_api::log::submit::LEADER_WAIT_MAX;
 use quipu_api::peer::Backoff;
+use quipu_api::write::submit::LEADER_WAIT_MAX;
 use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
 

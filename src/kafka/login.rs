@@ -13,12 +13,12 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use quipu_api::Error;
 use quipu_api::access::{Access, Credential, Principal};
-use quipu_api::cluster::clients::ClientEntry;
+use quipu_api::clients::connections::ClientEntry;
 use quipu_api::gate::{Caller, Gate, Origin};
 use quipu_api::limits::calls::Holder;
 use quipu_api::limits::quota::{ConnectionSlots, Throttle};
 use quipu_api::limits::read_buffer::Disconnect;
-use quipu_api::log::submit::Leaders;
+use quipu_api::write::submit::Leaders;
 use quipu_protocol::proto::internal::ClientConnection;
 use quipu_protocol::proto::stream;
 use quipu_protocol::tls::{self, ClientCertificate, Stream};
@@ -210,7 +210,7 @@ impl Admission {
         let caller = self.caller(Api::SaslAuthenticate, credential.map(Some)).await?;
         caller.throttle().connect(&self.slots)?;
         if let Some(user) = caller.user() {
-            self.entry.note_user(user);
+            user.show_on(&self.entry);
         }
         self.login.send_replace(Some(caller));
         Ok(())

@@ -8,7 +8,8 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quipu_api::Error;
-use quipu_api::access::{Access, AccessError, Credential, invalid, password};
+use quipu_api::access::{Access, Credential, password};
+use quipu_api::error::{AccessError, invalid};
 use quipu_protocol::tls::Scram;
 use uuid::Uuid;
 

@@ -122,7 +122,7 @@ impl CopyTasks {
     /// Starts the missing copies, and ends those of partitions that this node no longer leads.
     fn adjust(&mut self) -> Result<(), Failures> {
         let jobs = self.jobs();
-        let copies = self.context.feature::<Copies>();
+        let copies = self.context.mirrors();
         self.running.retain(|log, running| {
             let is_wanted = jobs.get(log).is_some_and(|job| {
                 // The other cluster can have replaced the topic, which changes its id.
@@ -155,7 +155,7 @@ impl CopyTasks {
                 // The link was deleted a moment ago.
                 continue;
             };
-            self.context.feature::<Copies>().start(log, &job.link.name);
+            self.context.mirrors().start(log, &job.link.name);
             let link = job.link.clone();
             let topic_id = job.topic_id;
             let role_version = job.role_version;
@@ -348,7 +348,7 @@ impl Copy {
                 Failure::Diverged { from, .. } => Some(from),
                 _ => None,
             };
-            self.context.feature::<Copies>().update(log, |status| {
+            self.context.mirrors().update(log, |status| {
                 status.note_failure(failure.state(), failure.detail());
                 status.diverged_offset = diverged_offset;
                 if diverged_offset.is_some() {
@@ -551,7 +551,7 @@ impl Copy {
                 missed,
                 "the origin has deleted records before they were copied"
             );
-            self.context.feature::<Copies>().count(&self.job.link.name, 0, missed);
+            self.context.mirrors().count(&self.job.link.name, 0, missed);
         }
         self.note_copied(position);
         Ok(position)
@@ -725,7 +725,7 @@ impl Copy {
     }
 
     fn note_copied(&self, position: OriginPosition) {
-        self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
+        self.context.mirrors().update(self.job.handle.log(), |status| {
             status.end_offset = position.tip.end_offset;
             status.append_time_ms = append_time_at(&self.job.handle, position);
         });
@@ -742,8 +742,8 @@ impl Copy {
             response.entries.iter().map(|entry| entry.payload.len() as u64).sum()
         };
         let received_bytes = response.map_or(0, size);
-        self.context.feature::<Copies>().count(&self.job.link.name, received_bytes, 0);
-        self.context.feature::<Copies>().update(self.job.handle.log(), |status| {
+        self.context.mirrors().count(&self.job.link.name, received_bytes, 0);
+        self.context.mirrors().update(self.job.handle.log(), |status| {
             status.failure = None;
             status.is_open = true;
             status.confirmed_version = self.job.role_version;

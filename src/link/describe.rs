@@ -174,7 +174,7 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
 /// Describes the copies of a link whose partitions this node leads. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-    for (log, status) in context.feature::<Copies>().all() {
+    for (log, status) in context.mirrors().all() {
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
         if !is_source_of(link, topic) {

@@ -4,9 +4,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use quipu_api::tasks::{Failures, Task, TasksByKey};
-use quipu_api::topic::settings::Settings;
 use quipu_api::{Context, Error, convert, topic};
+use quipu_api::tasks::{Failures, Task, TasksByKey};
+use quipu_api::topic_settings::Settings;
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, CommandKind, CreateMirror, CreateTopic, Id, Link,
@@ -34,7 +34,7 @@ pub(crate) async fn follow_links(context: Context) {
             let state = context.node().state();
             current.extend(state.links().map(|link| (link.name.clone(), Source::of(link))));
         } else {
-            context.feature::<Copies>().forget_not_copied();
+            context.mirrors().forget_not_copied();
         }
         // An origin that does not answer must not delay the others.
         tasks.update(current, |(link, source), stop| {
@@ -143,7 +143,7 @@ async fn follow(
     origin.check(link)?;
     let state = context.local_state()?;
     let not_copied = existing_topics(&state, link, origin).len();
-    context.feature::<Copies>().note_not_copied(&link.name, not_copied as u64);
+    context.mirrors().note_not_copied(&link.name, not_copied as u64);
     keep_records(context, client, link, origin).await?;
     let mut result = follow_addresses(context, link, origin).await;
     if link.is_paused {

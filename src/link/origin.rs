@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 
 use futures_util::stream::{StreamExt as _, unfold};
+use quipu_api::{Context, Error, Freshness, Route};
 use quipu_api::lifetime::{Lifetime, Messages, StreamContext};
 use quipu_api::page::Page;
-use quipu_api::peer::RequestContext;
-use quipu_api::topic::settings::Settings;
-use quipu_api::{Context, Error, Freshness, Route, peer};
+use quipu_api::peer::{self, RequestContext};
+use quipu_api::topic_settings::Settings;
 use quipu_engine::cluster::command::{Id, PartitionAddition, Topic, topic_of};
 use quipu_engine::partition::{
     CompactError, CopyStart, Handle, LogEnd, NextPart, OriginPosition, copy_start_at,
@@ -232,7 +232,7 @@ impl PullStream {
             // The next records are only in the bucket.
             let offsets = end.max(log_start)..local_start;
             let fetched =
-                self.context.read_archived(&handle, offsets.clone(), ENTRIES_BYTES).await?;
+                self.context.bucket().read_archived(&handle, offsets.clone(), ENTRIES_BYTES).await?;
             let offsets = offsets.start..fetched.next_offset.min(offsets.end);
             let select = move || {
                 select_records(fetched.batches, &offsets)
@@ -382,7 +382,7 @@ impl PullStream {
             // No record of the partition is in the bucket.
             return Ok(None);
         }
-        let Some(mut entries) = self.context.archived_entries(&self.handle, self.position).await?
+        let Some(mut entries) = self.context.bucket().archived_entries(&self.handle, self.position).await?
         else {
             return Ok(None);
         };

@@ -7,12 +7,12 @@
 //! * The first offset that another cluster needs is stored in the log, so that the origin still
 //!   keeps those records after a restart.
 
+use quipu_api::{Context, Error, Freshness};
 use quipu_api::commands::execute;
 use quipu_api::group::admin::hold_records;
-use quipu_api::group::lag;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::peer::RequestContext;
-use quipu_api::{Context, Error, Freshness};
+use quipu_api::progress::lag;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::group::subscription::may_need;

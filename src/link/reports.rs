@@ -15,9 +15,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::group::progress::group_offsets;
-use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Freshness};
+use quipu_api::group::measure::group_offsets;
+use quipu_api::tasks::{Failures, Task};
 use quipu_client::{Client, ClientConfig};
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::cluster::{Copies, State};
@@ -72,7 +72,7 @@ impl Task for Reporters {
         let state = self.states.borrow_and_update().clone();
         let links = sources(&self.context, &state);
         let named = |name: &str| links.iter().find(|link| link.name == name);
-        self.context.feature::<Copies>().retain_links(|name| named(name).is_some());
+        self.context.mirrors().retain_links(|name| named(name).is_some());
         self.running.retain(|name, (source, task)| {
             let is_current = named(name).is_some_and(|link| Source::of(link) == *source);
             if !is_current {
@@ -149,10 +149,10 @@ impl Reporter {
         let copies = self.copies(state, link);
         let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
         // Forget the status of partitions that this node no longer leads.
-        self.context.feature::<Copies>().set_all(&link.name, link.is_paused, &logs);
+        self.context.mirrors().set_all(&link.name, link.is_paused, &logs);
         for copy in copies.iter().filter(|copy| link.excludes(link.original_name(&copy.topic.name)))
         {
-            self.context.feature::<Copies>().update(copy.handle.log(), |it| it.is_paused = true);
+            self.context.mirrors().update(copy.handle.log(), |it| it.is_paused = true);
         }
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
@@ -201,10 +201,10 @@ impl Reporter {
     async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
         let log = copy.handle.log();
         let has_contact =
-            self.context.feature::<Copies>().get(log).is_some_and(|status| status.has_contact);
+            self.context.mirrors().get(log).is_some_and(|status| status.has_contact);
         if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
             let time_ms = append_time_at(&copy.handle, position);
-            self.context.feature::<Copies>().note_stored(log, position.tip.end_offset, time_ms);
+            self.context.mirrors().note_stored(log, position.tip.end_offset, time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
         let mut needed = if copy.is_kept {
@@ -245,7 +245,7 @@ impl Reporter {
         if let Some(error) = &lag.error {
             // The origin answers, but has deleted the topic. There will be no further records.
             if error.reason() == ErrorReason::UnknownTopicId {
-                self.context.feature::<Copies>().update(log, |status| status.note_lag(0, 0));
+                self.context.mirrors().update(log, |status| status.note_lag(0, 0));
             }
             return;
         }
@@ -253,7 +253,7 @@ impl Reporter {
             self.reported.insert(log, (needed, Instant::now()));
         }
         self.context
-            .feature::<Copies>()
+            .mirrors()
             .update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
     }
 }

@@ -24,7 +24,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Source {
     pub(super) servers: Vec<String>,
     /// Missing for a cluster without TLS.
-    access: Option<LinkAccess>,
+    pub(super) access: Option<LinkAccess>,
     /// True for the other cluster of the pair.
     is_peer: bool,
 }

@@ -3,6 +3,7 @@
 pub mod batch;
 #[cfg(feature = "server")]
 pub mod filter;
+pub mod newest;
 pub mod proto;
 pub mod skips;
 pub mod tls;

@@ -13,7 +13,7 @@ use http::request::Parts;
 use memchr::memmem::Finder;
 use prost::encoding::message;
 use quipu_api::Error;
-use quipu_api::consume::records::RECORDS_FIELD;
+use quipu_api::read::records::RECORDS_FIELD;
 use quipu_protocol::batch::{
     HeaderLine, HexOrText, RecordLine, Scratch, split_schema_id, verify_stored,
 };
@@ -33,6 +33,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
+use quipu_protocol::newest::{Newest, Rank};
 
 use super::call::{self, Port};
 use super::{TextThreads, connect};
@@ -140,7 +141,7 @@ pub(super) struct Reader {
     threads: TextThreads,
     unwritten: Option<Unwritten>,
     /// The newest records, until the partitions were read to their ends.
-    newest: Option<Newest>,
+    newest: Option<NewestText>,
     /// How many more of the newest records each partition should yield. Omits the partitions that
     /// have yielded enough, or are read from their log start.
     lacking: BTreeMap<u32, usize>,
@@ -196,7 +197,7 @@ impl Reader {
         let mut reader = Self {
             messages,
             topic,
-            newest: selection.newest.map(|count| Newest::new(count, client.share())),
+            newest: selection.newest.map(|count| NewestText::new(count, client.share())),
             selection,
             client,
             threads,
@@ -352,12 +353,8 @@ impl Reader {
                 self.lacking.remove(&partition);
             }
         }
-        if !is_new && let Some(newest) = &mut self.newest {
-            newest.keep_order(partition, record.append_time_ms);
-        }
-        let key = (record.append_time_ms, partition, offset);
-        let is_too_old =
-            !is_new && self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));
+        let rank = Rank { time_ms: record.append_time_ms, partition, offset };
+        let is_too_old = !is_new && self.newest.as_mut().is_some_and(|it| !it.records.admits(rank));
         if is_too_old || !self.selection.wants(record)? {
             return Ok(());
         }
@@ -380,7 +377,7 @@ impl Reader {
         let text = self.selection.format.record(&line);
         match &mut self.newest {
             Some(newest) if !is_new => {
-                newest.add(key, text);
+                newest.add(rank, text);
                 return Ok(());
             }
             // A client that follows gets all new records, also while other partitions are still
@@ -463,7 +460,7 @@ impl Reader {
         self.has_ended = !self.selection.follows;
         if newest.is_some() || self.has_ended {
             self.out.extend(
-                newest.into_iter().flat_map(|newest| newest.records.into_values()).flatten(),
+                newest.into_iter().flat_map(|newest| newest.records.into_records()).flatten(),
             );
             self.mark();
         }
@@ -489,61 +486,35 @@ impl Reader {
     }
 }
 
+
+
 /// The newest records that were read, as text.
 #[derive(Debug)]
-struct Newest {
-    count: usize,
+struct NewestText {
+    records: Newest<Vec<u8>>,
     /// Counts the text for the client.
     share: Share,
-    /// By append time, partition and offset.
-    records: BTreeMap<(i64, u32, u64), Vec<u8>>,
-    /// The append time of the last record that was read from each partition.
-    last_ms: BTreeMap<u32, i64>,
     bytes: usize,
 }
 
-impl Newest {
+impl NewestText {
     fn new(count: usize, share: Share) -> Self {
-        Self { count, share, records: BTreeMap::new(), last_ms: BTreeMap::new(), bytes: 0 }
-    }
-
-    /// Ranks the records of a partition before its next one, even if a clock was set back.
-    fn keep_order(&mut self, partition: u32, next_ms: i64) {
-        if self.last_ms.insert(partition, next_ms).is_none_or(|last_ms| last_ms <= next_ms) {
-            return;
-        }
-        for ((time_ms, of, offset), text) in self.records.split_off(&(next_ms, 0, 0)) {
-            let time_ms = if of == partition { next_ms } else { time_ms };
-            self.records.insert((time_ms, of, offset), text);
-        }
-    }
-
-    /// Returns true if there are enough newer records.
-    fn is_too_old(&self, key: (i64, u32, u64)) -> bool {
-        let oldest = self.records.first_key_value();
-        self.records.len() == self.count && oldest.is_some_and(|(oldest, _)| key < *oldest)
+        Self { records: Newest::new(count), share, bytes: 0 }
     }
 
     /// Removes the records of a partition, and returns their text.
     fn take_partition(&mut self, partition: u32) -> Vec<u8> {
-        let mut taken = Vec::new();
-        self.records.retain(|(_, of, _), text| {
-            if *of == partition {
-                taken.append(text);
-            }
-            *of != partition
-        });
+        let taken = self.records.take_partition(partition).concat();
         self.bytes -= taken.len();
         taken
     }
 
-    fn add(&mut self, key: (i64, u32, u64), text: Vec<u8>) {
+    fn add(&mut self, rank: Rank, text: Vec<u8>) {
         self.bytes += text.len();
-        self.records.insert(key, text);
-        while self.records.len() > self.count
-            || self.bytes > NEWEST_BYTES_MAX && self.records.len() > 1
+        self.bytes -= self.records.insert(rank, text).map_or(0, |oldest| oldest.len());
+        while self.bytes > NEWEST_BYTES_MAX
+            && let Some(oldest) = self.records.pop_oldest()
         {
-            let Some((_, oldest)) = self.records.pop_first() else { break };
             self.bytes -= oldest.len();
         }
         self.share.set_roughly(self.bytes);

@@ -26,6 +26,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
+use quipu_protocol::newest::{WIDENING, first_offset};
 
 use super::call::{self, Port};
 use super::query::Query;
@@ -269,8 +270,7 @@ async fn consume(
         if let Some(reader) = reader.with_enough_newest().await? {
             break reader;
         }
-        // Compaction and aborted transactions leave offsets without records.
-        match span.checked_mul(4) {
+        match span.checked_mul(WIDENING as usize) {
             Some(wider) => *span = wider,
             None => start = Start::At(Spec::Boundary(LogBoundary::Earliest.into())),
         }
@@ -336,10 +336,7 @@ async fn assign(
             let spec = at(Spec::Boundary(LogBoundary::Latest.into()));
             let request = ListOffsetsRequest { topic, partitions, spec, ..Default::default() };
             let ends = call::unary(port, head, request).await?.offsets;
-            let first = |end: &PartitionOffset| {
-                let first = skips::rewind(&end.skips, end.offset, count as u64);
-                (end.partition, first.max(end.log_start_offset))
-            };
+            let first = |end: &PartitionOffset| (end.partition, first_offset(end, count as u64));
             Position { offsets: ends.iter().map(first).collect(), ..Position::default() }
         }
     };

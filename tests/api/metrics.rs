@@ -167,7 +167,7 @@ async fn start() -> Servers {
         // The Kafka client has no token.
         settings.tls = optional();
         settings.limits.webhook_allow =
-            quipu::api::outbound::endpoint::AllowList::parse("loopback").unwrap();
+            quipu::api::limits::allow_list::AllowList::parse("loopback").unwrap();
     });
     start.await
 }

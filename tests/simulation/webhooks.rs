@@ -105,7 +105,7 @@ impl Endpoint {
 
 pub fn configure(config: &mut ServerConfig) {
     config.limits.webhook_allow =
-        quipu::api::outbound::endpoint::AllowList::parse("loopback").unwrap();
+        quipu::api::limits::allow_list::AllowList::parse("loopback").unwrap();
 }
 
 /// Returns a queue that sends to the endpoint.

@@ -21,11 +21,13 @@ use quipu_protocol::tls::{
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::time;
 
-use super::audit::Actor;
-use super::oidc::Verified;
-use super::{Access, AccessError, invalid};
-use crate::limits::calls::Holder;
 use crate::{Error, Freshness};
+use crate::clients::audit::Actor;
+use crate::error::{AccessError, invalid};
+use crate::limits::calls::Holder;
+use crate::oidc::Verified;
+use super::Access;
+use crate::clients::connections::{ClientEntry, Login};
 
 // A stranger must not learn which users exist, so an unknown user and an unknown token have the
 // same error.
@@ -79,11 +81,19 @@ enum Witness {
 
 impl Principal {
     /// Returns the id of the token, if the client has logged in with a token of Quipu.
-    pub(crate) fn token_id(&self) -> Option<String> {
+    fn token_id(&self) -> Option<String> {
         match &self.proof {
             Proof::Token(hash) => Some(token_id(hash.bytes())),
             Proof::Identity { .. } => None,
         }
+    }
+
+    /// Shows this user for a connection in the list of clients, unless that has a user already.
+    pub fn show_on(&self, connection: &ClientEntry) {
+        connection.note_user(|| Login {
+            user: self.name().to_owned(),
+            token_id: self.token_id().unwrap_or_default(),
+        });
     }
 
     /// Returns the principal of a client that has sent a name with a token of Quipu.

@@ -3,17 +3,12 @@
 //! `login` turns the credential of a client into a user, and `permission` decides what that user
 //! may do. The [gate](crate::gate) applies both to each request.
 //!
-//! `oidc` verifies the tokens of an OpenID Connect issuer, and `view` decides what lists show.
-//! `user` creates and changes users. `audit` logs changes and refusals, and `refused` keeps the
-//! latest refusals for `quipu doctor`.
+//! `view` decides what lists show, and `user` creates and changes users.
 //!
 //! A node does not check the gRPC calls of other nodes: the client's own node has checked them.
 
-pub mod audit;
 mod login;
-mod oidc;
 mod permission;
-pub mod refused;
 pub(crate) mod routes;
 pub mod user;
 mod view;
@@ -21,43 +16,17 @@ mod view;
 use std::sync::Arc;
 
 use quipu_engine::cluster::State;
-use quipu_protocol::proto::access::{Guarded, Permission};
+use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::tls::NodeTls;
 
 pub use self::login::{Credential, Principal, password};
-pub use self::oidc::{Issuer, OidcConfig};
 pub use self::permission::dead_letter_queue_in;
-use self::permission::explain_denial;
 pub use self::view::View;
 use super::{Context, Error};
 use crate::Freshness;
+use crate::error::AccessError;
 
-/// An error about a user.
-#[derive(Debug, thiserror::Error)]
-pub enum AccessError {
-    /// The token or the certificate is missing, unknown, revoked or expired.
-    #[error("{0}")]
-    InvalidToken(String),
-    /// The user lacks a permission.
-    #[error("{}", explain_denial(.user, *.permission, .name))]
-    Denied {
-        user: String,
-        permission: Permission,
-        /// The topic or group. Empty for any.
-        name: String,
-    },
-    /// No user has this name.
-    #[error("user {0:?} does not exist")]
-    UnknownUser(String),
-    /// A user with this name exists.
-    #[error("user {0:?} already exists")]
-    UserExists(String),
-}
 
-/// Returns the error for a credential that is not valid.
-pub fn invalid(reason: impl std::fmt::Display) -> AccessError {
-    AccessError::InvalidToken(reason.to_string())
-}
 
 /// Decides what clients may do. A cheap clone.
 #[derive(Debug, Clone)]

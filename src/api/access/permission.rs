@@ -16,7 +16,7 @@ use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::types::NAME_BYTES_MAX;
 use uuid::Uuid;
 
-use super::AccessError;
+use crate::error::AccessError;
 use crate::receipt::Receipt;
 
 /// Fails unless a user may do what a request needs. `is_newest` is true if `state` has all topics
@@ -153,42 +153,6 @@ fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
     may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| group.has_inbox())
 }
 
-/// Describes a missing permission, with the command that grants it.
-pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> String {
-    let (verb, what, flag) = match permission {
-        Permission::Read => ("read", "topic", "--read"),
-        Permission::Write => ("write", "topic", "--write"),
-        Permission::Manage => ("manage", "topic", "--manage"),
-        Permission::Group => ("use", "group", "--group"),
-        Permission::Describe => ("use", "topic", "--write"),
-        Permission::Create => ("create", "topic", "--create"),
-        Permission::TransactionalId => ("use", "transactional id", "--transactional-id"),
-        Permission::Monitor => ("monitor", "the cluster", "--monitor"),
-        Permission::Admin | Permission::Unspecified => ("administer", "the cluster", "--admin"),
-    };
-    // People copy this command into a shell, and clients choose the name.
-    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte);
-    let object = match (permission, name) {
-        (Permission::Admin | Permission::Monitor | Permission::Unspecified, _) => String::new(),
-        (_, name) if name.is_empty() || !name.bytes().all(is_name) => " NAME".to_owned(),
-        (_, name) if name.contains('*') => format!(" '{name}'"),
-        (_, name) => format!(" {name}"),
-    };
-    // Some calls need any topic with the permission.
-    let object_name = if name.is_empty() && !object.is_empty() {
-        format!("any {what}")
-    } else {
-        format!("{what}{object}")
-    };
-    let command = |flag| format!("`quipu user grant {user} {flag}{object}`");
-    let remedy = match permission {
-        Permission::Describe => {
-            format!("{} for a producer, or {} for a consumer", command(flag), command("--read"))
-        }
-        _ => command(flag),
-    };
-    format!("{user} may not {verb} {object_name}: an administrator can allow it with {remedy}")
-}
 
 /// Returns the name of the topic or group that the user's grants must match. Returns `None` if the
 /// request has an id, a receipt or a policy that is malformed or refers to nothing in `state`.
@@ -227,23 +191,3 @@ pub fn dead_letter_queue_in(policy: &str) -> Option<String> {
     policy["deadLetterTargetArn"].as_str()?.rsplit(':').next().map(str::to_owned)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_denial_names_the_command_that_ends_it() {
-        let denied = |permission, name: &str| {
-            let (user, name) = ("shop".to_owned(), name.to_owned());
-            let text = AccessError::Denied { user, permission, name }.to_string();
-            text.split('`').nth(1).unwrap().to_owned()
-        };
-        let write = Permission::Write;
-        assert_eq!(denied(write, "orders"), "quipu user grant shop --write orders");
-        assert_eq!(denied(write, "orders*"), "quipu user grant shop --write 'orders*'");
-        assert_eq!(denied(Permission::Admin, "x"), "quipu user grant shop --admin");
-        for other in ["", "a; reboot", "a'b*", "a\nb"] {
-            assert_eq!(denied(write, other), "quipu user grant shop --write NAME", "{other}");
-        }
-    }
-}

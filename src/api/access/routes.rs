@@ -9,7 +9,7 @@ use quipu_engine::cluster::command::{Binding, Routes, User};
 use quipu_engine::group::{DeadLetterRoute, user_of_generated};
 use quipu_protocol::proto::access::Permission::{Read, Write};
 
-use crate::group::admin::shown_route;
+use crate::names::shown_route;
 
 /// Returns the routes through which a user would keep an access that it loses with a change, and
 /// a description of each. `after` is `None` if the user is deleted.

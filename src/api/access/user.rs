@@ -10,12 +10,13 @@ use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{AccessError, View, routes};
+use crate::{Context, Error, Freshness};
 use crate::convert::{check_group_name, check_name};
+use crate::error::AccessError;
 use crate::limits::quota::RATE_MIN;
 use crate::page::Page;
 use crate::peer::RequestContext;
-use crate::{Context, Error, Freshness};
+use super::{View, routes};
 
 const GRANTS_MAX: usize = 100;
 const TOKENS_MAX: usize = 10;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use tokio::time::Instant;
 
-use super::BucketError;
+use crate::error::BucketError;
 
 /// The time for which a failure is returned without a new attempt.
 const FAILURE_TIME: Duration = Duration::from_secs(1);

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use quipu_engine::cluster::Node;
 use quipu_engine::cluster::bucket::BucketMode;
 use quipu_engine::partition::archive::{Archive, ObjectName, Summary, decode_entries};
 use quipu_engine::partition::{Fetched, Handle, OriginPosition};
@@ -31,9 +32,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use self::loads::{Load, Loads};
-pub use self::store::BucketError;
 use self::store::{Store, StoreCounters, damaged, directory_path, object_path};
-use super::Context;
+use crate::error::BucketError;
 
 /// The number of blocks that are loaded ahead of a reader.
 const BLOCKS_AHEAD: usize = 6;
@@ -50,20 +50,11 @@ const FAULT_TIME: Duration = Duration::from_secs(60);
 /// a record with a higher epoch would ignore all leaders of the partition as outdated.
 const INHERITED_LEADER_EPOCH: u64 = 1;
 
-/// The settings `bucket.*`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BucketConfig {
-    /// The time between two uploads of the newest entries.
-    pub tail_interval: Duration,
-    /// The longest time for which entries wait for their object.
-    pub object_interval: Duration,
-    /// The use of the disk in percent above which uploaded records leave the disk.
-    pub disk_used_max: u64,
-}
 
 /// A node's access to the bucket of its cluster.
 #[derive(Debug)]
 pub struct BucketAccess {
+    node: Arc<Node>,
     pub counters: Arc<StoreCounters>,
     /// The time until which the bucket has the partitions that this node leads, in milliseconds
     /// since 1970.
@@ -121,15 +112,6 @@ struct CountedBytes {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Default for BucketConfig {
-    fn default() -> Self {
-        Self {
-            tail_interval: Duration::from_secs(30),
-            object_interval: Duration::from_secs(60 * 60),
-            disk_used_max: 80,
-        }
-    }
-}
 
 impl Drop for TombstoneHold<'_> {
     fn drop(&mut self) {
@@ -147,9 +129,10 @@ impl AsRef<[u8]> for CountedBytes {
 
 impl BucketAccess {
     /// `memory_bytes` limits the loaded blocks.
-    pub(super) fn new(memory_bytes: usize) -> Self {
+    pub(crate) fn new(node: Arc<Node>, memory_bytes: usize) -> Self {
         let memory_bytes = u32::try_from(memory_bytes).unwrap_or(u32::MAX).max(1);
         Self {
+            node,
             counters: Arc::default(),
             saved_until_ms: AtomicI64::new(now_ms()),
             flushes: flush::Flushes::default(),
@@ -322,6 +305,272 @@ impl BucketAccess {
             self.blocks.update(&(name, last), |_| None);
         }
     }
+
+    /// Returns the bucket of the cluster.
+    ///
+    /// # Errors
+    /// [`BucketError::Unavailable`] if the cluster has none, or if this node cannot use its URL.
+    pub fn store(&self) -> Result<Store, BucketError> {
+        let state = self.node.state();
+        let bucket = state
+            .bucket()
+            .ok_or_else(|| BucketError::Unavailable("the node knows none yet".to_owned()))?;
+        let mut known = lock(&self.store);
+        if let Some(store) = known.as_ref().filter(|store| store.url() == bucket.url) {
+            return Ok(store.clone());
+        }
+        let store = Store::open(&bucket.url, self.counters.clone())
+            .map_err(BucketError::Unavailable)?;
+        Ok(known.insert(store).clone())
+    }
+
+    /// Returns the time for which the bucket lacks the entries of this node's partitions.
+    pub fn unsaved_seconds(&self) -> u64 {
+        let state = self.node.state();
+        if !state.bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active) {
+            // Without uploads, no upload is late.
+            return 0;
+        }
+        let age_ms = now_ms().saturating_sub(self.saved_until_ms.load(Ordering::Relaxed));
+        u64::try_from(age_ms / 1000).unwrap_or(0)
+    }
+
+    /// Estimates the size of a partition's readable records in bytes, whether they are on the disk
+    /// or in the bucket.
+    ///
+    /// # Errors
+    /// [`BucketError`] if some records are only in the bucket, and it cannot be listed.
+    pub async fn retained_bytes(&self, handle: &Handle) -> Result<u64, BucketError> {
+        let disk = handle.reader();
+        let disk_start = disk.log_start_offset();
+        let log_start = handle.log_start();
+        if disk_start <= log_start {
+            return Ok(disk.bytes_from(log_start));
+        }
+        let catalog = self.catalog(handle, disk_start).await?;
+        let objects = &catalog.objects[catalog.position_of(log_start)..];
+        let archived_bytes: u64 = objects.iter().map(|name| name.record_bytes).sum();
+        Ok(archived_bytes + disk.bytes_from(catalog.archive.last.end_offset))
+    }
+
+    /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that
+    /// far.
+    pub async fn catalog(
+        &self,
+        handle: &Handle,
+        end_offset: u64,
+    ) -> Result<Arc<Catalog>, BucketError> {
+        let log = handle.log();
+        let archived = handle.status().archived.ok_or(BucketError::Loading)?;
+        let replica = self.node.registry().replica(log);
+        let is_current = |known: &Catalog| {
+            let is_same =
+                known.replica == replica && known.archive.start_offset == archived.start_offset;
+            is_same && known.archive.last.end_offset >= end_offset.min(archived.end_offset)
+        };
+        let store = self.store()?;
+        let load = || {
+            self.catalogs.get(log, || {
+                let (handle, store) = (handle.clone(), store.clone());
+                async move {
+                    let archive =
+                        handle.archive().await.ok().flatten().ok_or(BucketError::Loading)?;
+                    let objects = store.names(archive.directory).await?.chain(archive.last);
+                    Ok(Arc::new(Catalog { replica, archive, objects }))
+                }
+            })
+        };
+        let known = load().await?;
+        if is_current(&known) {
+            return Ok(known);
+        }
+        // Remove the outdated catalog from the cache, unless another reader has replaced it.
+        self.catalogs
+            .update(&log, |known| if is_current(known) { Some(known.clone()) } else { None });
+        let loaded = load().await?;
+        if !is_current(&loaded) {
+            return Err(BucketError::Loading);
+        }
+        Ok(loaded)
+    }
+
+    /// Returns a time that is at most one object later than a record in the bucket, if that is
+    /// known without waiting.
+    pub(crate) fn archived_time_near(&self, handle: &Handle, offset: u64) -> Option<i64> {
+        let catalog = self.catalog(handle, offset + 1).now_or_never()?.ok()?;
+        catalog.objects.get(catalog.position_of(offset)).map(|name| name.end_ms)
+    }
+
+    async fn open(&self, catalog: Arc<Catalog>, number: usize) -> Result<Opened, BucketError> {
+        let store = self.store()?;
+        let name = *catalog.objects.get(number).ok_or(BucketError::Loading)?;
+        let summary = self.summary(&store, catalog.archive.directory, name).await?;
+        Ok(Opened { store, catalog, number, summary })
+    }
+
+    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged
+    /// object to the operator.
+    pub async fn read_archived(
+        &self,
+        handle: &Handle,
+        offsets: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Fetched, BucketError> {
+        let offset = offsets.start;
+        let catalog = self.catalog(handle, offset + 1).await?;
+        match self.read_in(handle, &catalog, offsets, bytes_max).await {
+            Ok(fetched) => {
+                self.note_read(handle.log(), offset..fetched.next_offset);
+                Ok(fetched)
+            }
+            Err(error) if error.is_loss() => {
+                let last_index = handle.status().archived.map(|archived| archived.last_index);
+                if last_index != Some(catalog.archive.last_index()) {
+                    // The leader may have uploaded the records again since the listing.
+                    self.forget_catalog(handle.log());
+                    return Err(BucketError::Loading);
+                }
+                self.note_fault(handle.log(), offset, &error);
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads record batches from the one block that contains the start of `offsets`.
+    async fn read_in(
+        &self,
+        handle: &Handle,
+        catalog: &Arc<Catalog>,
+        offsets: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Fetched, BucketError> {
+        let offset = offsets.start;
+        let end = offsets.end.max(offset + 1);
+        let object = self.open(catalog.clone(), catalog.position_of(offset)).await?;
+        let first = object.summary.start_offset();
+        if first > offset {
+            return Err(self.missing_before(handle, &object, first).await);
+        }
+        let n = object.summary.blocks.partition_point(|block| block.end_offset <= offset);
+        let block_end = object.summary.blocks.get(n).ok_or_else(|| object.damage())?.end_offset;
+        let block_start = object.summary.blocks[..n].last().map_or(first, |block| block.end_offset);
+        if offset == block_start && bytes_max > 1 {
+            self.forget_block_before(&object, n);
+        }
+        let entries =
+            self.read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
+        let high_watermark = handle.status().high_watermark;
+        let mut fetched = Fetched {
+            is_skip: false,
+            batches: Vec::new(),
+            next_offset: block_end,
+            high_watermark,
+            log_start: handle.log_start(),
+        };
+        let is_inherited = object.summary.position().log != handle.log();
+        let mut bytes = 0;
+        let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
+        for entry in rest {
+            if entry.header.kind != Kind::Records || object.summary.is_aborted(entry) {
+                continue;
+            }
+            bytes += entry.payload.len();
+            if entry.header.base_offset >= end || (bytes > bytes_max && !fetched.batches.is_empty())
+            {
+                fetched.next_offset = entry.header.base_offset;
+                return Ok(fetched);
+            }
+            let mut batch = entry.clone();
+            if is_inherited {
+                batch.header.term = INHERITED_LEADER_EPOCH;
+            }
+            fetched.batches.push(batch);
+        }
+        Ok(fetched)
+    }
+
+    /// Returns the error for records that no listed object has. The next read lists the objects
+    /// again, because an operator can bring the object back.
+    async fn missing_before(&self, handle: &Handle, next: &Opened, end_offset: u64) -> BucketError {
+        // The name of an object begins with its end offset.
+        let directory = directory_path(next.catalog.archive.directory);
+        let missing = BucketError::Missing(format!(
+            "the object {directory}/{end_offset:020}_* with the records before offset \
+             {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
+        ));
+        let store = next.store.clone();
+        // Like all loads, the confirmation must outlive a caller that does not wait.
+        let key = (next.name(), usize::MAX);
+        let confirmed = self
+            .blocks
+            .get(key, || async move { Err(store.confirm(missing).await) })
+            .await;
+        self.forget_catalog(handle.log());
+        confirmed.expect_err("the load returns an error")
+    }
+
+    /// Returns the next entries after a position in the log of a partition. Returns `None` if the
+    /// bucket lacks them.
+    pub async fn archived_entries(
+        &self,
+        handle: &Handle,
+        after: OriginPosition,
+    ) -> Result<Option<Vec<Entry>>, BucketError> {
+        let index = after.tip.index + 1;
+        let catalog = self.catalog(handle, u64::MAX).await?;
+        // The objects that a restored log has inherited have the indices of another log.
+        let own = catalog.objects.partition_point(|name| name.end_offset < after.tip.end_offset);
+        let Some(number) = catalog.objects[own..].iter().position(|name| name.last_index >= index)
+        else {
+            // The catalog can lack objects without records.
+            self.forget_catalog(handle.log());
+            return Ok(None);
+        };
+        let object = self.open(catalog, own + number).await?;
+        let position = object.summary.position();
+        if position.log != after.log || position.tip.index >= index {
+            return Ok(None);
+        }
+        let n = object.summary.blocks.partition_point(|block| block.last_index < index);
+        object.summary.blocks.get(n).ok_or_else(|| object.damage())?;
+        self.forget_block_before(&object, n);
+        let entries = self.read_block(&object, n, true).await?;
+        Ok(Some(entries.iter().filter(|entry| entry.header.index >= index).cloned().collect()))
+    }
+
+    /// Returns the offset of the first record in the bucket that is not older than `time_ms`.
+    /// For the end of a read, also searches behind newer records, like [`Handle::end_of_older`].
+    pub(crate) async fn archived_offset_for_time(
+        &self,
+        handle: &Handle,
+        time_ms: i64,
+        is_end: bool,
+    ) -> Result<Option<u64>, BucketError> {
+        let catalog = self.catalog(handle, u64::MAX).await?;
+        let older = if is_end {
+            catalog.search(time_ms, time_ms)
+        } else {
+            catalog.offset_after(time_ms, now_ms())
+        };
+        let offset = older.unwrap_or(0).max(handle.log_start());
+        let number = catalog.position_of(offset);
+        if number == catalog.objects.len() {
+            return Ok(None);
+        }
+        let object = self.open(catalog, number).await?;
+        let Some(n) = object.summary.blocks.iter().position(|block| block.end_ms >= time_ms) else {
+            return Ok(Some(object.name().end_offset));
+        };
+        let entries = self.read_block(&object, n, false).await?;
+        let first = entries
+            .iter()
+            .find(|entry| entry.header.append_time_ms >= time_ms)
+            .ok_or_else(|| object.damage())?;
+        // After a missing object, the reader must get its error instead of later records.
+        let is_first = first.header.base_offset == object.summary.start_offset();
+        Ok(Some(if is_first { offset } else { first.header.base_offset.max(offset) }))
+    }
 }
 
 impl Opened {
@@ -379,276 +628,6 @@ impl Catalog {
     /// Returns the index in `objects` of the first object that ends after `offset`.
     fn position_of(&self, offset: u64) -> usize {
         self.objects.partition_point(|name| name.end_offset <= offset)
-    }
-}
-
-impl Context {
-    /// Returns the bucket of the cluster.
-    ///
-    /// # Errors
-    /// [`BucketError::Unavailable`] if the cluster has none, or if this node cannot use its URL.
-    pub fn store(&self) -> Result<Store, BucketError> {
-        let state = self.node().state();
-        let bucket = state
-            .bucket()
-            .ok_or_else(|| BucketError::Unavailable("the node knows none yet".to_owned()))?;
-        let mut known = lock(&self.bucket().store);
-        if let Some(store) = known.as_ref().filter(|store| store.url() == bucket.url) {
-            return Ok(store.clone());
-        }
-        let store = Store::open(&bucket.url, self.bucket().counters.clone())
-            .map_err(BucketError::Unavailable)?;
-        Ok(known.insert(store).clone())
-    }
-
-    /// Returns the time for which the bucket lacks the entries of this node's partitions.
-    pub fn unsaved_seconds(&self) -> u64 {
-        let state = self.node().state();
-        if !state.bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active) {
-            // Without uploads, no upload is late.
-            return 0;
-        }
-        let age_ms = now_ms().saturating_sub(self.bucket().saved_until_ms.load(Ordering::Relaxed));
-        u64::try_from(age_ms / 1000).unwrap_or(0)
-    }
-
-    /// Estimates the size of a partition's readable records in bytes, whether they are on the disk
-    /// or in the bucket.
-    ///
-    /// # Errors
-    /// [`BucketError`] if some records are only in the bucket, and it cannot be listed.
-    pub async fn retained_bytes(&self, handle: &Handle) -> Result<u64, BucketError> {
-        let disk = handle.reader();
-        let disk_start = disk.log_start_offset();
-        let log_start = handle.log_start();
-        if disk_start <= log_start {
-            return Ok(disk.bytes_from(log_start));
-        }
-        let catalog = self.catalog(handle, disk_start).await?;
-        let objects = &catalog.objects[catalog.position_of(log_start)..];
-        let archived_bytes: u64 = objects.iter().map(|name| name.record_bytes).sum();
-        Ok(archived_bytes + disk.bytes_from(catalog.archive.last.end_offset))
-    }
-
-    /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that
-    /// far.
-    pub async fn catalog(
-        &self,
-        handle: &Handle,
-        end_offset: u64,
-    ) -> Result<Arc<Catalog>, BucketError> {
-        let log = handle.log();
-        let archived = handle.status().archived.ok_or(BucketError::Loading)?;
-        let replica = self.node().registry().replica(log);
-        let is_current = |known: &Catalog| {
-            let is_same =
-                known.replica == replica && known.archive.start_offset == archived.start_offset;
-            is_same && known.archive.last.end_offset >= end_offset.min(archived.end_offset)
-        };
-        let store = self.store()?;
-        let load = || {
-            self.bucket().catalogs.get(log, || {
-                let (handle, store) = (handle.clone(), store.clone());
-                async move {
-                    let archive =
-                        handle.archive().await.ok().flatten().ok_or(BucketError::Loading)?;
-                    let objects = store.names(archive.directory).await?.chain(archive.last);
-                    Ok(Arc::new(Catalog { replica, archive, objects }))
-                }
-            })
-        };
-        let known = load().await?;
-        if is_current(&known) {
-            return Ok(known);
-        }
-        // Remove the outdated catalog from the cache, unless another reader has replaced it.
-        self.bucket()
-            .catalogs
-            .update(&log, |known| if is_current(known) { Some(known.clone()) } else { None });
-        let loaded = load().await?;
-        if !is_current(&loaded) {
-            return Err(BucketError::Loading);
-        }
-        Ok(loaded)
-    }
-
-    /// Returns a time that is at most one object later than a record in the bucket, if that is
-    /// known without waiting.
-    pub(crate) fn archived_time_near(&self, handle: &Handle, offset: u64) -> Option<i64> {
-        let catalog = self.catalog(handle, offset + 1).now_or_never()?.ok()?;
-        catalog.objects.get(catalog.position_of(offset)).map(|name| name.end_ms)
-    }
-
-    async fn open(&self, catalog: Arc<Catalog>, number: usize) -> Result<Opened, BucketError> {
-        let store = self.store()?;
-        let name = *catalog.objects.get(number).ok_or(BucketError::Loading)?;
-        let summary = self.bucket().summary(&store, catalog.archive.directory, name).await?;
-        Ok(Opened { store, catalog, number, summary })
-    }
-
-    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged
-    /// object to the operator.
-    pub async fn read_archived(
-        &self,
-        handle: &Handle,
-        offsets: Range<u64>,
-        bytes_max: usize,
-    ) -> Result<Fetched, BucketError> {
-        let offset = offsets.start;
-        let catalog = self.catalog(handle, offset + 1).await?;
-        match self.read_in(handle, &catalog, offsets, bytes_max).await {
-            Ok(fetched) => {
-                self.bucket().note_read(handle.log(), offset..fetched.next_offset);
-                Ok(fetched)
-            }
-            Err(error) if error.is_loss() => {
-                let last_index = handle.status().archived.map(|archived| archived.last_index);
-                if last_index != Some(catalog.archive.last_index()) {
-                    // The leader may have uploaded the records again since the listing.
-                    self.bucket().forget_catalog(handle.log());
-                    return Err(BucketError::Loading);
-                }
-                self.bucket().note_fault(handle.log(), offset, &error);
-                Err(error)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Reads record batches from the one block that contains the start of `offsets`.
-    async fn read_in(
-        &self,
-        handle: &Handle,
-        catalog: &Arc<Catalog>,
-        offsets: Range<u64>,
-        bytes_max: usize,
-    ) -> Result<Fetched, BucketError> {
-        let offset = offsets.start;
-        let end = offsets.end.max(offset + 1);
-        let object = self.open(catalog.clone(), catalog.position_of(offset)).await?;
-        let first = object.summary.start_offset();
-        if first > offset {
-            return Err(self.missing_before(handle, &object, first).await);
-        }
-        let n = object.summary.blocks.partition_point(|block| block.end_offset <= offset);
-        let block_end = object.summary.blocks.get(n).ok_or_else(|| object.damage())?.end_offset;
-        let block_start = object.summary.blocks[..n].last().map_or(first, |block| block.end_offset);
-        if offset == block_start && bytes_max > 1 {
-            self.bucket().forget_block_before(&object, n);
-        }
-        let entries =
-            self.bucket().read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
-        let high_watermark = handle.status().high_watermark;
-        let mut fetched = Fetched {
-            is_skip: false,
-            batches: Vec::new(),
-            next_offset: block_end,
-            high_watermark,
-            log_start: handle.log_start(),
-        };
-        let is_inherited = object.summary.position().log != handle.log();
-        let mut bytes = 0;
-        let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
-        for entry in rest {
-            if entry.header.kind != Kind::Records || object.summary.is_aborted(entry) {
-                continue;
-            }
-            bytes += entry.payload.len();
-            if entry.header.base_offset >= end || (bytes > bytes_max && !fetched.batches.is_empty())
-            {
-                fetched.next_offset = entry.header.base_offset;
-                return Ok(fetched);
-            }
-            let mut batch = entry.clone();
-            if is_inherited {
-                batch.header.term = INHERITED_LEADER_EPOCH;
-            }
-            fetched.batches.push(batch);
-        }
-        Ok(fetched)
-    }
-
-    /// Returns the error for records that no listed object has. The next read lists the objects
-    /// again, because an operator can bring the object back.
-    async fn missing_before(&self, handle: &Handle, next: &Opened, end_offset: u64) -> BucketError {
-        // The name of an object begins with its end offset.
-        let directory = directory_path(next.catalog.archive.directory);
-        let missing = BucketError::Missing(format!(
-            "the object {directory}/{end_offset:020}_* with the records before offset \
-             {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
-        ));
-        let store = next.store.clone();
-        // Like all loads, the confirmation must outlive a caller that does not wait.
-        let key = (next.name(), usize::MAX);
-        let confirmed = self
-            .bucket()
-            .blocks
-            .get(key, || async move { Err(store.confirm(missing).await) })
-            .await;
-        self.bucket().forget_catalog(handle.log());
-        confirmed.expect_err("the load returns an error")
-    }
-
-    /// Returns the next entries after a position in the log of a partition. Returns `None` if the
-    /// bucket lacks them.
-    pub async fn archived_entries(
-        &self,
-        handle: &Handle,
-        after: OriginPosition,
-    ) -> Result<Option<Vec<Entry>>, BucketError> {
-        let index = after.tip.index + 1;
-        let catalog = self.catalog(handle, u64::MAX).await?;
-        // The objects that a restored log has inherited have the indices of another log.
-        let own = catalog.objects.partition_point(|name| name.end_offset < after.tip.end_offset);
-        let Some(number) = catalog.objects[own..].iter().position(|name| name.last_index >= index)
-        else {
-            // The catalog can lack objects without records.
-            self.bucket().forget_catalog(handle.log());
-            return Ok(None);
-        };
-        let object = self.open(catalog, own + number).await?;
-        let position = object.summary.position();
-        if position.log != after.log || position.tip.index >= index {
-            return Ok(None);
-        }
-        let n = object.summary.blocks.partition_point(|block| block.last_index < index);
-        object.summary.blocks.get(n).ok_or_else(|| object.damage())?;
-        self.bucket().forget_block_before(&object, n);
-        let entries = self.bucket().read_block(&object, n, true).await?;
-        Ok(Some(entries.iter().filter(|entry| entry.header.index >= index).cloned().collect()))
-    }
-
-    /// Returns the offset of the first record in the bucket that is not older than `time_ms`.
-    /// For the end of a read, also searches behind newer records, like [`Handle::end_of_older`].
-    pub(crate) async fn archived_offset_for_time(
-        &self,
-        handle: &Handle,
-        time_ms: i64,
-        is_end: bool,
-    ) -> Result<Option<u64>, BucketError> {
-        let catalog = self.catalog(handle, u64::MAX).await?;
-        let older = if is_end {
-            catalog.search(time_ms, time_ms)
-        } else {
-            catalog.offset_after(time_ms, now_ms())
-        };
-        let offset = older.unwrap_or(0).max(handle.log_start());
-        let number = catalog.position_of(offset);
-        if number == catalog.objects.len() {
-            return Ok(None);
-        }
-        let object = self.open(catalog, number).await?;
-        let Some(n) = object.summary.blocks.iter().position(|block| block.end_ms >= time_ms) else {
-            return Ok(Some(object.name().end_offset));
-        };
-        let entries = self.bucket().read_block(&object, n, false).await?;
-        let first = entries
-            .iter()
-            .find(|entry| entry.header.append_time_ms >= time_ms)
-            .ok_or_else(|| object.damage())?;
-        // After a missing object, the reader must get its error instead of later records.
-        let is_first = first.header.base_offset == object.summary.start_offset();
-        Ok(Some(if is_first { offset } else { first.header.base_offset.max(offset) }))
     }
 }
 

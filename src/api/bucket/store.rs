@@ -37,6 +37,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::counters::add;
+use crate::error::BucketError;
 
 const URL_FORMS: &str =
     "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
@@ -48,28 +49,7 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// The size from which the checksum of an upload would block a thread of the runtime for too long.
 const LARGE_UPLOAD_BYTES: usize = 1 << 20;
 
-/// The reason why a node has not got what it needs from the bucket.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BucketError {
-    /// The node continues to load the records, so a later request gets them.
-    #[error("the records are being loaded from the bucket")]
-    Loading,
-    /// The store is down, or refuses the node.
-    #[error("cannot use the bucket: {0}")]
-    Unavailable(String),
-    /// The store says that an object does not exist.
-    #[error("the bucket lacks {0}")]
-    Missing(String),
-    #[error("the object {path} in the bucket is damaged: {reason}")]
-    Damaged { path: String, reason: String },
-}
 
-impl BucketError {
-    /// Returns true if the store works, but an object is missing or damaged.
-    pub fn is_loss(&self) -> bool {
-        matches!(self, Self::Missing(_) | Self::Damaged { .. })
-    }
-}
 
 /// The requests of a node to its bucket.
 #[derive(Debug, Default)]

@@ -5,12 +5,10 @@ use quipu_protocol::types::NodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::Freshness;
-use crate::context::Context;
-use crate::error::Error;
-use crate::group::admin::find;
+use crate::{Context, Error, Freshness};
+use crate::context::lookup::find_group;
+use crate::context::measurements::Measured;
 use crate::limits::RESPONSE_BYTES_MAX;
-use crate::measurements::Measured;
 use crate::peer::RequestContext;
 
 /// Maximum number of names in a request.
@@ -38,8 +36,8 @@ pub async fn get(
     }
     if let Some(name) = history_of_group {
         // The samples have the lag of the named group. An empty name means all groups.
-        let group = if name.is_empty() { None } else { Some(find(context, name).await?.1.id) };
-        let history = context.feature::<Measured>().history().samples(Instant::now(), group);
+        let group = if name.is_empty() { None } else { Some(find_group(context, name).await?.1.id) };
+        let history = context.measured().history().samples(Instant::now(), group);
         return Ok(api::GetMetricsResponse { text: String::new(), history });
     }
     let metrics = context.metrics().clone();

@@ -12,12 +12,11 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{LogId, now_ms};
 
-use super::{ALIVE_WITHIN, quarantine};
-use crate::context::Context;
-use crate::error::Error;
-use crate::obstacle::{Obstacle, Obstacles};
+use crate::{Context, Error};
+use crate::context::obstacle::{Obstacle, Obstacles};
 use crate::peer::RequestContext;
 use crate::tasks::Failure;
+use super::{ALIVE_WITHIN, quarantine};
 
 /// Maximum number of stopped replicas in a response, and of partitions that are not compacted.
 const REPLICAS_MAX: usize = 100;
@@ -120,7 +119,7 @@ fn stopped(context: &Context) -> Vec<api::StoppedReplica> {
 /// Returns the partitions that this node cannot compact.
 fn uncompacted(context: &Context) -> Vec<api::UncompactedPartition> {
     let state = context.node().state();
-    let problems = context.feature::<Obstacles>().0.load();
+    let problems = context.obstacles().0.load();
     let describe = |(log, obstacle): (&LogId, &Obstacle)| {
         let (topic, partition) = topic_of(*log)?;
         let topic = state.topic(topic)?.name.clone();

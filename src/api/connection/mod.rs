@@ -3,6 +3,7 @@
 //! `node/port` accepts a connection and adds a [`Connection`] to the extensions of each of its
 //! requests. The protocols read the client's address, memory account and limits from there.
 
+pub mod silence;
 pub mod unread;
 
 use std::net::IpAddr;
@@ -14,10 +15,10 @@ use quipu_protocol::tls::ClientCertificate;
 use tokio::sync::Semaphore;
 
 use self::unread::Unread;
-use crate::cluster::clients::ClientEntry;
-use crate::limits::Refusal;
+use crate::clients::connections::ClientEntry;
+use self::silence::Silence;
+use crate::error::Refusal;
 use crate::limits::quota::ConnectionSlots;
-use crate::silence::Silence;
 
 /// The port that accepted a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

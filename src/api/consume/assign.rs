@@ -5,16 +5,14 @@ use std::collections::BTreeSet;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
-use super::multi_fetch::Position;
-use crate::Freshness;
-use crate::context::Context;
+use crate::{Context, Error, Freshness};
+use crate::context::lookup::PartitionRef;
 use crate::convert::{OffsetSpec, parse_offset_spec};
-use crate::error::Error;
 use crate::limits::NAMED_PARTITIONS_MAX;
-use crate::log::offsets::{look_up, resolve_start_offsets};
-use crate::log::position;
-use crate::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
+use crate::read::offsets::{look_up, resolve_start_offsets};
+use crate::read::position;
+use super::multi_fetch::Position;
 
 /// Partitions, each with the offsets at which reading begins and ends.
 pub(super) type Assigned = Vec<(PartitionRef, Position)>;

@@ -9,8 +9,8 @@ use quipu_engine::group::{Assignment, Group, ReleasedPartition};
 use quipu_protocol::proto::v1::LostReason;
 use tokio::time::Instant;
 
-use crate::group::partitions;
-use crate::lookup::PartitionRef;
+use crate::context::lookup::PartitionRef;
+use crate::progress::partitions;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AssignmentPhase {

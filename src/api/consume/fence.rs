@@ -16,12 +16,11 @@ use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1::ResumePosition;
 use tokio::time::sleep;
 
-use crate::Error;
+use crate::{Context, Error};
 use crate::commands::{execute_in_generation, fence};
-use crate::context::Context;
-use crate::group::lag;
-use crate::lookup::PartitionRef;
+use crate::context::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
+use crate::progress::lag;
 use crate::transaction::coordinator::ask_outcome;
 
 const PAUSE: Duration = Duration::from_millis(100);

@@ -15,9 +15,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use crate::Error;
-use crate::context::Context;
-use crate::group::admin::find;
+use crate::{Context, Error};
+use crate::context::lookup::find_group;
 use crate::group::offsets::member_of;
 use crate::group::subscribe::add_topics_of;
 use crate::peer::{Backoff, CallSource, RequestContext};
@@ -52,7 +51,7 @@ pub(super) async fn join(
 ) -> Result<Joined, Error> {
     check(&join)?;
     let requested_id = member_of(&join.member_id)?;
-    let (_, group) = find(context, &join.group).await?;
+    let (_, group) = find_group(context, &join.group).await?;
     if group.mode().is_queue() {
         let text = format!("group {:?} is a queue: read it with Receive", group.name);
         return Err(Error::WrongGroupMode(text));
@@ -85,8 +84,8 @@ pub(super) async fn join(
             (id, propose(context, &group, &join, id, false, address).await?)
         }
     };
-    let session = context.feature::<Sessions>().begin(group.id, id, number);
-    let mut group_updates = context.feature::<Sessions>().watch(group.id, &context.node().state());
+    let session = context.sessions().begin(group.id, id, number);
+    let mut group_updates = context.sessions().watch(group.id, &context.node().state());
     // Waits until the metadata of this node has the join, or no longer has the group.
     let is_in = |group: &Option<Arc<Group>>| group.as_ref().is_none_or(|g| g.generation >= number);
     let joined =

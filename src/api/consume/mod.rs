@@ -6,7 +6,6 @@
 //! | `stream` | moves messages between the client, the fetcher and the member |
 //! | `multi_fetch` | reads partitions in turn |
 //! | `unsent` | the batches that were read and not sent yet |
-//! | `records` | converts batches for the client |
 //! | `assign` | resolves the partitions that a client names |
 //! | `join` | adds a member to its group |
 //! | `member` | the assignments and commits of a member |
@@ -29,7 +28,6 @@ mod join;
 mod member;
 mod multi_fetch;
 mod pace;
-pub mod records;
 mod stream;
 mod unsent;
 

@@ -24,15 +24,14 @@ use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::context::Context;
+use crate::{Context, Error, Freshness};
+use crate::context::lookup::PartitionRef;
 use crate::convert::parse_filter;
 use crate::counters::add;
 use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
-use crate::log::fetch;
-use crate::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
-use crate::{Error, Freshness};
+use crate::read::fetch;
 
 /// Approximate size of a message with records, in bytes.
 const MESSAGE_BYTES: u32 = 1 << 20;

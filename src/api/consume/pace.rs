@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::records::MESSAGE_RECORDS_MAX;
+use crate::read::records::MESSAGE_RECORDS_MAX;
 
 /// The processing time for which a member gets records in advance.
 const WORK_AHEAD: Duration = Duration::from_secs(1);

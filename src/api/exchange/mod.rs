@@ -5,12 +5,10 @@
 //! | file | purpose |
 //! |---|---|
 //! | `message/` | converts between AMQP messages and records |
-//! | `names` | the names that queues and exchanges of AMQP clients have in the cluster |
 //! | `publish` | finds the queues for a record, and serves Publish |
 //! | `publisher` | stores the copies of records, in order and without duplicates |
 
 pub mod message;
-pub mod names;
 pub mod publish;
 pub mod publisher;
 
@@ -27,7 +25,6 @@ use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;
 use crate::access::View;
-use crate::gate::Caller;
 use crate::page::{Page, page_size};
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness, convert};
@@ -96,22 +93,14 @@ pub async fn bind(
     Ok(api::BindResponse { changed: changed.await? })
 }
 
-/// Serves an Unbind request.
-pub async fn unbind(
+/// Removes a binding. The gate has checked the permission for exclusive queues.
+pub(crate) async fn unbind(
     context: &Context,
-    caller: &Caller,
     request: api::UnbindRequest,
     call: RequestContext,
 ) -> Result<api::UnbindResponse, Error> {
     let binding = binding_of(request.binding)?;
     let state = context.state(Freshness::Linearizable).await?;
-    // Every RPC server may write to exclusive queues, but must not cut off their owners. An AMQP
-    // connection gets here only with its own exclusive queues.
-    let is_exclusive = !binding.is_to_exchange
-        && state.groups().named(&binding.destination).is_some_and(|queue| queue.is_temporary());
-    if is_exclusive && !caller.is_amqp() {
-        caller.check(&Need::new(Permission::Manage, Object::Name, &binding.source)).await?;
-    }
     let changed = set_binding(context, state, SetBinding { binding, is_removed: true }, call);
     Ok(api::UnbindResponse { changed: changed.await? })
 }

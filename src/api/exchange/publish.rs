@@ -16,12 +16,12 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
 use tokio::time::timeout_at;
 
-use super::names::{name_of, stored_name};
-use super::publisher::{Publisher, Target};
+use crate::{Context, Error, Freshness, convert};
 use crate::counters::add;
 use crate::limits::quota::Throttle;
+use crate::names::{name_of, stored_name};
 use crate::peer::RequestContext;
-use crate::{Context, Error, Freshness, convert};
+use super::publisher::{Publisher, Target};
 
 /// Maximum length of a routing key, as in AMQP.
 pub const KEY_BYTES_MAX: usize = 255;

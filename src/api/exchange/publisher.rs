@@ -21,13 +21,13 @@ use quipu_protocol::types::{Id, sequence_after};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::{Context, Error};
 use crate::counters::add;
 use crate::limits::BATCH_BYTES;
-use crate::log::produce::produce;
 use crate::peer::{Backoff, CallError, CallSource, RequestContext};
-use crate::queue::expiry::GRACE;
-use crate::queue::length;
-use crate::{Context, Error};
+use crate::progress::room::GRACE;
+use crate::progress::room;
+use crate::write::produce::produce;
 
 /// The time for which a lane tries to store a record. It must be shorter than the time in which a
 /// partition recognizes a repeated batch.
@@ -233,7 +233,7 @@ impl Lane {
     /// Returns true if the queue limits its length, has consumers, and is empty with this `room`.
     fn is_drained(&self, room: usize) -> bool {
         let state = self.context.node().state();
-        length::rejecting(&state, self.target.topic)
+        room::rejecting(&state, self.target.topic)
             .is_some_and(|(queue, max)| queue.has_consumers() && room as u64 >= max.max(1))
     }
 
@@ -258,7 +258,7 @@ impl Lane {
         let Target { topic, partition } = self.target;
         let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         // Without an answer, the leader decides about the whole batch.
-        let room = length::room(&self.context, topic, partition, call).await.unwrap_or(u64::MAX);
+        let room = room::measure(&self.context, topic, partition, call).await.unwrap_or(u64::MAX);
         usize::try_from(room).unwrap_or(usize::MAX)
     }
 

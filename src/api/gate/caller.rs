@@ -13,15 +13,16 @@ use quipu_engine::wait;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::{Method, UnaryRequest};
 
-use super::authorized::need;
-use crate::access::audit::{Actor, Change};
+use crate::{Context, Error};
+use crate::access::{Access, Credential, Principal, View};
 use crate::access::user::unique_name;
-use crate::access::{Access, AccessError, Credential, Principal, View, invalid};
-use crate::gate::{Authorized, Gate, to};
+use crate::clients::audit::{Actor, Change};
+use crate::error::{AccessError, invalid};
 use crate::limits::calls::Holder;
 use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
-use crate::{Context, Error};
+use super::{Authorized, Gate, to};
+use super::authorized::need;
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
 /// `admin.token` can be deleted.
@@ -97,7 +98,7 @@ impl Gate {
         {
             match authenticate(access, address, credential).await {
                 Ok(proven) => {
-                    throttle = Throttle::new(self.context(), proven.name());
+                    throttle = self.context().throttle(proven.name());
                     user = Some(proven);
                 }
                 Err((actor, error)) => {
@@ -361,7 +362,7 @@ impl Caller {
         if !Q::METHOD.is_administrative() || matches!(self.login.origin, Origin::Node) {
             return None;
         }
-        Change::begin(self.context(), self.actor(), self.method, request)
+        Change::begin(self.context().clients(), self.actor(), self.method, request)
     }
 
     /// Like [`Self::begin_change`], for a change of `queue`. The audit log omits temporary queues,

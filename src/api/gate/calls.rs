@@ -6,15 +6,18 @@ use quipu_engine::group::Group;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::{UnaryRequest, v1 as api};
 
-use crate::access::audit::Change;
+use crate::{Context, Error, Freshness, cluster, exchange, topic};
 use crate::access::{dead_letter_queue_in, user};
-use crate::gate::{Authorized, Caller, to};
-use crate::group::{admin, lag, offsets, partitions, subscribe};
+use crate::clients::audit::Change;
+use crate::group::{admin, offsets, subscribe};
 use crate::peer::RequestContext;
+use crate::progress::{lag, partitions};
 use crate::queue::settle;
-use crate::topic::settings::LAST_MOVE_TASK;
+use crate::topic_settings::LAST_MOVE_TASK;
 use crate::transaction::coordinator::own_call;
-use crate::{Context, Error, cluster, exchange, topic};
+use super::{Authorized, Caller, to};
+use super::authorized::need;
+use crate::write::conditional;
 
 type Serving<'a, R> = BoxFuture<'a, Result<R, Error>>;
 
@@ -55,7 +58,7 @@ calls! {
     TransferLeadershipRequest => cluster::transfer,
     DeleteGroupRequest => admin::delete,
     ResetOffsetsRequest => offsets::reset,
-    SubscribeRequest => subscribe::subscribe with caller,
+    SubscribeRequest => subscribe with caller,
     UnsubscribeRequest => subscribe::unsubscribe,
     AckRequest => settle::ack,
     NackRequest => settle::nack,
@@ -63,7 +66,7 @@ calls! {
     CreateExchangeRequest => exchange::create,
     DeleteExchangeRequest => exchange::delete,
     BindRequest => exchange::bind,
-    UnbindRequest => exchange::unbind with caller,
+    UnbindRequest => unbind with caller,
 }
 
 impl Caller {
@@ -132,6 +135,49 @@ impl Caller {
         self.check(request).await?;
         topic::check_alter(self.context(), request).await
     }
+}
+
+/// Serves a Subscribe request, which needs an administrator if the queue has a webhook.
+pub async fn subscribe(
+    context: &Context,
+    caller: &Caller,
+    request: api::SubscribeRequest,
+    call: RequestContext,
+) -> Result<api::SubscribeResponse, Error> {
+    let administer = need::<to::Administer>("");
+    subscribe::subscribe(context, request, || caller.check(&administer), call).await
+}
+
+/// Serves an Unbind request, which needs a further permission for an exclusive queue.
+pub async fn unbind(
+    context: &Context,
+    caller: &Caller,
+    request: api::UnbindRequest,
+    call: RequestContext,
+) -> Result<api::UnbindResponse, Error> {
+    // Every RPC server may write to exclusive queues, but must not cut off their owners. An AMQP
+    // connection gets here only with its own exclusive queues.
+    if !caller.is_amqp() {
+        let binding = exchange::binding_of(request.binding.clone())?;
+        let state = context.state(Freshness::Linearizable).await?;
+        let queue = state.groups().named(&binding.destination);
+        if !binding.is_to_exchange && queue.is_some_and(|queue| queue.is_temporary()) {
+            caller.check(&need::<to::Manage>(&binding.source)).await?;
+        }
+    }
+    exchange::unbind(context, request, call).await
+}
+
+/// Serves a Produce request with a condition, which also needs the permission to read: a conflict
+/// reveals that a key exists.
+pub async fn produce_conditionally(
+    context: &Context,
+    caller: &Caller,
+    request: api::ProduceRequest,
+    call: RequestContext,
+) -> Result<api::ProduceResponse, Error> {
+    caller.check(&need::<to::Read>(&request.topic)).await?;
+    conditional::produce(context, caller.throttle(), request, call).await
 }
 
 impl Authorized<to::ChangeUsers> {

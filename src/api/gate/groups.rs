@@ -22,18 +22,20 @@ use quipu_protocol::types::{Id, LogId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::authorized::need;
-use super::to::OnGroup;
-use crate::access::audit::Change;
+use crate::{Context, Error};
+use crate::clients::audit::Change;
 use crate::commands::{self, execute_in_generation};
-use crate::gate::{Authorized, Caller, to};
-use crate::group::{admin, cleanup, lag};
-use crate::lookup::PartitionRef;
+use crate::context::lookup::PartitionRef;
+use crate::group::{admin, cleanup};
 use crate::peer::RequestContext;
+use crate::progress::lag;
 use crate::queue::receive::receive;
 use crate::queue::session::Session;
 use crate::transaction::coordinator::{ask_outcome, own_call};
-use crate::{Context, Error};
+use super::{Authorized, Caller};
+use super::authorized::need;
+use super::to::{self, OnGroup};
+use crate::context::lookup::find_group;
 
 type Outcomes = Vec<Result<CommandApplied, Error>>;
 
@@ -48,7 +50,7 @@ pub struct GroupStore(Context);
 impl<A: OnGroup> Authorized<A> {
     /// Finds the group in the newest metadata.
     pub async fn find(&self) -> Result<(Arc<State>, Arc<Group>), Error> {
-        admin::find(self.context(), self.name()).await
+        find_group(self.context(), self.name()).await
     }
 
     /// Returns the offsets of the group in logs, each of which comes with the group's start offset.
@@ -258,7 +260,7 @@ impl GroupStore {
 
     /// Counts a member as connected to this node until the result is dropped.
     pub fn begin_session(&self, group: Id, member: Id, number: u64) -> group::Session {
-        self.0.feature::<Sessions>().begin(group, member, number)
+        self.0.sessions().begin(group, member, number)
     }
 
     pub async fn leave(&self, leaving: Vec<LeavingMember>) -> Result<u64, Error> {

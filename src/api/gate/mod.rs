@@ -37,6 +37,7 @@
 //! | `groups` | consumer groups, share groups and their offsets |
 //! | `transactions` | the transactions of Kafka clients |
 //! | `queues`, `publish` | the queues and exchanges of AMQP clients |
+//! | `work` | the stream of a worker, whose requests are checked one by one |
 //! | `topology` | nodes and leaders, which every client may see |
 //!
 //! # Invariants
@@ -64,6 +65,7 @@ mod records;
 pub mod to;
 mod topology;
 mod transactions;
+pub mod work;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,23 +76,24 @@ use quipu_protocol::tls::NodeTls;
 
 pub use self::authorized::{Authorized, NamesObject};
 pub use self::caller::{Caller, NO_NEEDS, Origin, ReadTurn, WriteTurn};
-pub use self::calls::Call;
+pub use self::calls::{Call, produce_conditionally, subscribe, unbind};
 pub use self::groups::GroupStore;
 pub use self::publish::{Destinations, Outbox};
 pub use self::queues::{HeldReceipt, Leased, QueueSource};
 pub use self::records::{PartitionReader, Replica};
 pub use self::topology::Topology;
 pub use self::transactions::{Enlisted, TransactionCoordinator};
+pub use crate::group::queues::Spare;
+use crate::{Context, Error, Freshness};
 use crate::access::Access;
-use crate::cluster::clients::ClientEntry;
+use crate::clients::connections::ClientEntry;
+use crate::context::primary::Availability;
 use crate::counters::Counters;
 use crate::exchange::publisher::Publisher;
 use crate::limits::Limits;
 use crate::limits::calls::{CallPermit, Holder};
 use crate::limits::compute::Computation;
 use crate::limits::read_buffer::ReadBuffer;
-use crate::primary::Availability;
-use crate::{Context, Error, Freshness};
 
 /// The part of a node that a protocol may use without a permission. A cheap clone.
 #[derive(Debug, Clone)]

@@ -10,17 +10,17 @@ use quipu_engine::cluster::command::Exchange;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{AckRequest, ErrorReason, LogRecord, ProduceRequest, WriteRequest};
 
-use super::authorized::need;
+use crate::{Context, Error};
 use crate::counters::add;
 use crate::exchange::message::{Message, comparable};
-use crate::exchange::names::stored_name;
 use crate::exchange::publish::{self, Address};
 use crate::exchange::publisher::{BATCH_BYTES_MAX, Storing, Target, encode};
-use crate::gate::{Caller, Gate, HeldReceipt, WriteTurn, to};
+use crate::names::stored_name;
 use crate::peer::{Backoff, RequestContext};
-use crate::queue::length;
+use crate::progress::room;
 use crate::transaction::write::write;
-use crate::{Context, Error};
+use super::{Caller, Gate, HeldReceipt, WriteTurn, to};
+use super::authorized::need;
 
 /// An address to which a client may publish, with the metadata by which to route.
 pub struct Entrance<'a> {
@@ -197,7 +197,7 @@ impl Outbox {
         for (&Target { topic, partition }, indexes) in &self.copies {
             // A message for a deleted queue counts as stored, as it does without a transaction.
             let Some(topic) = state.topic(topic) else { continue };
-            if length::room(context, topic.id, partition, call()).await? < indexes.len() as u64 {
+            if room::measure(context, topic.id, partition, call()).await? < indexes.len() as u64 {
                 return Err(Error::QueueTooLong);
             }
             let mut records = indexes.iter().map(|n| &records[*n]).peekable();

@@ -10,19 +10,19 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::Id;
 use tokio::sync::watch;
 
-use super::Call;
-use super::authorized::need;
-use super::to::OnGroup;
-use crate::access::audit::Change;
+use crate::{Context, Error, Freshness};
 use crate::access::routes;
-use crate::gate::{Authorized, Caller, to};
-use crate::group::admin::shown_route;
-use crate::group::partitions;
+use crate::clients::audit::Change;
+use crate::names::shown_route;
 use crate::peer::{CallError, RequestContext};
+use crate::progress::partitions;
 use crate::queue::declared::{self, Membership};
 use crate::queue::length::{self, Length};
 use crate::queue::receive::Found;
-use crate::{Context, Error, Freshness};
+use super::{Authorized, Call, Caller};
+use super::authorized::need;
+use super::to::{self, OnGroup};
+use crate::group::queues::{self, Spare};
 
 /// Leases the records of one queue for the consumers on this node. A cheap clone.
 #[derive(Debug, Clone)]
@@ -80,7 +80,7 @@ impl Caller {
         };
         let change = self.begin_queue_change(queue, &logged);
         let topic = api::OwnTopic::default();
-        Change::end(change, declared::create(self.context(), queue, &topic, owner, call).await)
+        Change::end(change, queues::create(self.context(), queue, &topic, owner, call).await)
     }
 
     /// Returns true if a queue for direct replies exists. Its random name is the permission.
@@ -181,25 +181,11 @@ impl Authorized<to::Work> {
         QueueSource { context: self.context().clone(), id: queue.id }
     }
 
-    /// Drops the waiting messages of the queue. Leased messages and dead letters stay.
-    pub async fn purge(&self, queue: &Group, call: RequestContext) -> Result<(), Error> {
-        let latest = api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into());
-        let request = api::ResetOffsetsRequest {
-            group: queue.name.clone(),
-            target: Some(api::OffsetSpec { spec: Some(latest), allow_future_time: false }),
-            keep_dead_letters: true,
-            keep_leased: true,
-            ..api::ResetOffsetsRequest::default()
-        };
+    /// Drops the messages of the queue.
+    pub async fn purge(&self, queue: &Group, spare: Spare, call: RequestContext) -> Result<(), Error> {
+        let request = queues::purge_request(queue, spare);
         let change = self.caller.begin_queue_change(queue, &request);
-        let purging = async {
-            let response = request.serve(self.context(), &self.caller, call).await?;
-            match response.resets.into_iter().find_map(|reset| reset.error) {
-                Some(error) => Err(CallError::from(error).into()),
-                None => Ok(()),
-            }
-        };
-        Change::end(change, purging.await)
+        Change::end(change, Box::pin(queues::purge(self.context(), request, call)).await)
     }
 }
 
@@ -224,7 +210,7 @@ impl Authorized<to::DeleteQueue> {
         declared::wait_for_dead_letters(self.context(), vec![queue.id], call).await;
     }
 
-    /// See [`declared::delete`].
+    /// See [`queues::delete`].
     pub async fn delete(
         &self,
         queue: &Group,
@@ -236,7 +222,7 @@ impl Authorized<to::DeleteQueue> {
         let change = self.caller.begin_queue_change(queue, &logged);
         Change::end(
             change,
-            declared::delete(self.context(), queue, &logged, call.deadline, call).await,
+            queues::delete(self.context(), queue, &logged, call.deadline, call).await,
         )
     }
 }
@@ -253,7 +239,7 @@ impl QueueSource {
 
     /// Returns a receiver that is notified when the queue or its members change.
     pub fn watch(&self) -> watch::Receiver<Option<Arc<Group>>> {
-        self.context.feature::<Sessions>().watch(self.id, &self.context.node().state())
+        self.context.sessions().watch(self.id, &self.context.node().state())
     }
 
     /// See [`declared::has_no_leases`].
@@ -291,17 +277,18 @@ async fn unless_deleted<T>(
     queue: &Group,
     step: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
+    const DELETED: Error = Error::NotReady("the queue has just been deleted");
     let id = queue.id;
     let states = context.node().watch_state();
     let deleted = wait::for_value(states, move |state| state.groups().get(id).is_none());
     let result = tokio::select! {
         result = step => result,
         // The step would wait for a leader of the deleted topic until the method is out of time.
-        () = deleted => return Err(Error::NoLeader),
+        () = deleted => return Err(DELETED),
     };
     // Another node can have seen the deletion first.
     if result.is_err() && context.state(Freshness::Linearizable).await?.groups().get(id).is_none() {
-        return Err(Error::NoLeader);
+        return Err(DELETED);
     }
     result
 }

@@ -15,17 +15,18 @@ use quipu_protocol::proto::internal::ServeKafkaRequest;
 use quipu_protocol::proto::v1::{Acks, PartitionOffset};
 use quipu_protocol::types::{LogId, NodeId};
 
-use super::to::OnTopic;
-use crate::convert::OffsetSpec;
-use crate::gate::{Authorized, Caller, ReadTurn, WriteTurn, to};
-use crate::limits::read_buffer::Disconnect;
-use crate::log::offsets::look_up;
-use crate::log::submit::{self, ConvertedBatch, Leaders, Submitted};
-use crate::log::time_search::Search;
-use crate::log::{fetch, retry};
-use crate::lookup::PartitionRef;
-use crate::peer::RequestContext;
 use crate::{Context, Error, Route, TopicRef};
+use crate::context::lookup::PartitionRef;
+use crate::convert::OffsetSpec;
+use crate::limits::read_buffer::Disconnect;
+use crate::peer::RequestContext;
+use crate::read::fetch;
+use crate::read::offsets::look_up;
+use crate::read::time_search::Search;
+use crate::write::retry;
+use crate::write::submit::{self, ConvertedBatch, Leaders, Submitted};
+use super::{Authorized, Caller, ReadTurn, WriteTurn};
+use super::to::{self, OnTopic};
 
 /// A partition that a client may read now.
 #[derive(Debug)]

@@ -20,18 +20,22 @@ use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{lag, offsets, partitions, webhook};
+use crate::{Context, Error, Freshness, convert};
 use crate::access::View;
 use crate::commands::execute;
-use crate::context::Context;
-use crate::error::Error;
-use crate::exchange::names::stored_name;
+use crate::context::lookup::PartitionRef;
+use crate::context::measurements;
 use crate::exchange::publish::KEY_BYTES_MAX;
-use crate::lookup::PartitionRef;
+use crate::names::stored_name;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
+use crate::progress::{lag, partitions};
 use crate::queue::declared;
-use crate::{Freshness, convert, measurements};
+use super::{offsets, webhook};
+use crate::context::lookup::find_group;
+use crate::names::shown_route;
+use crate::queue::declared::check_not_exclusive;
+use super::queues;
 
 pub const SESSION_TIMEOUT_MS: u32 = 30_000;
 const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
@@ -81,7 +85,7 @@ pub async fn create(
     };
     let state = context.find_newest(find).await?;
     if let Some(topic) = &request.own_topic {
-        declared::create(context, &group, topic, None, call).await?;
+        queues::create(context, &group, topic, None, call).await?;
     } else {
         group.starts =
             partitions::start_offsets(context, &partitions::all(&state, &group), &start, call)
@@ -301,42 +305,7 @@ pub(super) fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
     }
 }
 
-/// Finds a group by name in the newest metadata.
-///
-/// # Errors
-/// [`Error::InvalidName`], [`Rejection::UnknownGroup`], or those of [`Context::find_newest`].
-pub async fn find(
-    context: &Context,
-    name: &str,
-) -> Result<(std::sync::Arc<State>, std::sync::Arc<Group>), Error> {
-    let find = || {
-        let state = context.local_state()?;
-        if let Some(group) = state.groups().named(name).cloned() {
-            return Ok((state, group));
-        }
-        convert::check_group_name(name)?;
-        // The groups of a standby do not run, but they exist.
-        context.check_primary(&state)?;
-        Err(Rejection::UnknownGroup(name.to_owned()).into())
-    };
-    context.find_newest(find).await
-}
 
-/// Checks that clients other than the AMQP connection that declared a queue may use it.
-///
-/// # Errors
-/// [`Error::Precondition`] for an exclusive queue, whose owner would miss the records that other
-/// clients take.
-pub fn check_not_exclusive(queue: &Group) -> Result<(), Error> {
-    if queue.is_temporary() {
-        return Err(Error::Precondition(format!(
-            "queue {:?} is exclusive to the AMQP connection that declared it; to share it, declare \
-             it without `exclusive`",
-            queue.name
-        )));
-    }
-    Ok(())
-}
 
 pub async fn describe(
     context: &Context,
@@ -351,7 +320,7 @@ pub async fn describe(
         let (group, next_page_token) = shown(&state, group, &request.page_token)?;
         return Ok(api::DescribeGroupResponse { group: Some(group), next_page_token });
     }
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
     // The consumers of a queue have no partitions, and so no lag of their own.
     if !described.members.is_empty() && !group.mode().is_queue() {
@@ -439,7 +408,7 @@ pub async fn alter(
     request: api::AlterGroupRequest,
     _: RequestContext,
 ) -> Result<api::AlterGroupResponse, Error> {
-    let (_, group) = find(context, &request.group).await?;
+    let (_, group) = find_group(context, &request.group).await?;
     if !group.mode().is_queue() {
         let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
         return Err(Error::WrongGroupMode(text));
@@ -485,7 +454,7 @@ pub async fn alter(
 
 /// Describes a group without its partitions.
 pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Group, Error> {
-    let (state, group) = find(context, name).await?;
+    let (state, group) = find_group(context, name).await?;
     let (group, _) = shown(&state, &group, "")?;
     Ok(api::Group { partitions: Vec::new(), ..group })
 }
@@ -499,7 +468,7 @@ pub async fn delete_call(
     request: api::DeleteGroupRequest,
     call: RequestContext,
 ) -> Result<api::DeleteGroupResponse, Error> {
-    let (_, group) = find(context, &request.group).await?;
+    let (_, group) = find_group(context, &request.group).await?;
     if group.settings().is_share_group && !request.force {
         return Err(Error::Precondition(format!(
             "queue {0} is a Kafka share group, whose running consumers would fail and lose \
@@ -519,7 +488,7 @@ pub async fn delete(
     request: api::DeleteGroupRequest,
     call: RequestContext,
 ) -> Result<api::DeleteGroupResponse, Error> {
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     if group.settings().dead_letter_route.is_some() {
         declared::wait_for_dead_letters(context, vec![group.id], call).await;
     }
@@ -545,7 +514,7 @@ pub async fn delete(
         // would miss them. With a deadline that has passed, `propose_until` makes only one attempt.
         deadline = Instant::now();
     }
-    declared::delete(context, &group, &request, deadline, call).await?;
+    queues::delete(context, &group, &request, deadline, call).await?;
     Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
 }
 
@@ -607,18 +576,6 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
     Ok((described, next.unwrap_or_default()))
 }
 
-/// Describes a route with the names that its exchange or its queue has in the cluster.
-pub fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
-    let stored = |name: &str| stored_name(&route.virtual_host, name).into_owned();
-    if route.exchange.is_empty() {
-        let routing_key = route.routing_key.as_deref().map(stored);
-        return api::DeadLetterRoute { exchange: String::new(), routing_key };
-    }
-    api::DeadLetterRoute {
-        exchange: stored(&route.exchange),
-        routing_key: route.routing_key.clone(),
-    }
-}
 
 fn shown_declaration(declaration: Declaration) -> api::Declaration {
     let Declaration { virtual_host, name, arguments, .. } = declaration;

@@ -16,18 +16,17 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
-use super::admin::find;
-use super::partitions::{self, GroupPartition};
-use super::{lag, run_valid};
+use crate::{Context, Error};
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
-use crate::context::Context;
-use crate::error::Error;
+use crate::context::lookup::{PartitionRef, find_group};
 use crate::limits::NAMED_PARTITIONS_MAX;
-use crate::lookup::PartitionRef;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
+use crate::progress::lag;
+use crate::progress::partitions::{self, GroupPartition};
 use crate::queue::open::keeps_any;
 use crate::queue::upcoming::count_delayed;
+use super::run_valid;
 
 /// Maximum number of partitions whose offsets one call resets.
 const RESETS_MAX: usize = 5_000;
@@ -159,19 +158,19 @@ async fn known_or_new(
     let newest = request.offsets.iter().map(|offset| offset.generation).max().unwrap_or(0);
     let Some(group) = state.groups().named(&request.group).cloned() else {
         // The group may be new.
-        return find(context, &request.group).await;
+        return find_group(context, &request.group).await;
     };
     if newest == 0 {
         // Without a generation, the request does not show how recent the metadata must be.
-        return find(context, &request.group).await;
+        return find_group(context, &request.group).await;
     }
     if newest > group.generation {
         // The client may know a later generation than this node.
-        return find(context, &request.group).await;
+        return find_group(context, &request.group).await;
     }
     if request.offsets.iter().any(|offset| state.topic_named(&offset.topic).is_none()) {
         // The topic may be new.
-        return find(context, &request.group).await;
+        return find_group(context, &request.group).await;
     }
     Ok((state, group))
 }
@@ -289,7 +288,7 @@ pub async fn fetch(
     request: api::FetchOffsetsRequest,
     call: RequestContext,
 ) -> Result<api::FetchOffsetsResponse, Error> {
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     let partitions = partitions::named(&state, &group, &request.topics)?;
     let (partitions, after_page) =
         page_of(partitions, &request.page_token, page_size(request.page_size))?;
@@ -438,7 +437,7 @@ pub async fn reset(
     if request.keep_leased && !request.keep_dead_letters {
         return Err(Error::field("keep_leased", "false, unless `keep_dead_letters` is true"));
     }
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     let partitions = partitions::named(&state, &group, &request.topics)?;
     let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
     let starts = partitions::starts(&group, &partitions);

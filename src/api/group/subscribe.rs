@@ -12,35 +12,35 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::is_pattern;
 use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
 use quipu_engine::partition::{Command, ResetOffsets};
-use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::admin::{check_not_exclusive, check_topics, find, settings_of};
-use super::lag;
-use super::partitions::{self, GroupPartition};
+use crate::{Context, Error, Freshness};
 use crate::commands::execute;
-use crate::convert::OffsetSpec;
-use crate::gate::Caller;
-use crate::log::offsets::look_up;
+use crate::context::lookup::find_group;
+use crate::convert::{self, OffsetSpec};
 use crate::peer::RequestContext;
-use crate::topic::settings::SNS_PREFIX;
-use crate::{Context, Error, Freshness, convert};
+use crate::progress::lag;
+use crate::progress::partitions::{self, GroupPartition};
+use crate::queue::declared::check_not_exclusive;
+use crate::read::offsets::look_up;
+use crate::topic_settings::SNS_PREFIX;
+use super::admin::{check_topics, settings_of};
 
-/// Serves a Subscribe call.
-pub async fn subscribe(
+/// Serves a Subscribe call. `check_admin` fails unless the client is an administrator.
+pub(crate) async fn subscribe<F: Future<Output = Result<(), Error>>>(
     context: &Context,
-    caller: &Caller,
     request: api::SubscribeRequest,
+    check_admin: impl Fn() -> F,
     call: RequestContext,
 ) -> Result<api::SubscribeResponse, Error> {
     convert::parse_filter(&request.filter)?;
     if !request.config.keys().all(|key| key.starts_with(SNS_PREFIX)) {
         return Err(Error::field("config", format!("keys that begin with {SNS_PREFIX:?}")));
     }
-    while has_lost_race(try_subscribe(context, caller, &request, call).await, call)? {}
+    while has_lost_race(try_subscribe(context, &request, &check_admin, call).await, call)? {}
     Ok(api::SubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
 }
 
@@ -64,14 +64,14 @@ fn has_lost_race(attempt: Result<(), Error>, call: RequestContext) -> Result<boo
 /// Makes one attempt to add a topic to a queue, or to change the filter and the attributes of an
 /// existing subscription. Also cancels an Unsubscribe that has not finished. Fails with
 /// `Rejection::Stale` if another change of the group came first.
-async fn try_subscribe(
+async fn try_subscribe<F: Future<Output = Result<(), Error>>>(
     context: &Context,
-    caller: &Caller,
     request: &api::SubscribeRequest,
+    check_admin: impl Fn() -> F,
     call: RequestContext,
 ) -> Result<(), Error> {
     let topic = &request.topic;
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     let known = subscription_to_change(&group, topic)?;
     let is_new = known.is_none();
     // `is_added` marks a topic that the queue was created without. It affects only the priority.
@@ -85,8 +85,7 @@ async fn try_subscribe(
     // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
     // the cluster sign any body for the webhook, or send records that the filter holds back.
     if group.settings().webhook.is_some() {
-        // The permission `Admin` is not for a particular object, so the name is empty.
-        caller.check(&Need::new(Permission::Admin, Object::Name, "")).await?;
+        check_admin().await?;
     }
     // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
     // its open records.
@@ -153,7 +152,7 @@ async fn try_add_topic(
     topic: &str,
     call: RequestContext,
 ) -> Result<(), Error> {
-    let (state, group) = find(context, &join.group).await?;
+    let (state, group) = find_group(context, &join.group).await?;
     if group.entry_for(topic).is_some() {
         return Ok(());
     }
@@ -231,7 +230,7 @@ async fn try_unsubscribe(
     request: &api::UnsubscribeRequest,
     call: RequestContext,
 ) -> Result<(), Error> {
-    let (state, group) = find(context, &request.group).await?;
+    let (state, group) = find_group(context, &request.group).await?;
     let Some(subscription) = subscription_to_change(&group, &request.topic)? else {
         return Ok(());
     };

@@ -24,6 +24,7 @@
 //! * A request names at most [`NAMED_PARTITIONS_MAX`] partitions, so that a single request cannot
 //!   monopolize a node.
 
+pub mod allow_list;
 pub mod calls;
 pub mod compute;
 pub mod quota;
@@ -36,8 +37,7 @@ use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::storage::PAYLOAD_BYTES_MAX;
 use quipu_protocol::batch;
 
-use super::bucket::BucketConfig;
-use super::outbound::endpoint::AllowList;
+use self::allow_list::AllowList;
 
 /// Maximum size of a response with more than one batch, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 3_670_016;
@@ -143,40 +143,28 @@ impl Default for Limits {
     }
 }
 
-/// The set of connections that a limit applies to.
+
+
+
+
+/// The settings `bucket.*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// All connections to a port of the node.
-    Node,
-    /// The connections from one address.
-    Address,
+pub struct BucketConfig {
+    /// The time between two uploads of the newest entries.
+    pub tail_interval: Duration,
+    /// The longest time for which entries wait for their object.
+    pub object_interval: Duration,
+    /// The use of the disk in percent above which uploaded records leave the disk.
+    pub disk_used_max: u64,
 }
 
-/// The reason why all calls on a connection fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// The connection is above a limit.
-    TooMany(TooManyConnections),
-    /// The client does not use TLS.
-    NoTls,
-}
-
-/// A connection is above a limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("too many connections: {}", explain(*.scope, *.max))]
-pub struct TooManyConnections {
-    /// The set that is full.
-    pub scope: Scope,
-    /// The number of its connections.
-    pub max: usize,
-}
-
-fn explain(scope: Scope, max: usize) -> String {
-    match scope {
-        Scope::Node => format!("the node takes {max}; use another node, or try again later"),
-        Scope::Address => format!(
-            "{max} come from this address, and the rest is for others; share connections between \
-             clients, or raise limits.connections_max"
-        ),
+impl Default for BucketConfig {
+    fn default() -> Self {
+        Self {
+            tail_interval: Duration::from_secs(30),
+            object_interval: Duration::from_secs(60 * 60),
+            disk_used_max: 80,
+        }
     }
 }
+

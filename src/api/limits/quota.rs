@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
-use quipu_engine::cluster::State;
+use quipu_engine::cluster::{Node, State};
 use quipu_engine::cluster::command::{Quota, topic_of};
 use quipu_protocol::proto::internal::ReplicaSize;
 use quipu_protocol::types::{Id, LogId};
@@ -32,8 +32,7 @@ use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rate::RateLimit;
-use crate::counters::add;
-use crate::{Context, Error};
+use crate::Error;
 
 /// The lowest rate of a quota, in bytes per second. With less, clients would time out while they
 /// wait after one batch.
@@ -80,7 +79,7 @@ pub struct Meter {
 
 /// Applies the quota of a client's user. Has no effect for a client without a user. A cheap clone.
 #[derive(Debug, Clone, Default)]
-pub struct Throttle(Option<(Context, Arc<Usage>)>);
+pub struct Throttle(Option<(Arc<Node>, Arc<Usage>)>);
 
 /// Counts a connection or a call of a user until it is dropped.
 #[derive(Debug)]
@@ -143,7 +142,7 @@ impl Default for Meter {
 impl Meter {
     /// Counts bytes. Returns the time until further bytes may pass.
     fn add(&self, bytes: usize, bytes_per_second: u64) -> Duration {
-        add(&self.bytes, bytes as u64);
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if bytes_per_second == 0 {
             return Duration::ZERO;
         }
@@ -165,14 +164,14 @@ impl Meter {
 }
 
 impl Throttle {
-    pub fn new(context: &Context, user: &str) -> Self {
-        Self(Some((context.clone(), context.clients().usages.of(user))))
+    pub fn new(node: Arc<Node>, usages: &Usages, user: &str) -> Self {
+        Self(Some((node, usages.of(user))))
     }
 
     /// Returns the usage, and the quota that the user has now.
     fn current(&self) -> Option<(&Arc<Usage>, Quota)> {
-        let (context, usage) = self.0.as_ref()?;
-        let quota = context.node().state().user(&usage.name).and_then(|user| user.quota);
+        let (node, usage) = self.0.as_ref()?;
+        let quota = node.state().user(&usage.name).and_then(|user| user.quota);
         Some((usage, quota.unwrap_or_default()))
     }
 
@@ -260,7 +259,7 @@ impl Throttle {
     /// Counts the time for which the quota has delayed a request.
     pub(crate) fn count_delay(&self, delay: Duration) {
         if let Some((_, usage)) = &self.0 {
-            add(&usage.throttled_us, delay.as_micros() as u64);
+            usage.throttled_us.fetch_add(delay.as_micros() as u64, Ordering::Relaxed);
         }
     }
 
@@ -288,7 +287,7 @@ impl Throttle {
             let acquired = acquired.ok_or_else(|| usage.above("calls at a time", calls.into()))?;
             permit = Some(acquired.expect("the semaphore is never closed"));
         }
-        add(&usage.calls, 1);
+        usage.calls.fetch_add(1, Ordering::Relaxed);
         Ok(Some(Slot { usage: usage.clone(), gauge: |usage| &usage.calls, _permit: permit }))
     }
 
@@ -357,13 +356,3 @@ pub fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullTopics {
     full
 }
 
-/// Fails if a topic refuses records because of a quota.
-///
-/// # Errors
-/// [`Error::TopicFull`].
-pub(crate) fn check_space(context: &Context, topic: Id) -> Result<(), Error> {
-    match context.clients().full_topics.load().get(&topic) {
-        Some(user) => Err(Error::TopicFull { user: user.clone() }),
-        None => Ok(()),
-    }
-}

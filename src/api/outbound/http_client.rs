@@ -28,7 +28,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::endpoint::{AddressError, AllowList, Endpoint};
+use crate::limits::allow_list::AllowList;
+use super::endpoint::{AddressError, Endpoint};
 
 /// Maximum size of the head of a response, and of its body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;

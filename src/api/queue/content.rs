@@ -19,15 +19,14 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use crate::{Context, Error};
 use crate::commands::execute;
-use crate::consume::records::select;
-use crate::context::Context;
-use crate::error::Error;
-use crate::group::partitions::GroupPartition;
+use crate::context::lookup::PartitionRef;
 use crate::limits::read_buffer::Disconnect;
-use crate::log::fetch::fetch;
-use crate::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
+use crate::progress::partitions::GroupPartition;
+use crate::read::fetch::fetch;
+use crate::read::records::select;
 
 /// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
 /// delete their files at different times.
@@ -68,6 +67,9 @@ pub struct Read {
     pub end: u64,
 }
 
+/// The error for a read of records that have not reached the replica yet.
+pub(super) const REPLICA_IS_BEHIND: Error = Error::NotReady("the replica is still catching up");
+
 /// Reads the first records among some offsets from the log.
 pub async fn read_from(
     context: &Context,
@@ -78,7 +80,7 @@ pub async fn read_from(
     let response = fetch_from(context, topic, target, offsets.clone(), call).await?;
     if response.next_offset <= offsets.start {
         // DURABILITY: the replica does not have the offset yet, which can have a record.
-        return Err(Error::NoLeader);
+        return Err(REPLICA_IS_BEHIND);
     }
     let mut contents = BTreeMap::new();
     for stored in response.batches {

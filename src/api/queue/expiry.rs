@@ -20,20 +20,17 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
 
-use super::upcoming::{self, Listing, Times};
-use super::{open, settle};
-use crate::clock::ReliableTime;
+use crate::{Context, Error, counters};
+use crate::clock::{self, ReliableTime};
 use crate::commands::{execute, execute_one};
-use crate::group::lag;
-use crate::group::partitions::{self, GroupPartition};
-use crate::lookup::PartitionRef;
+use crate::context::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
-use crate::{Context, Error, clock, counters};
+use crate::progress::lag;
+use crate::progress::partitions::{self, GroupPartition};
+use super::{open, settle};
+use super::upcoming::{self, Listing, Times};
+use crate::progress::room::GRACE;
 
-/// The time that a waiting consumer has to get a new record before the queue drops the record, for
-/// its age or for the maximum length. RabbitMQ hands a message to such a consumer without storing
-/// it, so applications expect that a time to live of 0 works.
-pub(crate) const GRACE: Duration = Duration::from_millis(250);
 /// The shortest life of a record that arrives while a consumer is ready for it. With slow disks or
 /// an election, the cluster itself needs longer than [`GRACE`] to deliver the record.
 const DELIVERY_MS: i64 = 3_000;

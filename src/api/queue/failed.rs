@@ -10,17 +10,16 @@ use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use crate::{Context, Error};
+use crate::commands::{execute, execute_one};
+use crate::peer::RequestContext;
+use crate::progress::partitions::{self, GroupPartition};
+use crate::receipt::Receipt;
+use super::{content, length, settle};
 use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::queue_named;
-use super::{content, length, settle};
-use crate::commands::{execute, execute_one};
-use crate::context::Context;
-use crate::error::Error;
-use crate::group::partitions::{self, GroupPartition};
-use crate::peer::RequestContext;
-use crate::receipt::Receipt;
 
 /// Size of the records in a page, in bytes. The last one can be larger.
 const PAGE_BYTES: usize = 2 << 20;

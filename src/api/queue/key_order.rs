@@ -26,10 +26,11 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::Id;
 use tokio::time::Instant;
 
-use super::open::{self, COUNT_MAX};
-use crate::context::Context;
-use crate::group::buffered;
+use crate::Context;
 use crate::peer::RequestContext;
+use crate::progress::buffered;
+use super::open::{self, COUNT_MAX};
+use crate::context::key_orders::{Earlier, KeyOrder, KeyOrders, Unfinished};
 
 /// Time after which the leaders are queried again for the earlier records.
 pub(crate) const POLL: Duration = Duration::from_secs(1);
@@ -39,26 +40,8 @@ const HOLD_MS: i64 = 2_000;
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of earlier records of a queue and a topic whose keys are kept.
 const UNFINISHED_MAX: usize = 100_000;
-/// Maximum number of queues and topics whose state is kept.
-const KNOWN_MAX: usize = 10_000;
 
-/// An earlier record that is not finished.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Unfinished {
-    offset: u64,
-    /// Hash of the key.
-    key: u32,
-    /// Time before which it is not delivered.
-    deliver_at_ms: i64,
-}
 
-/// The earlier records of a former partition.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Earlier {
-    /// The queue has read all records before this offset.
-    read_end: u64,
-    unfinished: Vec<Unfinished>,
-}
 
 impl Earlier {
     fn is_over(&self, end: u64) -> bool {
@@ -66,17 +49,6 @@ impl Earlier {
     }
 }
 
-/// The earlier records of a topic, for one queue.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KeyOrder {
-    /// See [`Topic::additions`].
-    additions: Vec<PartitionAddition>,
-    /// The generation of the queue. A reset increments it.
-    generation: u64,
-    asked: Instant,
-    /// The former partitions, by number.
-    partitions: Vec<Earlier>,
-}
 
 impl KeyOrder {
     /// Returns true if no record has to wait for one in another partition.
@@ -138,23 +110,7 @@ impl KeyOrder {
 /// The state of a queue, by topic.
 pub(super) type KeyOrdersByTopic = HashMap<Id, Arc<KeyOrder>>;
 
-/// The state of the queues that this node serves, by queue and topic.
-#[derive(Debug, Default)]
-struct KeyOrders(Mutex<HashMap<(Id, Id), Arc<KeyOrder>>>);
 
-impl KeyOrders {
-    fn known(&self) -> MutexGuard<'_, HashMap<(Id, Id), Arc<KeyOrder>>> {
-        self.0.lock().expect("no holder of the lock panics")
-    }
-
-    fn store(&self, id: (Id, Id), order: Arc<KeyOrder>) {
-        let mut known = self.known();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(id, order);
-    }
-}
 
 /// Returns the topics of a queue in which records may have to wait for others in another partition.
 pub(crate) async fn of_topics(
@@ -172,7 +128,7 @@ pub(crate) async fn of_topics(
     let has_order = |topic: &&Topic| !topic.additions.is_empty();
     let topics: Vec<&Topic> = topics.filter(has_order).collect();
     for topic in topics {
-        let order = of_topic(context, &context.feature(), queue, topic, call).await;
+        let order = of_topic(context, context.key_orders(), queue, topic, call).await;
         if !order.is_over() {
             found.insert(topic.id, order);
         }

@@ -23,19 +23,20 @@ use quipu_protocol::types::now_ms;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::content::fetch_from;
-use super::expiry::Expiry;
-use super::key_order::KeyOrder;
-use super::upcoming::{Listing, Times};
-use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
-use super::{expiry, open, settle, upcoming};
-use crate::commands::{execute, execute_one};
-use crate::consume::records::select;
-use crate::counters::add;
-use crate::group::partitions::GroupPartition;
-use crate::peer::RequestContext;
-use crate::receipt::Receipt;
 use crate::{Context, Error};
+use crate::commands::{execute, execute_one};
+use crate::counters::add;
+use crate::peer::RequestContext;
+use crate::progress::partitions::GroupPartition;
+use crate::read::records::select;
+use crate::receipt::Receipt;
+use super::content::fetch_from;
+use super::expiry::{self, Expiry};
+use super::{open, settle};
+use super::upcoming::{self, Listing, Times};
+use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
+use crate::context::key_orders::KeyOrder;
+use super::content::REPLICA_IS_BEHIND;
 
 /// Maximum time that a call spends skipping records that are not due. There can be a million
 /// delayed ones, and the worker expects an answer at the end of its wait.
@@ -303,7 +304,7 @@ impl Lease {
         let GroupPartition { topic, target } = &self.partition;
         let response = fetch_from(context, topic, target, next..end, call).await?;
         if response.next_offset <= next {
-            return Err(Error::NoLeader);
+            return Err(REPLICA_IS_BEHIND);
         }
         let mut deliveries = Vec::new();
         for stored in response.batches {

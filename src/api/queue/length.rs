@@ -2,7 +2,7 @@
 //!
 //! A full queue either drops its oldest records, or rejects new ones. In the first case, the leader
 //! of each partition [trims](trim) the queue after the records are stored. In the second case, the
-//! leader [checks](check_room) the length before it appends a batch.
+//! leader [checks](crate::progress::room) the length before it appends a batch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,15 +15,16 @@ use quipu_engine::storage::Entry;
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::types::Id;
 
-use super::newest::Newest;
+use crate::{Context, Error};
 use crate::commands::execute_one;
+use crate::context::lookup::PartitionRef;
 use crate::convert::OffsetSpec;
 use crate::counters::add;
-use crate::group::{lag, partitions};
-use crate::log::offsets::look_up;
-use crate::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
-use crate::{Context, Error};
+use crate::progress::{lag, partitions};
+use crate::read::offsets::look_up;
+use super::newest::Newest;
+use crate::progress::room::waiting_in;
 
 /// The records of a queue in all its partitions.
 #[derive(Debug, Clone, Copy, Default)]
@@ -75,9 +76,6 @@ pub async fn measure(
     Ok(length)
 }
 
-fn waiting_in(found: &GroupOffset) -> u64 {
-    lag::unread(found) + found.blocked + found.retrying
-}
 
 /// Drops some of the oldest records of a partition, if more than the maximum length wait. `new` is
 /// the result of [`Newest::countable`]. Returns the number of dropped offsets.
@@ -137,47 +135,6 @@ pub(super) async fn check_redrive(
     Ok(())
 }
 
-/// Returns the queue that rejects the records of a topic while it is full, and its maximum length.
-pub(crate) fn rejecting(state: &State, topic: Id) -> Option<(&Arc<Group>, u64)> {
-    let queue = state.owner_of(state.topic(topic)?)?;
-    let MaxLength { records, rejects_new } = queue.settings().max_length?;
-    rejects_new.then_some((queue, records))
-}
 
-/// Returns the number of records that a partition accepts now, which is `u64::MAX` unless a queue
-/// limits it.
-pub(crate) async fn room(
-    context: &Context,
-    topic: Id,
-    partition: u32,
-    call: RequestContext,
-) -> Result<u64, Error> {
-    let state = context.node().state();
-    let Some((queue, length_max)) = rejecting(&state, topic) else { return Ok(u64::MAX) };
-    let start = (log_of(topic, partition), queue.start_offset(topic, partition).unwrap_or(0));
-    let found = lag::measure(context, queue.id, vec![start], call).await.pop();
-    Ok(length_max.saturating_sub(waiting_in(&found.expect("the partition has a result")?)))
-}
 
-/// Returns true if this node must call [`check_room`] before it appends a batch to a partition.
-pub(crate) fn is_limited_here(context: &Context, target: &PartitionRef) -> bool {
-    let node = context.node();
-    rejecting(&node.state(), target.topic()).is_some()
-        && node.replica(target.log).is_some_and(|handle| handle.is_leader())
-}
 
-/// Fails if the queue of a partition that this node leads is full, unless it has the batch already.
-pub async fn check_room(
-    context: &Context,
-    target: &PartitionRef,
-    batch: &Entry,
-) -> Result<(), Error> {
-    let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
-    if room(context, target.topic(), target.partition, call).await? > 0 {
-        return Ok(());
-    }
-    // A producer that has lost the response must not be told that its batch was refused.
-    let handle =
-        context.node().replica(target.log).ok_or_else(|| context.not_leader(target.log))?;
-    if handle.is_duplicate(batch).await? { Ok(()) } else { Err(Error::QueueTooLong) }
-}

@@ -7,17 +7,15 @@
 //! | `receive`, `search` | Receive: waits for a partition with a record to deliver |
 //! | `lease`, `verdict` | leases and reads records, and decides which of them the worker gets |
 //! | `settle` | Ack, Nack and Extend |
-//! | `work` | Work: these four calls over one stream |
 //! | `session` | what a stream remembers from one Receive to the next one |
 //! | `failed` | dead letters: ListFailedRecords, RedriveRecords and DropRecords |
 //! | `upcoming` | reads the keys and delivery times of the next records, and applies a filter |
 //! | `expiry` | decides which records are too old to deliver |
 //! | `length`, `newest` | counts the waiting records, and applies the maximum length |
-//! | `declared` | queues that AMQP clients declare, and their consumers |
+//! | `declared` | the consumers of AMQP clients, and the expiry of idle queues |
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
 //! | `full` | tells a worker why a full queue delivers nothing |
-//! | `scanned` | the records in which this node has found no match for a filter |
 //! | `tasks/` | background work: filters, expiry, the maximum length and dead-letter routing |
 
 pub mod content;
@@ -31,11 +29,9 @@ pub mod length;
 pub mod newest;
 pub mod open;
 pub mod receive;
-pub(crate) mod scanned;
 pub mod search;
 pub mod session;
 pub mod settle;
 pub mod tasks;
 pub(crate) mod upcoming;
 mod verdict;
-pub mod work;

@@ -10,11 +10,11 @@ use std::ops::Range;
 
 use quipu_engine::partition::QueueCounts;
 
-use super::content::fetch_from;
-use crate::consume::records::select;
-use crate::group::partitions::GroupPartition;
-use crate::peer::RequestContext;
 use crate::{Context, Error};
+use crate::peer::RequestContext;
+use crate::progress::partitions::GroupPartition;
+use crate::read::records::select;
+use super::content::fetch_from;
 
 /// Maximum number of fetches in one [`Newest::read`].
 const FETCHES_MAX: usize = 8;

@@ -19,16 +19,18 @@ use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::key_order::{self, KeyOrder, KeyOrdersByTopic, POLL};
+use crate::{Context, Error};
+use crate::context::lookup::find_group;
+use crate::counters::add;
+use crate::peer::{Backoff, CallSource, RequestContext};
+use crate::progress::partitions::{self, GroupPartition};
+use super::declared::{self, check_not_exclusive};
+use super::{failed, full};
+use super::key_order::{self, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
 use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
-use super::{declared, failed, full};
-use crate::counters::add;
-use crate::group::admin::{check_not_exclusive, find};
-use crate::group::partitions::{self, GroupPartition};
-use crate::peer::{Backoff, CallSource, RequestContext};
-use crate::{Context, Error};
+use crate::context::key_orders::KeyOrder;
 
 /// Longest lease and delay: twelve hours.
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
@@ -402,7 +404,7 @@ pub(super) async fn queue_named(context: &Context, name: &str) -> Result<Arc<Gro
     let known = context.local_state()?.groups().named(name).cloned();
     let group = match known {
         Some(group) => group,
-        None => find(context, name).await?.1,
+        None => find_group(context, name).await?.1,
     };
     match group.mode() {
         Mode::Queue | Mode::KeyedQueue => Ok(group),

@@ -11,10 +11,10 @@ use quipu_protocol::proto::internal::{FindRecordsRequest, FindRecordsResponse, G
 use quipu_protocol::types::{Id, LogId, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::context::{Context, Route};
-use crate::error::Error;
+use crate::{Context, Error};
+use crate::context::Route;
+use crate::context::scanned::Scanned;
 use crate::peer::{RequestContext, forward};
-use crate::queue::scanned::Scanned;
 
 /// Time after which the leaders are looked up again.
 const ROUND: Duration = Duration::from_secs(5);
@@ -204,7 +204,7 @@ impl Search<'_> {
                 return;
             }
             let without_match =
-                self.context.feature::<Scanned>().after(handle.log(), self.queue, cursor);
+                self.context.scanned().after(handle.log(), self.queue, cursor);
             if cursor + without_match >= high_watermark {
                 return;
             }

@@ -13,7 +13,7 @@ use quipu_protocol::types::{Id, LogId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::group::partitions::GroupPartition;
+use crate::progress::partitions::GroupPartition;
 
 /// Length of a turn. The next search gives the other partitions their chance.
 const TURN: Duration = Duration::from_millis(250);

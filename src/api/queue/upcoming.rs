@@ -12,15 +12,14 @@ use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
 
-use super::content::fetch_from;
-use super::expiry::{Expiry, earlier};
-use crate::consume::records::records_at;
-use crate::context::Context;
+use crate::{Context, Error};
 use crate::convert::parse_filter;
 use crate::counters::{Counters, add};
-use crate::error::Error;
-use crate::group::partitions::GroupPartition;
 use crate::peer::RequestContext;
+use crate::progress::partitions::GroupPartition;
+use crate::read::records::records_at;
+use super::content::fetch_from;
+use super::expiry::{Expiry, earlier};
 
 /// Time after which a read ends early, so that a slow filter does not keep its thread from other
 /// queues.

@@ -10,14 +10,14 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::BEFORE_OFFSET;
-use crate::context::{Context, Route};
-use crate::error::Error;
-use crate::log::offsets::wait_for_transactions;
+use crate::{Context, Error};
+use crate::context::Route;
 use crate::peer::{self, ReplicaStatus, RequestContext};
 use crate::queue::open::discard_kept;
+use crate::read::offsets::wait_for_transactions;
 use crate::tasks::join_limited;
-use crate::topic::settings::Settings;
+use crate::topic_settings::Settings;
+use super::BEFORE_OFFSET;
 
 /// Maximum number of leaders that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 64;

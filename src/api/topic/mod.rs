@@ -2,7 +2,7 @@
 
 pub mod describe;
 pub mod recover;
-pub mod settings;
+pub mod flush;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,17 +24,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use self::describe::describe_topic;
-use self::settings::Settings;
-use super::bucket::flush::flush_all;
+use crate::topic_settings::Settings;
+use crate::{Context, Error, Freshness, convert, group};
 use crate::access::View;
-use crate::context::Context;
-use crate::error::Error;
-use crate::freshness::METADATA_LEASE;
-use crate::log::offsets::look_up;
-use crate::measurements::{self, Size};
+use crate::context::freshness::METADATA_LEASE;
+use crate::context::measurements::{self, Size};
 use crate::page::page_size;
 use crate::peer::RequestContext;
-use crate::{Freshness, convert, group};
+use crate::read::offsets::look_up;
+use crate::topic::flush::flush_all;
+use crate::progress::partitions;
 
 /// The remedy for a Kafka client that expects its topic to be created on first use.
 pub const MISSING_TOPIC_REMEDY: &str = "create it with `quipu topic create`, or set \
@@ -111,7 +110,7 @@ async fn create_named(
     let settings = Settings::new(context.limits().topic_defaults).with_explicit(&request.config)?;
     // The lock is held until the topic is stored. Otherwise, topics that are created at the same
     // time would get the same nodes.
-    let placing = lock_placement(context).await;
+    let placing = context.lock_placement().await;
     context.try_catch_up().await;
     wait_for_seeds(context, call.deadline).await;
     let state = context.local_state()?;
@@ -397,7 +396,7 @@ async fn additions(
 ) -> Result<Vec<PartitionAddition>, Error> {
     let found = context.lookup(name, &id.uuid().to_string()).await?;
     let targets = (0..count).map(|partition| {
-        (convert::OffsetSpec::Acknowledged, group::partitions::target(found.topic(), partition))
+        (convert::OffsetSpec::Acknowledged, partitions::target(found.topic(), partition))
     });
     let offsets = look_up(context, name, targets.collect(), call).await?;
     let mut additions = found.topic().additions.clone();
@@ -511,12 +510,4 @@ pub fn replicas_of(requested: u32, state: &State) -> Result<usize, Error> {
     }
 }
 
-/// Waits until no other call places new replicas. Topics that are created at the same time would
-/// otherwise be placed on the same nodes.
-pub async fn lock_placement(context: &Context) -> OwnedMutexGuard<Placing> {
-    context.feature::<Mutex<Placing>>().lock_owned().await
-}
 
-/// The right to place new replicas: see [`lock_placement`].
-#[derive(Debug, Default)]
-pub struct Placing;

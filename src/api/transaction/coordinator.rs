@@ -45,7 +45,7 @@ pub(crate) async fn coordinator_of(
         return Ok(log);
     }
     topic::create_internal(context, TRANSACTIONS_TOPIC, COORDINATORS, call).await?;
-    find_coordinator(context, id).ok_or(Error::NoLeader)
+    find_coordinator(context, id).ok_or(Error::NotReady("the topic for transactions is being created"))
 }
 
 /// Returns the log of the coordinator of a transactional id, or `None` if this node does not know

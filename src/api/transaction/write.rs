@@ -24,55 +24,28 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::{Id, LogId, sequence_after};
 use uuid::Uuid;
 
-use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
-use crate::Error;
+use crate::{Context, Error};
 use crate::access::user::unique_name;
 use crate::commands::execute_in_generation;
-use crate::context::Context;
+use crate::context::lookup::PartitionRef;
 use crate::convert::check_name;
 use crate::counters::add;
 use crate::group::offsets::{CheckedCommits, check_commits};
 use crate::limits::NAMED_PARTITIONS_MAX;
-use crate::log::by_key::requests_of;
-use crate::log::conditional;
-use crate::log::produce::{ValidatedRequest, check_for, no_partition, store};
-use crate::lookup::PartitionRef;
 use crate::peer::RequestContext;
 use crate::queue::settle::finishing;
+use crate::write::by_key::requests_of;
+use crate::write::conditional;
+use crate::write::produce::{ValidatedRequest, check_for, no_partition, store};
+use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
+use crate::context::writers::{POOL_PREFIX, Writer};
 
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;
 
-/// The start of the names in [`Writers`].
-const POOL_PREFIX: &str = "__quipu.";
 
-/// A pool of transactional ids for Write calls without a `writer`, each with its last call number.
-/// Each running call borrows one id.
-#[derive(Debug, Default)]
-struct Writers(Mutex<Vec<Writer>>);
 
-/// The identity of a Write call, by which the coordinator recognizes a retry.
-#[derive(Debug, Clone)]
-struct Writer {
-    name: String,
-    /// The number of the call among the calls with this name.
-    number: u64,
-}
 
-impl Writers {
-    /// Borrows a free id, or creates a new one. Returns the id with its next call number.
-    fn take(&self) -> Writer {
-        let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        match free {
-            Some(Writer { name, number }) => Writer { name, number: number + 1 },
-            None => Writer { name: format!("{POOL_PREFIX}{}", Uuid::new_v4().simple()), number: 1 },
-        }
-    }
-
-    fn put(&self, writer: Writer) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(writer);
-    }
-}
 
 /// The changes of a transaction, after all checks that need no log.
 #[derive(Debug, Default)]
@@ -96,7 +69,6 @@ pub async fn write(
     user: String,
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
-    let writers = context.feature::<Writers>();
     let has_writer = !request.writer.is_empty();
     let writer = if has_writer {
         check_name(&request.writer)?;
@@ -105,7 +77,7 @@ pub async fn write(
         if request.number != 0 {
             return Err(Error::field("number", "0, because `writer` is missing"));
         }
-        writers.take()
+        context.writers().take()
     };
     // The calls of all users share the ids of the pool.
     let user = if has_writer { user } else { String::new() };
@@ -123,7 +95,7 @@ pub async fn write(
             None => run(&context, changes, user, writer.clone(), call).await,
         };
         if !has_writer {
-            writers.put(writer);
+            context.writers().put(writer);
         }
         written
     });
@@ -301,7 +273,7 @@ async fn run(
         // No transaction can begin until all partitions have the outcome of the previous one.
         let is_delivered = deliver(context, coordinator, ended, call).await;
         if !is_delivered && call.time_left().is_zero() {
-            return Err(Error::NoLeader);
+            return Err(Error::NotReady("the previous transaction has not ended everywhere"));
         }
     };
     let Coordinated { producer_id, producer_epoch, number, .. } = begun;

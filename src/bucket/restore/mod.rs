@@ -27,10 +27,10 @@ mod source;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use quipu_api::bucket::BucketError;
+use quipu_api::{Context, Error, Freshness};
+use quipu_api::error::BucketError;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::topic::lock_placement;
-use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{
     Bucket, Lease, Restore, RestoreOutcome, RestoreReport, RestoredName, TopicRestore,
 };
@@ -183,7 +183,7 @@ impl Job {
     /// Lists the bucket, and finds the metadata and the rows for the time of a restore. Fails if
     /// the tails no longer have all topics of the restore at that time.
     async fn load(context: &Context, state: &State, restore: &Restore) -> Result<Self, Error> {
-        let history = History::list(context.store()?).await?;
+        let history = History::list(context.bucket().store()?).await?;
         let ids: HashSet<_> = restore.topics.iter().map(|topic| topic.source).collect();
         // The coordinators of transactions are not restored, but the plan reads their logs.
         let is_selected =

@@ -8,7 +8,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use quipu_api::bucket::BucketError;
+use quipu_api::error::BucketError;
 use quipu_api::tasks::join_limited;
 use quipu_engine::cluster::State;
 use quipu_engine::partition::archive::{Archive, Boundary, ObjectName, Replay, Side, Uploaded};

@@ -25,7 +25,7 @@
 //!
 //! # Invariants
 //! * A retry must match in producer, sequence number and content. Otherwise, a different batch
-//!   would be acknowledged without being stored. `api/log/retry.rs` compares the content of Kafka
+//!   would be acknowledged without being stored. `api/write/retry.rs` compares the content of Kafka
 //!   batches.
 //! * A leader tracks the unapplied batches of transactions, even in a mirror, so that readers do
 //!   not see undecided records.

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use quipu_api::gate::to;
-use quipu_api::group::admin::check_not_exclusive;
+use quipu_api::queue::declared::check_not_exclusive;
 use quipu_engine::cluster::State;
 use quipu_engine::group::TOPICS_MAX;
 use quipu_protocol::proto::access::Permission;

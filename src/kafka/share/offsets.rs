@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quipu_api::gate::{Authorized, to};
-use quipu_api::group::lag;
+use quipu_api::progress::lag;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{Group, subscription};
 use quipu_protocol::proto::v1::offset_spec::Spec;

@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Buf as _;
 use futures_util::future::join_all;
 use prost::Message as _;
-use quipu_api::group::partitions::partitions_of;
-use quipu_api::log::produce::produce;
+use quipu_api::{Context, Error, Freshness, Route};
 use quipu_api::page::Page;
 use quipu_api::peer::RequestContext;
+use quipu_api::progress::partitions::partitions_of;
 use quipu_api::queue::content::read_from;
 use quipu_api::tasks::{Failures, Task};
-use quipu_api::{Context, Error, Freshness, Route};
+use quipu_api::write::produce::produce;
 use quipu_engine::cluster::command::{
     CommandKind, DeleteTopic, Id, Node, NoteResent, SetAside, Topic, Unsent,
 };

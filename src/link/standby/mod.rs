@@ -19,14 +19,14 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::convert::OffsetSpec;
-use quipu_api::group::buffered;
-use quipu_api::group::partitions::{GroupPartition, partitions_of};
-use quipu_api::limits::NAMED_PARTITIONS_MAX;
-use quipu_api::log::offsets::look_up;
-use quipu_api::peer::RequestContext;
-use quipu_api::primary::NotPrimary;
 use quipu_api::{Context, Error, Freshness};
+use quipu_api::convert::OffsetSpec;
+use quipu_api::error::NotPrimary;
+use quipu_api::limits::NAMED_PARTITIONS_MAX;
+use quipu_api::peer::RequestContext;
+use quipu_api::progress::buffered;
+use quipu_api::progress::partitions::{GroupPartition, partitions_of};
+use quipu_api::read::offsets::look_up;
 use quipu_engine::cluster::command::{
     ChangePair, CommandKind, Id, PairEvent, PairRole, Stage, Switchover, TakeOver,
 };
@@ -160,7 +160,7 @@ async fn begin_switchover(context: &Context, call: RequestContext) -> Result<Opt
             let switchover = Switchover { token: Uuid::new_v4().into(), epoch: 0 };
             let begin = |state: &State| match state.pair().switchover {
                 None if state.pair().is_following() => Ok(PairEvent::Switch(switchover)),
-                _ => Err(Error::NoLeader),
+                _ => Err(Error::NotReady("the role of the cluster has just changed")),
             };
             change_newest(context, call, begin).await?;
             return Ok(Some(switchover.token));

@@ -8,11 +8,11 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use prost::Message as _;
+use quipu_api::{Context, Error, Freshness};
 use quipu_api::lifetime::Messages;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::peer::RequestContext;
-use quipu_api::topic::settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
-use quipu_api::{Context, Error, Freshness};
+use quipu_api::topic_settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
 use quipu_engine::cluster::command::{Id, PairEvent, PairRole, Stage, Topic};
 use quipu_engine::cluster::{Copies, State};
 use quipu_engine::wait;
@@ -22,9 +22,10 @@ use quipu_protocol::proto::v1::{
 };
 use quipu_protocol::types::text::count;
 use tokio::time::{Instant, sleep};
+use quipu_api::context::pair::{Contact, Definitions};
 
 use super::rules::{ABOUT, CHOOSE_HISTORY, Sides, id_of};
-use super::watch::{Contact, connect};
+use super::watch::{connect, delay, silence};
 use super::{change_pair, pair_id};
 use crate::describe::copies_of_standby;
 use crate::source::PRIMARY;
@@ -37,20 +38,12 @@ const WATCH_PAUSE: Duration = Duration::from_millis(10);
 const IN_SYNC_MS: u64 = 5_000;
 const PART_BYTES: usize = 1 << 20;
 
-/// The encoded definitions of this cluster, and their hash.
-#[derive(Debug, Clone, Default)]
-struct Encoded {
-    applied_index: u64,
-    bytes: Bytes,
-    digest: Bytes,
-}
 
-fn encoded_definitions(context: &Context, state: &State) -> Encoded {
-    let cache = context.feature::<Mutex<Encoded>>();
-    let mut cached = cache.lock().expect("no thread panics with the lock");
+fn encoded_definitions(context: &Context, state: &State) -> Definitions {
+    let mut cached = context.peer().definitions();
     if cached.applied_index != state.applied_index() {
         let bytes = Bytes::from(state.definitions().encode_to_vec());
-        *cached = Encoded { applied_index: state.applied_index(), digest: hash(&bytes), bytes };
+        *cached = Definitions { applied_index: state.applied_index(), digest: hash(&bytes), bytes };
     }
     cached.clone()
 }
@@ -380,7 +373,7 @@ pub fn gauges(context: &Context, state: &State) -> Option<Gauges> {
         return None;
     }
     let contact = Contact::of(context);
-    let copies = context.feature::<Copies>().all().into_iter();
+    let copies = context.mirrors().all().into_iter();
     let lags = copies.filter(|(_, copy)| copy.link == PRIMARY).map(|(_, copy)| copy.lag_ms());
     let lag = Duration::from_millis(lags.max().unwrap_or(0));
     let ClusterStatus { name, diverged_topics, .. } = own_status(context, state);

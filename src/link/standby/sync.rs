@@ -143,7 +143,7 @@ async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
         return Err(Error::Starting);
     }
     let (definitions, target) = fetch_definitions(context, state).await?;
-    let _placing = topic::lock_placement(context).await;
+    let _placing = topic::context.lock_placement().await;
     let slots = context.node().all_replica_slots();
     let default = topic::replicas_of(0, state)?;
     let place = |state: &State, topic: &SharedTopic, present: &[Partition]| {

@@ -16,6 +16,7 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::wait;
 use quipu_protocol::proto::v1::{self as api, ClusterStatus};
 use tokio::time::{Instant, sleep, timeout};
+use quipu_api::context::pair::{Contact, PeerClient};
 
 use super::change_pair;
 use super::rules::{Sides, react};
@@ -29,60 +30,34 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The interval at which a node that may not serve says so in its log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What this node has last heard from the peer.
-#[derive(Debug, Clone)]
-pub(super) struct Contact {
-    pub(super) status: Option<ClusterStatus>,
-    /// The [version](quipu_engine::cluster::command::Pair::version) of this cluster's pair before
-    /// the request that `status` answers.
-    pub(super) version: u64,
-    /// The time of the last answer, or of the start of this node.
-    pub(super) answered: Instant,
-    /// The reason why the last request failed. Empty if it succeeded.
-    pub(super) error: String,
+
+
+
+/// Returns the time since the last answer if a request has failed since, or else zero.
+pub(super) fn delay(contact: &Contact) -> Duration {
+    let is_late = !contact.error.is_empty() || contact.answered.elapsed() > RESPONSE_TIMEOUT;
+    if is_late { contact.answered.elapsed() } else { Duration::ZERO }
 }
 
-impl Default for Contact {
-    fn default() -> Self {
-        let error = "it has not answered yet".to_owned();
-        Self { status: None, version: 0, answered: Instant::now(), error }
-    }
-}
-
-impl Contact {
-    pub(super) fn of(context: &Context) -> Self {
-        context.feature::<Mutex<Self>>().lock().expect("no thread panics with the lock").clone()
-    }
-
-    fn update(context: &Context, change: impl FnOnce(&mut Self)) {
-        change(
-            &mut context.feature::<Mutex<Self>>().lock().expect("no thread panics with the lock"),
-        );
-    }
-
-    /// Returns the time since the last answer if a request has failed since, or else zero.
-    pub(super) fn delay(&self) -> Duration {
-        let is_late = !self.error.is_empty() || self.answered.elapsed() > RESPONSE_TIMEOUT;
-        if is_late { self.answered.elapsed() } else { Duration::ZERO }
-    }
-
-    /// Returns the time for which the peer has been silent, or `None` while it answers.
-    pub(super) fn silence(&self) -> Option<Duration> {
-        let silence = self.answered.elapsed();
-        (self.status.is_none() || silence > SILENCE_MAX).then_some(silence)
-    }
+/// Returns the time for which the peer has been silent, or `None` while it answers.
+pub(super) fn silence(contact: &Contact) -> Option<Duration> {
+    let silence = contact.answered.elapsed();
+    (contact.status.is_none() || silence > SILENCE_MAX).then_some(silence)
 }
 
 /// Returns this node's client of the other cluster of the pair. It remembers which nodes answer.
 pub(super) fn connect(context: &Context, state: &State) -> Result<Client, client::Error> {
     let source = Source::of_peer(context, state);
-    let cache = context.feature::<Mutex<Option<(Source, Client)>>>();
-    let mut cached = cache.lock().expect("no thread panics with the lock");
-    if let Some((_, client)) = cached.as_ref().filter(|(known, _)| *known == source) {
-        return Ok(client.clone());
+    let mut cached = context.peer().client();
+    if let Some(known) = cached.as_ref()
+        && known.servers == source.servers
+        && known.access == source.access
+    {
+        return Ok(known.client.clone());
     }
     let client = Client::new(ClientConfig { timeout: RESPONSE_TIMEOUT, ..source.client_config() })?;
-    *cached = Some((source, client.clone()));
+    let Source { servers, access, .. } = source;
+    *cached = Some(PeerClient { servers, access, client: client.clone() });
     Ok(client)
 }
 

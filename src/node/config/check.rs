@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::thread::available_parallelism;
 
-use quipu_api::access::OidcConfig;
+use quipu_api::oidc::OidcConfig;
 use quipu_control::issuer::secure_endpoint;
 use quipu_protocol::tls::TlsMode;
 use quipu_protocol::types::NodeId;

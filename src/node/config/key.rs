@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quipu_api::outbound::endpoint::AllowList;
+use quipu_api::limits::allow_list::AllowList;
 use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 

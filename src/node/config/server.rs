@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quipu_api::access::OidcConfig;
+use quipu_api::oidc::OidcConfig;
 use quipu_engine::partition::CompactionConfig;
 use quipu_engine::telemetry::tracing::Log;
 use quipu_engine::{raft, storage};

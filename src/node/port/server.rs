@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quipu_api::Limits;
 use quipu_api::connection::Listener;
-use quipu_api::silence::PING_INTERVAL;
+use quipu_api::connection::silence::PING_INTERVAL;
 use quipu_protocol::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HEADER_BYTES_MAX, STREAM_WINDOW_BYTES,
 };

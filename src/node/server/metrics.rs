@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quipu_api::{Context, Counters, code_name};
+use quipu_api::context::measurements::Measured;
+use quipu_api::context::obstacle::Obstacles;
 use quipu_api::counters::TopicCounters;
 use quipu_api::limits::quota::Usage;
-use quipu_api::measurements::Measured;
-use quipu_api::obstacle::Obstacles;
-use quipu_api::{Context, Counters, code_name};
 use quipu_control::IsReady;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::cluster::{Copies, CopyStatus, HealthTotals, LinkTotals, Node, State};
@@ -59,7 +59,7 @@ pub(super) fn connect(source: &SampleSource<Snapshot>, context: Context, is_read
     source.set(move || Snapshot {
         state: context.node().state(),
         health: context.node().health(),
-        measured: context.feature::<Measured>().own(),
+        measured: context.measured().own(),
         is_ready: is_ready.borrow().is_ok(),
         context: context.clone(),
     });
@@ -166,7 +166,7 @@ impl Snapshot {
 
     fn not_compacted(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for obstacle in self.context.feature::<Obstacles>().0.load().values() {
+        for obstacle in self.context.obstacles().0.load().values() {
             *counts.entry(format!("{:?}", obstacle.cause).to_lowercase()).or_insert(0) += 1;
         }
         counts.iter().map(|(cause, count)| series(cause, *count)).collect()
@@ -174,7 +174,7 @@ impl Snapshot {
 
     /// Returns the copies that this node runs, unless they are those of a standby.
     fn copies_of_links(&self) -> impl Iterator<Item = CopyStatus> {
-        let all = self.context.feature::<Copies>().all().into_iter().map(|(_, copy)| copy);
+        let all = self.context.mirrors().all().into_iter().map(|(_, copy)| copy);
         all.filter(|copy| self.state.link(&copy.link).is_some())
     }
 
@@ -205,7 +205,7 @@ impl Snapshot {
     }
 
     fn link_totals(&self, value: fn(&LinkTotals) -> u64) -> Vec<Series> {
-        let totals = self.context.feature::<Copies>().totals();
+        let totals = self.context.mirrors().totals();
         let of_links = totals.iter().filter(|(link, _)| self.state.link(link).is_some());
         of_links.map(|(link, totals)| series(link, value(totals))).collect()
     }
@@ -503,7 +503,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     CollectedMetric::new(
         "quipu_group_local_members",
         "Members of groups that are connected to this node",
-        Read::Gauge(|s| s.context.feature::<Sessions>().len() as u64),
+        Read::Gauge(|s| s.context.sessions().len() as u64),
     ),
     CollectedMetric::new(
         "quipu_group_partitions_rebalancing",
@@ -820,7 +820,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "quipu_bucket_restore_age",
         "Age of the oldest acknowledged record that the bucket may lack, in the partitions that \
          this node leads. 0 without uploads",
-        Read::Gauge(|s| s.context.unsaved_seconds()),
+        Read::Gauge(|s| s.context.bucket().unsaved_seconds()),
     ),
     CollectedMetric::bytes(
         "quipu_user_written",

@@ -6,6 +6,7 @@ use quipu_api::{Context, queue};
 use quipu_control::Readiness;
 use quipu_engine::cluster::command;
 use tokio::task::JoinSet;
+use quipu_api::group::removals::Removals;
 
 use super::Connectors;
 use super::capacity::Capacity;
@@ -30,6 +31,7 @@ pub(super) fn start(
     };
     quipu_control::start_tasks(context, control, registration, readiness, &mut tasks);
     queue::tasks::start(context, connectors.webhooks, &mut tasks);
+    tasks.spawn(context.runner().run(Removals::new(context)));
     quipu_bucket::start_tasks(context, config.storage.segment_bytes, &mut tasks);
     quipu_link::start_tasks(context, &mut tasks);
     tasks.spawn(context.runner().guard("capacity", capacity.report(context.node().clone())));

@@ -19,12 +19,12 @@ use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKin
 use quipu_protocol::proto::v1::{self as api, RecordState, TraceKind};
 
 use self::history::History;
-use super::partitions::GroupPartition;
+use crate::{Context, Error, Route};
 use crate::convert::parse_filter;
 use crate::leaders::{Kind, send_to_leader};
 use crate::peer::RequestContext;
+use crate::progress::partitions::GroupPartition;
 use crate::queue::content;
-use crate::{Context, Error, Route};
 
 /// Serves a TraceRecord request: returns one page of the trace of a record. The leader of the
 /// partition builds the page, so another node forwards the request.

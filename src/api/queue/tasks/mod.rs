@@ -5,11 +5,9 @@
 //! | `scan` | finds the matching records of filtered queues |
 //! | `upkeep` | drops expired and excess records, and starts the routing of dead letters |
 //! | `dead_letters` | publishes dead letters to their exchange |
-//! | `removals` | removes finished subscriptions and retired topics |
 //! | `webhook/` | sends the records of queues to HTTP endpoints |
 
 mod dead_letters;
-mod removals;
 mod scan;
 mod upkeep;
 mod webhook;
@@ -26,5 +24,4 @@ pub fn start(context: &Context, webhooks: Connector, tasks: &mut JoinSet<()>) {
     tasks.spawn(runner.guard("queue_scans", scan::scan_queues(context.clone())));
     tasks.spawn(runner.guard("queue_upkeeps", upkeep::keep_up_queues(context.clone())));
     tasks.spawn(runner.guard("webhooks", webhook::send_queues(context.clone(), webhooks)));
-    tasks.spawn(runner.run(removals::Removals::new(context)));
 }

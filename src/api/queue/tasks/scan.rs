@@ -25,17 +25,17 @@ use quipu_protocol::types::{Id, LogId, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::{Context, Error, Freshness};
 use crate::commands::execute_one;
+use crate::context::scanned::Scanned;
 use crate::convert::parse_filter;
 use crate::counters::add;
-use crate::group::partitions::{GroupPartition, target};
 use crate::peer::{CallSource, RequestContext};
+use crate::progress::partitions::{GroupPartition, target};
 use crate::queue::key_order;
 use crate::queue::receive::served_partitions;
-use crate::queue::scanned::Scanned;
 use crate::queue::upcoming::{self, Listing};
 use crate::tasks::{Failures, Task, TasksByKey};
-use crate::{Context, Error, Freshness};
 
 /// Time after which progress without a match is stored. The next leader repeats at most this much.
 const STORE_INTERVAL: Duration = Duration::from_secs(10);
@@ -289,7 +289,7 @@ impl Scan {
     fn set_progress(&mut self, progress: Option<Progress>) {
         let offsets =
             progress.as_ref().map_or(0..0, |progress| progress.basis.cursor..progress.end);
-        self.context.feature::<Scanned>().set(self.key.log(), self.key.queue, offsets);
+        self.context.scanned().set(self.key.log(), self.key.queue, offsets);
         self.unstored = progress;
     }
 }

@@ -20,16 +20,17 @@ use quipu_protocol::types::{Id, NodeId, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::dead_letters::DeadLetterRouter;
+use crate::{Context, Error};
 use crate::exchange::publisher::Publisher;
-use crate::group::partitions::{GroupPartition, target};
 use crate::peer::{CallSource, RequestContext};
-use crate::queue::expiry::{GRACE, drop_oldest, earlier};
+use crate::progress::partitions::{GroupPartition, target};
+use crate::progress::room::GRACE;
+use crate::queue::expiry::{drop_oldest, earlier};
 use crate::queue::length;
 use crate::queue::newest::Newest;
 use crate::queue::receive::served_partitions;
 use crate::tasks::{Failures, Task, TasksByKey};
-use crate::{Context, Error};
+use super::dead_letters::DeadLetterRouter;
 
 /// Minimum time between two steps that a change of the partition or of the metadata causes. A busy
 /// partition changes thousands of times in a second.

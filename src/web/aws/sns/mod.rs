@@ -28,7 +28,7 @@ use http::StatusCode;
 use quipu_api::Freshness;
 use quipu_api::access::View;
 use quipu_api::gate::Authorized;
-use quipu_api::topic::settings::SNS_PREFIX as PREFIX;
+use quipu_api::topic_settings::SNS_PREFIX as PREFIX;
 use quipu_engine::cluster::State;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
-use quipu_api::topic::settings::LAST_MOVE_TASK;
+use quipu_api::topic_settings::LAST_MOVE_TASK;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1::{

@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quipu_api::gate::to;
+use quipu_api::gate::{Spare, to};
+use quipu_api::peer::{CallSource, RequestContext};
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::proto::{Method, v1 as api};
@@ -419,22 +420,14 @@ pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, 
     // these stay.
     let has_target =
         Settings(caller.metadata(name).await?.topic_named(name)).dead_letter_queue().is_some();
-    let mut request = api::ResetOffsetsRequest {
-        group: name.to_owned(),
-        target: Some(at(LogBoundary::Latest)),
-        keep_dead_letters: has_target && dead_letters(caller, name).await? > 0,
-        ..api::ResetOffsetsRequest::default()
-    };
-    loop {
-        let reset = caller.call(request.clone()).await.map_err(|status| missing(status, name))?;
-        if let Some(error) = reset.resets.into_iter().find_map(|reset| reset.error) {
-            return Err(Fault::new(FaultKind::ServiceUnavailable, error.message));
-        }
-        if reset.next_page_token.is_empty() {
-            break;
-        }
-        request.page_token = reset.next_page_token;
-    }
+    let has_letters = has_target && dead_letters(caller, name).await? > 0;
+    let spare = if has_letters { Spare::DeadLetters } else { Spare::Nothing };
+    let group = caller.authorize::<to::UseGroup>(Method::ResetOffsets, name).await?;
+    let queue = group.state().groups().named(name).cloned();
+    let queue = queue.ok_or_else(|| Fault::missing_queue(name))?;
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    let purging = async { group.authorize_work(&queue).await?.purge(&queue, spare, call).await };
+    purging.await.map_err(|error| missing(caller.refuse(Method::ResetOffsets, error), name))?;
     for letters in drops {
         caller.call(letters).await?;
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use quipu_api::access::dead_letter_queue_in;
-use quipu_api::topic::settings::{LAST_MOVE_TASK, SQS_PREFIX as PREFIX};
+use quipu_api::topic_settings::{LAST_MOVE_TASK, SQS_PREFIX as PREFIX};
 use quipu_engine::cluster::command::Topic;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use serde::Deserialize;

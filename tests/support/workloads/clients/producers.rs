@@ -219,6 +219,7 @@ fn is_rejection(status: &Status) -> bool {
         Some(
             ErrorReason::NotLeader
                 | ErrorReason::LeaderNotAvailable
+                | ErrorReason::NotReady
                 | ErrorReason::NodeDraining
                 | ErrorReason::NodeStarting
                 | ErrorReason::Overloaded

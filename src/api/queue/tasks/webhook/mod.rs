@@ -27,7 +27,7 @@ use std::time::Duration;
 use quipu_engine::cluster::{State, next_tick};
 use quipu_engine::group::{Group, Webhook};
 use quipu_protocol::types::{Id, NodeId};
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
 use crate::Context;
@@ -53,13 +53,10 @@ struct Assignment {
 /// The right to one of the concurrent requests of a queue.
 type Slot = Arc<Mutex<()>>;
 
-/// Each sender holds a read lock until its last request has ended.
-#[derive(Default)]
-struct Sending(RwLock<()>);
 
 /// Waits until a draining node has received and stored the responses to all its webhook requests.
 pub async fn wait_for_webhooks(context: &Context) {
-    drop(context.feature::<Sending>().0.write().await);
+    drop(context.webhook_senders().write().await);
 }
 
 /// Runs a sender for each queue that this node is responsible for. Runs forever.

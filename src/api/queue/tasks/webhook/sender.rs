@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Assignment, Sending, Slot, request};
+use super::{Assignment, Slot, request};
 use crate::counters::add;
 use crate::outbound::endpoint::Endpoint;
 use crate::outbound::http_client::{Connection, Connector};
@@ -61,8 +61,7 @@ pub(super) async fn run(
         return stop.cancelled().await;
     };
     let memory = context.clients().memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
-    let sending = context.feature::<Sending>();
-    let _running = sending.0.read().await;
+    let _running = context.webhook_senders().read().await;
     let sender = Sender {
         context: context.clone(),
         connector,

@@ -1,0 +1,525 @@
+//! The settings of a topic. A new setting is one more row in [`SETTINGS`].
+//!
+//! All protocols, the help of `quipu topic` and the manual use this table. A request can have
+//! underscores in place of the dots. Responses always have [`Setting::name`].
+
+use std::collections::{BTreeMap, HashMap};
+
+use quipu_engine::cluster::CompactionRules;
+use quipu_engine::cluster::command::{CLEANUP_POLICY, Topic, TopicConfig};
+use quipu_protocol::types::Unit;
+
+use crate::Error;
+use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, RECORD_BYTES_MAX, record_bytes_max};
+
+/// A setting of topics.
+#[derive(Debug)]
+pub struct Setting {
+    /// The name in responses.
+    pub name: &'static str,
+    /// True if Kafka has a setting of this name. Kafka clients see only those.
+    pub is_in_kafka: bool,
+    /// The effect of the setting.
+    pub help: &'static str,
+    /// The allowed values.
+    pub allowed: &'static str,
+    storage: Storage,
+}
+
+/// The place of a setting in the metadata. Prefer `Text`, unless each request reads the setting.
+#[derive(Debug)]
+enum Storage {
+    /// A field of [`TopicConfig`].
+    Field {
+        /// Returns false if the value is invalid.
+        set: fn(&mut TopicConfig, &str) -> bool,
+        /// Returns the value in effect, also if the field is unset.
+        show: fn(&TopicConfig) -> String,
+        /// Copies the field from the defaults of the server, in which it may be unset.
+        reset: fn(&mut TopicConfig, &TopicConfig),
+    },
+    /// An entry of [`Topic::settings`]. `parse` returns the text to store, if the value is valid.
+    Text { parse: fn(&str) -> Option<String>, default: fn() -> String },
+}
+
+/// All settings that have an effect.
+///
+/// Nodes of an earlier version would ignore a new setting, and their links would refuse it. So a
+/// new setting may be set only after an upgrade is finalized: see "Versions" in
+/// `src/docs/internals/storage-format.md`.
+pub const SETTINGS: &[Setting] = &[
+    Setting {
+        name: "durability",
+        is_in_kafka: false,
+        help: "Acknowledge records after a sync to disk, or from memory. Cannot be changed later",
+        allowed: "fsync or memory",
+        storage: Storage::Field {
+            set: |config, value| {
+                config.is_memory = value == "memory";
+                matches!(value, "fsync" | "memory")
+            },
+            show: |config| if config.is_memory { "memory" } else { "fsync" }.to_owned(),
+            reset: |config, defaults| config.is_memory = defaults.is_memory,
+        },
+    },
+    Setting {
+        name: "retention",
+        is_in_kafka: false,
+        help: "Delete records by their age (time), or only after all groups have consumed them. A \
+               topic without groups keeps its records (consumed) or deletes them (subscribed)",
+        allowed: "time, consumed or subscribed",
+        storage: Storage::Field {
+            set: |config, value| {
+                config.is_kept_until_consumed = value != "time";
+                config.needs_subscribers = value == "subscribed";
+                matches!(value, "time" | "consumed" | "subscribed")
+            },
+            show: |config| match config {
+                TopicConfig { needs_subscribers: true, .. } => "subscribed".to_owned(),
+                TopicConfig { is_kept_until_consumed: true, .. } => "consumed".to_owned(),
+                _ => "time".to_owned(),
+            },
+            reset: |config, defaults| {
+                config.is_kept_until_consumed = defaults.is_kept_until_consumed;
+                config.needs_subscribers = defaults.needs_subscribers;
+            },
+        },
+    },
+    Setting {
+        name: "retention.ms",
+        is_in_kafka: true,
+        help: "How long records are kept. With retention=consumed, the minimum time",
+        allowed: "milliseconds, at least 1, or a time like 12h or 7days, or unlimited",
+        storage: Storage::Field {
+            set: |config, value| set_limit(&mut config.retention_ms, Unit::Milliseconds, value),
+            show: |config| show_limit(config.retention_ms),
+            reset: |config, defaults| config.retention_ms = defaults.retention_ms,
+        },
+    },
+    Setting {
+        name: "retention.bytes",
+        is_in_kafka: true,
+        help: "Size above which a partition deletes its oldest records, even unread ones",
+        allowed: "bytes, at least 1, or KiB, MiB or GiB like 512MiB, or unlimited",
+        storage: Storage::Field {
+            set: |config, value| set_limit(&mut config.retention_bytes, Unit::Bytes, value),
+            show: |config| show_limit(config.retention_bytes),
+            reset: |config, defaults| config.retention_bytes = defaults.retention_bytes,
+        },
+    },
+    Setting {
+        name: "max.record.bytes",
+        is_in_kafka: false,
+        help: "Maximum size of a record. If unset, setting max.message.bytes above 1MiB raises it",
+        allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
+        storage: Storage::Field {
+            set: |config, value| set_size(&mut config.record_bytes_max, value, RECORD_BYTES_MAX),
+            show: |config| record_bytes_max(config).to_string(),
+            reset: |config, defaults| config.record_bytes_max = defaults.record_bytes_max,
+        },
+    },
+    Setting {
+        name: "max.message.bytes",
+        is_in_kafka: true,
+        help: "Maximum size of a record batch",
+        allowed: "bytes, 1 to 16777216, or KiB or MiB like 2MiB",
+        storage: Storage::Field {
+            set: |config, value| set_size(&mut config.batch_bytes_max, value, BATCH_BYTES_MAX),
+            show: |config| config.batch_bytes_max.unwrap_or(BATCH_BYTES).to_string(),
+            reset: |config, defaults| config.batch_bytes_max = defaults.batch_bytes_max,
+        },
+    },
+    Setting {
+        name: CLEANUP_POLICY,
+        is_in_kafka: true,
+        help: "Apply the retention limits (delete), keep the latest record of each key (compact)",
+        allowed: "delete, compact or compact,delete",
+        storage: Storage::Text {
+            parse: |value| {
+                let is_known = |policy: &str| matches!(policy.trim(), "delete" | "compact");
+                value.split(',').all(is_known).then(|| value.to_owned())
+            },
+            default: || "delete".to_owned(),
+        },
+    },
+    Setting {
+        name: CompactionRules::DIRTY_RATIO,
+        is_in_kafka: true,
+        help: "Compaction begins when this fraction of a partition is uncompacted",
+        allowed: "a share from 0 to 1, like 0.5",
+        storage: Storage::Text {
+            parse: |value| {
+                let ratio = value.parse().ok().filter(|ratio: &f64| (0.0..=1.0).contains(ratio));
+                ratio.map(|ratio| ratio.to_string())
+            },
+            default: || CompactionRules::DEFAULT.dirty_ratio.to_string(),
+        },
+    },
+    Setting::time(
+        CompactionRules::LAG_MIN,
+        "Minimum age of a record before compaction removes it",
+        || CompactionRules::DEFAULT.lag_min_ms.to_string(),
+    ),
+    Setting::time(
+        CompactionRules::LAG_MAX,
+        "Age at which a record will trigger compaction",
+        || CompactionRules::DEFAULT.lag_max_ms.to_string(),
+    ),
+    Setting::time(CompactionRules::DELETE_RETENTION, "How long tombstones are retained", || {
+        CompactionRules::DEFAULT.delete_retention_ms.to_string()
+    }),
+    Setting {
+        name: REMOTE_STORAGE,
+        is_in_kafka: true,
+        help: "Upload the records, if the cluster has a bucket",
+        allowed: "true or false",
+        storage: Storage::Text {
+            parse: |value| matches!(value, "true" | "false").then(|| value.to_owned()),
+            default: || "true".to_owned(),
+        },
+    },
+    Setting {
+        name: LOCAL_RETENTION_MS,
+        is_in_kafka: true,
+        help: "Time after which uploaded records are evicted from disk",
+        allowed: "milliseconds, a time like 12h, or -2 while the disks have space",
+        storage: Storage::Text {
+            parse: |value| local_limit(Unit::Milliseconds, value),
+            default: || "-2".to_owned(),
+        },
+    },
+    Setting {
+        name: LOCAL_RETENTION_BYTES,
+        is_in_kafka: true,
+        help: "Size of a replica above which uploaded records are evicted from disk",
+        allowed: "bytes, a size like 10GiB, or -2 while the disks have space",
+        storage: Storage::Text {
+            parse: |value| local_limit(Unit::Bytes, value),
+            default: || "-2".to_owned(),
+        },
+    },
+    Setting {
+        name: COMPRESSION_TYPE,
+        is_in_kafka: true,
+        help: "Compression codec for records sent to Kafka consumers",
+        allowed: "producer, uncompressed, gzip, snappy, lz4 or zstd",
+        storage: Storage::Text {
+            parse: |value| {
+                matches!(value, "producer" | "uncompressed" | "gzip" | "snappy" | "lz4" | "zstd")
+                    .then(|| value.to_owned())
+            },
+            default: || "producer".to_owned(),
+        },
+    },
+    Setting {
+        name: TIMESTAMP_TYPE,
+        is_in_kafka: true,
+        help: "Keep the timestamps of Kafka producers, or replace them with the append time",
+        allowed: "CreateTime or LogAppendTime",
+        storage: Storage::Text {
+            parse: |value| {
+                matches!(value, "CreateTime" | "LogAppendTime").then(|| value.to_owned())
+            },
+            default: || "CreateTime".to_owned(),
+        },
+    },
+];
+
+pub const COMPRESSION_TYPE: &str = "compression.type";
+pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+pub const REMOTE_STORAGE: &str = "remote.storage.enable";
+pub const LOCAL_RETENTION_MS: &str = "local.retention.ms";
+pub const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+
+/// Parses the value of a `local.retention.*` setting. As in Kafka, -1 and -2 set no local limit.
+fn local_limit(unit: Unit, value: &str) -> Option<String> {
+    if matches!(value, "-1" | "-2") {
+        Some(value.to_owned())
+    } else {
+        unit.parse(value).map(|limit| limit.to_string())
+    }
+}
+
+/// Kafka's settings that have no effect in Quipu. A topic stores them, because Kafka's tools would
+/// otherwise set them again and again.
+const WITHOUT_EFFECT: [&str; 20] = [
+    "compression.gzip.level",
+    "compression.lz4.level",
+    "compression.zstd.level",
+    "file.delete.delay.ms",
+    "flush.messages",
+    "flush.ms",
+    "index.interval.bytes",
+    "message.downconversion.enable",
+    "message.format.version",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "min.insync.replicas",
+    "preallocate",
+    "remote.log.copy.disable",
+    "remote.log.delete.on.disable",
+    "segment.bytes",
+    "segment.index.bytes",
+    "segment.jitter.ms",
+    "segment.ms",
+    "unclean.leader.election.enable",
+];
+/// The prefix of the attributes and tags of SQS queues, which `web/aws` reads.
+pub const SQS_PREFIX: &str = "sqs.";
+/// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
+pub const LAST_MOVE_TASK: &str = "sqs.LastMessageMoveTask";
+/// The prefix of the attributes and tags of SNS topics.
+pub const SNS_PREFIX: &str = "sns.";
+pub const UNLIMITED: &str = "unlimited";
+/// Maximum length of the name and of the value of a setting that is not in [`SETTINGS`].
+const TEXT_BYTES_MAX: usize = 1_024;
+/// The access policies of AWS are longer than other values.
+const POLICIES: [&str; 2] = ["sqs.Policy", "sns.Policy"];
+const POLICY_BYTES_MAX: usize = 16 << 10;
+const TEXTS_MAX: usize = 100;
+
+/// The settings of one topic, in the two forms in which the metadata stores them.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Settings {
+    pub config: TopicConfig,
+    pub texts: BTreeMap<String, String>,
+}
+
+impl Setting {
+    /// Creates the row for a time that is stored as text, under Kafka's name.
+    const fn time(name: &'static str, help: &'static str, default: fn() -> String) -> Self {
+        let parse = |value: &str| Unit::Milliseconds.parse(value).map(|ms| ms.to_string());
+        let allowed = "milliseconds, or a time like 12h or 7days";
+        Self { name, is_in_kafka: true, help, allowed, storage: Storage::Text { parse, default } }
+    }
+
+    /// Finds a setting by any of its spellings.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        SETTINGS.iter().find(|row| row.name.split(['.', '_']).eq(name.split(['.', '_'])))
+    }
+
+    /// Returns the value in the settings of a topic.
+    pub fn value(&self, settings: &Settings) -> String {
+        match self.storage {
+            Storage::Field { show, .. } => show(&settings.config),
+            Storage::Text { default, .. } => {
+                settings.texts.get(self.name).cloned().unwrap_or_else(default)
+            }
+        }
+    }
+}
+
+impl Settings {
+    pub fn new(config: TopicConfig) -> Self {
+        Self { config, texts: BTreeMap::new() }
+    }
+
+    pub fn of(topic: &Topic) -> Self {
+        Self { config: topic.config, texts: topic.settings.clone() }
+    }
+
+    /// Sets values.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for an unknown name, an invalid value, or two spellings of a name.
+    pub fn with(mut self, values: &HashMap<String, String>) -> Result<Self, Error> {
+        let mut spellings = HashMap::new();
+        // The names are sorted, so that a request with several errors always gets the same one.
+        for (name, value) in BTreeMap::from_iter(values) {
+            if let Some(other) = spellings.insert(canonical_name(name), name) {
+                return Err(invalid(name, format!("given once; {other:?} is the same setting")));
+            }
+            self.set(name, value)?;
+        }
+        if self.texts.len() > TEXTS_MAX {
+            let expected = format!("at most {TEXTS_MAX} keys that only clients read");
+            return Err(invalid(&format!("{SQS_PREFIX}*"), expected));
+        }
+        Ok(self)
+    }
+
+    /// Like [`Self::with`], for the request of a user. Kafka's tools expect to find what they have
+    /// set, even if it equals the default. So an empty text marks each such field.
+    ///
+    /// # Errors
+    /// Those of [`Self::with`].
+    pub fn with_explicit(self, values: &HashMap<String, String>) -> Result<Self, Error> {
+        let mut settings = self.with(values)?;
+        for row in
+            values.keys().filter_map(|name| Setting::named(name)).filter(|row| row.is_in_kafka)
+        {
+            settings.texts.entry(row.name.to_owned()).or_default();
+        }
+        Ok(settings)
+    }
+
+    /// Validates a value, and stores it in `config` or in `texts`, as its row in `SETTINGS` says.
+    /// After an error, `config` can have an invalid value, so the caller must drop these settings.
+    fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
+        let refuse = |allowed| invalid(name, format!("{allowed}; found {value:?}"));
+        let text = match row_of(name)? {
+            Some(Setting { storage: Storage::Field { set, .. }, allowed, .. }) => {
+                return if set(&mut self.config, value) { Ok(()) } else { Err(refuse(*allowed)) };
+            }
+            Some(Setting { storage: Storage::Text { parse, .. }, allowed, .. }) => {
+                parse(value).ok_or_else(|| refuse(allowed))?
+            }
+            // A setting without a row is only stored for clients, so only its length is checked.
+            None if POLICIES.contains(&name) && value.len() <= POLICY_BYTES_MAX => value.to_owned(),
+            None if value.len().max(name.len()) <= TEXT_BYTES_MAX => value.to_owned(),
+            None => return Err(refuse("at most 1,024 bytes, like its name")),
+        };
+        self.texts.insert(canonical_name(name).to_owned(), text);
+        Ok(())
+    }
+
+    /// Resets settings to their defaults.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for an unknown name.
+    pub fn without(mut self, names: &[String], defaults: &TopicConfig) -> Result<Self, Error> {
+        for name in names {
+            if let Some(Setting { storage: Storage::Field { reset, .. }, .. }) = row_of(name)? {
+                reset(&mut self.config, defaults);
+            }
+            self.texts.remove(canonical_name(name));
+        }
+        Ok(self)
+    }
+
+    /// Returns the settings for a response: all fields, and the texts that are set.
+    pub fn show(&self) -> HashMap<String, String> {
+        let fields = SETTINGS.iter().filter(|row| matches!(row.storage, Storage::Field { .. }));
+        let fields = fields.map(|row| (row.name.to_owned(), row.value(self)));
+        self.texts.clone().into_iter().chain(fields).collect()
+    }
+}
+
+/// Returns the name under which responses show a setting.
+pub fn canonical_name(name: &str) -> &str {
+    Setting::named(name).map_or(name, |row| row.name)
+}
+
+/// Returns the row of a setting, or `None` for a setting that only clients read.
+fn row_of(name: &str) -> Result<Option<&'static Setting>, Error> {
+    if let Some(row) = Setting::named(name) {
+        return Ok(Some(row));
+    }
+    if WITHOUT_EFFECT.contains(&name)
+        || name.starts_with(SQS_PREFIX)
+        || name.starts_with(SNS_PREFIX)
+    {
+        return Ok(None);
+    }
+    let known: Vec<_> = SETTINGS.iter().map(|row| row.name).collect();
+    Err(invalid(name, format!("one of {}", known.join(", "))))
+}
+
+fn invalid(name: &str, expected: String) -> Error {
+    Error::InvalidConfig { key: name.to_owned(), expected }
+}
+
+/// Parses a retention limit into `limit`. Returns false if the value is invalid.
+fn set_limit(limit: &mut Option<u64>, unit: Unit, value: &str) -> bool {
+    *limit = unit.parse(value).filter(|number| *number > 0);
+    // Kafka clients send -1 for "unlimited".
+    limit.is_some() || matches!(value, UNLIMITED | "-1")
+}
+
+fn show_limit(limit: Option<u64>) -> String {
+    limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
+}
+
+/// Parses a size of 1 to `max` bytes into `size`. Returns false if the value is invalid.
+fn set_size(size: &mut Option<u32>, value: &str, max: u32) -> bool {
+    let number = Unit::Bytes.parse(value).and_then(|number| u32::try_from(number).ok());
+    *size = number.filter(|number| (1..=max).contains(number));
+    size.is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(pairs: &[(&str, &str)]) -> Result<Settings, Error> {
+        let values = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Settings::default().with(&values.collect())
+    }
+
+    #[test]
+    fn each_spelling_sets_and_resets_the_same_setting() {
+        for (name, value, shown_name, shown_value) in [
+            ("durability", "memory", "durability", "memory"),
+            ("retention_ms", "1h 30m", "retention.ms", "5400000"),
+            ("retention.ms", "60000", "retention.ms", "60000"),
+            ("retention.bytes", "-1", "retention.bytes", "unlimited"),
+            ("retention.bytes", "16MiB", "retention.bytes", "16777216"),
+            ("max.message.bytes", "64KiB", "max.message.bytes", "65536"),
+            ("cleanup_policy", "compact,delete", "cleanup.policy", "compact,delete"),
+            ("min.cleanable.dirty.ratio", "0.10", "min.cleanable.dirty.ratio", "0.1"),
+            ("delete_retention_ms", "12h", "delete.retention.ms", "43200000"),
+            ("segment.ms", "1", "segment.ms", "1"),
+        ] {
+            let settings = parse(&[(name, value)]).unwrap();
+            let shown = settings.show();
+            assert_eq!(shown[shown_name], shown_value, "{name}");
+            assert_eq!(Settings::default().with(&shown).unwrap().show(), shown, "links parse it");
+            let reset = settings.without(&[name.to_owned()], &TopicConfig::default()).unwrap();
+            assert_eq!(reset.show().get(shown_name), Settings::default().show().get(shown_name));
+        }
+        assert!(parse(&[("retention.ms", "1"), ("retention_ms", "2")]).is_err());
+    }
+
+    #[test]
+    fn a_reset_takes_the_default_of_the_server() {
+        let defaults = TopicConfig { retention_ms: Some(5), ..TopicConfig::default() };
+        let reset = Settings::default().without(&["retention.ms".to_owned()], &defaults);
+        assert_eq!(reset.unwrap().config, defaults);
+        for row in SETTINGS {
+            parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_reset_leaves_a_setting_unset() {
+        // The limit of records grows with that of batches only if the first is unset and the second
+        // is set. So a default that is stored as a value would change the limit.
+        for row in SETTINGS {
+            let settings = parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
+            let reset = settings.without(&[row.name.to_owned()], &TopicConfig::default());
+            assert_eq!(reset.unwrap(), Settings::default(), "{}", row.name);
+        }
+    }
+
+    #[test]
+    fn unknown_keys_and_bad_values_are_refused() {
+        let bad = [
+            ("retention", "1"),
+            ("retentions", "1"),
+            ("retention.ms", "0"),
+            ("retention.ms", "-2"),
+            ("retention.bytes", "much"),
+            ("retention.bytes", "0MiB"),
+            ("retention.bytes", "99999999999999999999GiB"),
+            ("max.record.bytes", "17MiB"),
+            ("retention.ms", "16MiB"),
+            ("durability", "paper"),
+            ("max.record.bytes", "16777217"),
+            ("max.message.bytes", "0"),
+            ("segment.size", "1"),
+            ("segment.ms", &"1".repeat(1_025)),
+            ("cleanup.policy", "keep"),
+            ("cleanup.policy", ""),
+            ("cleanup.policy", "compact,"),
+            ("min.cleanable.dirty.ratio", "1.5"),
+            ("min.cleanable.dirty.ratio", "NaN"),
+            ("min.compaction.lag.ms", "-1"),
+            ("max.compaction.lag.ms", "soon"),
+            ("delete.retention.ms", ""),
+        ];
+        for pair in bad {
+            let error = parse(&[pair]).unwrap_err();
+            assert!(matches!(error, Error::InvalidConfig { key, .. } if key == pair.0));
+        }
+    }
+}

@@ -1,0 +1,520 @@
+//! Stores the batch of a Produce request, and checks those of streams for
+//! [`produce_stream`](super::produce_stream).
+//!
+//! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
+//! producer or message id can be retried until its deadline, because it is stored only once.
+//!
+//! # Invariants
+//! * A forwarded Kafka batch keeps the retry rules of Kafka producers. Otherwise, the leader could
+//!   mistake it for a retry, or reject a batch that it would accept directly.
+//! * A forwarded request carries the topic id, so that its records cannot reach a recreated topic
+//!   of the same name.
+
+use std::future::ready;
+use std::time::Duration;
+
+use futures_util::future::Either;
+use prost::Message as _;
+use quipu_engine::cluster::command::TopicConfig;
+use quipu_engine::partition::{
+    Acks, Appended, CONTINUES, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED, PendingAppend,
+    Rejection, RequestError, set_message_id,
+};
+use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
+use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes, payload_crc};
+use quipu_protocol::proto::internal::TransactionRef;
+use quipu_protocol::proto::v1::{
+    Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
+};
+use quipu_protocol::types::NodeId;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{Context, Error, convert};
+use crate::context::Route;
+use crate::context::lookup::PartitionRef;
+use crate::counters::{Counters, add};
+use crate::leaders::{Kind, send_to_leader};
+use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
+use crate::limits::compute::Computation;
+use crate::peer::{CallSource, RequestContext};
+use crate::progress::room;
+use super::by_key::produce_by_key;
+use super::{conditional, retry};
+
+/// Maximum length of the id of a message.
+const MESSAGE_ID_BYTES_MAX: usize = 1_024;
+
+/// Time for which a refusal waits for the look-up of an earlier attempt.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Serves a Produce request without a condition.
+pub async fn produce(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    match request.partition {
+        Some(_) => produce_to_partition(context, request, call).await,
+        None => produce_by_key(context, request, call).await,
+    }
+}
+
+/// Stores a batch in the partition that its request names: sends it to the leader until it is
+/// stored, rejected, or out of time.
+pub(super) async fn produce_to_partition(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let checked = check(context, request).await?;
+    store(context, &checked, call).await
+}
+
+/// Sends a batch to the leader of its partition until it is stored, rejected, or out of time.
+pub async fn store(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
+    send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
+}
+
+async fn attempt(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+    hint: Option<NodeId>,
+) -> Result<ProduceResponse, Error> {
+    match context.route(checked.target.log, hint) {
+        Route::Local(handle) => append(context, &handle, checked, call).await,
+        Route::Remote(node) if call.may_forward => forward(context, node, checked, call).await,
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(checked.target.log)),
+    }
+}
+
+async fn append(
+    context: &Context,
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    if let Some(position) = &checked.request.unchanged_since
+        && !checked.is_lookup()
+    {
+        let appending = Box::pin(conditional::append(context, handle, checked, position));
+        return timeout_at(call.deadline, appending).await.unwrap_or(Err(Error::OutcomeUnknown));
+    }
+    let appending = submit_to(context, handle, checked, call).await?;
+    let outcome = checked.outcome(context, appending);
+    timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Submits a batch to the local replica. Waits for space in its queue, but not for the outcome.
+pub(super) async fn submit_to(
+    context: &Context,
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<PendingAppend, Error> {
+    context.check_has_skipped(handle)?;
+    let batch = checked.batch.clone();
+    let submitted = async {
+        match checked.transaction {
+            _ if checked.is_lookup() => handle.look_up(batch),
+            Some(transaction) if transaction.number > 0 => {
+                handle.begin_and_submit(transaction, batch, checked.acks).await
+            }
+            _ => handle.submit(batch, checked.acks).await,
+        }
+    };
+    let submitted = timeout_at(call.deadline, submitted).await.map_err(|_| Error::Overloaded)?;
+    Ok(submitted?)
+}
+
+async fn forward(
+    context: &Context,
+    node: NodeId,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let forwarded = context.forward(node, checked.to_forward(), call);
+    timeout_at(call.deadline, forwarded).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Checks a request. Follows the newest metadata if necessary.
+pub(super) async fn check(
+    context: &Context,
+    request: ProduceRequest,
+) -> Result<ValidatedRequest, Error> {
+    let partition = request.partition.ok_or_else(no_partition)?;
+    let target = context.target(&request.topic, &request.topic_id, partition).await?;
+    check_for(context, request, target).await
+}
+
+pub(crate) fn no_partition() -> Error {
+    Error::field("partition", "given in each request of a stream")
+}
+
+/// Checks a request for a partition: at once, or on another thread if it has to decompress much.
+pub(crate) fn check_for(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+) -> Computation<ValidatedRequest> {
+    if request.is_lookup {
+        return Either::Left(ready(ValidatedRequest::lookup(request, target)));
+    }
+    let admission = match admit(context, &request, target) {
+        Either::Left(admitted) => match admitted.into_inner() {
+            Ok((summary, crc)) if !room::is_limited_here(context, &target) => {
+                return Either::Left(ready(ValidatedRequest::new(request, target, summary, crc)));
+            }
+            admitted => Either::Left(ready(admitted)),
+        },
+        pending @ Either::Right(_) => pending,
+    };
+    let context = context.clone();
+    Either::Right(Box::pin(async move {
+        let (summary, crc) = match admission.await {
+            Ok(admitted) => admitted,
+            Err(refusal) => return find_first_attempt(&context, request, target, refusal).await,
+        };
+        let checked = ValidatedRequest::new(request, target, summary, crc)?;
+        if room::is_limited_here(&context, &target)
+            && let Err(refusal) = room::check(&context, &target, &checked.batch).await
+        {
+            return find_first_attempt(&context, checked.request, target, refusal).await;
+        }
+        Ok(checked)
+    }))
+}
+
+/// Fails with `refusal`, unless an earlier attempt has stored the batch. In that case, returns a
+/// request that only repeats the result of that attempt.
+///
+/// DURABILITY: limits and settings can change between two attempts. A client that took the refusal
+/// of a retry for the outcome would store its records a second time.
+async fn find_first_attempt(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+    refusal: Error,
+) -> Result<ValidatedRequest, Error> {
+    // Transactions and Kafka's protocol have their own rules for retries.
+    if !request.transaction.is_empty() || request.kafka() != KafkaBatch::Unspecified {
+        return Err(refusal);
+    }
+    let lookup = ValidatedRequest::lookup(request, target);
+    let Some(lookup) = lookup.ok().filter(ValidatedRequest::is_idempotent) else {
+        return Err(refusal);
+    };
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    let call = RequestContext { deadline: Instant::now() + LOOKUP_TIMEOUT, ..call };
+    match Box::pin(store(context, &lookup, call)).await {
+        Ok(_) => Ok(lookup),
+        Err(error) if error.is_not_stored() => Err(refusal.not_stored()),
+        Err(_) => Err(refusal),
+    }
+}
+
+/// Checks that a topic accepts a batch. Returns the summary and the checksum.
+fn admit(
+    context: &Context,
+    request: &ProduceRequest,
+    target: PartitionRef,
+) -> Computation<(Summary, u32)> {
+    if !target.accepts_records {
+        let context = context.clone();
+        let topic = request.topic.clone();
+        let refuse = async move { Err(context.confirmed_read_only_error(&topic).await) };
+        return Either::Right(Box::pin(refuse));
+    }
+    if let Err(full) = context.clients().check_space(target.topic()) {
+        return Either::Left(ready(Err(full)));
+    }
+    context.compute(decompressed_bytes(&request.batch).unwrap_or(0), validation(request, target))
+}
+
+/// Returns the check of a batch: its checksum, encoding and sizes, and that each record has a key
+/// if the topic is compacted.
+fn validation(
+    request: &ProduceRequest,
+    target: PartitionRef,
+) -> impl FnOnce(&mut Scratch) -> Result<(Summary, u32), Error> + use<> {
+    let mut limits = batch_limits(&target.config);
+    if request.kafka != KafkaBatch::Unspecified as i32 {
+        // The node that converted this Kafka batch has checked its original size already.
+        limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
+    }
+    let batch = request.batch.clone();
+    let crc = request.crc;
+    move |scratch| {
+        let verified = batch::verify(&batch, crc, &limits, scratch)?;
+        if target.needs_keys {
+            check_keys(&verified)?;
+        }
+        Ok((verified.summary(), verified.crc()))
+    }
+}
+
+/// Checks that all records have a key.
+///
+/// # Errors
+/// [`Error::KeyRequired`].
+pub(super) fn check_keys(batch: &Verified<'_>) -> Result<(), Error> {
+    if let Some(index) = batch.records().position(|record| record.key.is_none()) {
+        return Err(Error::KeyRequired { record_index: index as u32 });
+    }
+    Ok(())
+}
+
+fn acks_of(number: i32) -> Result<Acks, Error> {
+    match ApiAcks::try_from(number) {
+        Ok(ApiAcks::Unspecified | ApiAcks::Quorum) => Ok(Acks::Quorum),
+        Ok(ApiAcks::None) => Ok(Acks::None),
+        Err(_) => Err(Error::field("acks", "ACKS_QUORUM or ACKS_NONE")),
+    }
+}
+
+/// Returns the flags for the entry of a batch.
+fn flags_of(kafka: i32) -> Result<u16, Error> {
+    match KafkaBatch::try_from(kafka) {
+        Ok(KafkaBatch::Unspecified) => Ok(0),
+        Ok(KafkaBatch::Next) => Ok(MAY_REPEAT_CHANGED),
+        Ok(KafkaBatch::Continues) => Ok(MAY_REPEAT_CHANGED | CONTINUES),
+        Err(_) => Err(Error::field("kafka", "0 to 2")),
+    }
+}
+
+/// Fails if a request cannot have a message id.
+pub(super) fn check_message_id(request: &ProduceRequest, records: u32) -> Result<(), Error> {
+    if request.message_id.len() > MESSAGE_ID_BYTES_MAX {
+        return Err(Error::field("message_id", format!("at most {MESSAGE_ID_BYTES_MAX} bytes")));
+    }
+    if request.producer.is_some() {
+        return Err(Error::field("message_id", "missing, because `producer` is given"));
+    }
+    // Without a condition, the records of a request could go to several partitions.
+    if records != 1 && request.unchanged_since.is_none() {
+        return Err(Error::field("batch", "a single record, because `message_id` is given"));
+    }
+    Ok(())
+}
+
+/// Returns the limits for the batches of a topic.
+pub(super) fn batch_limits(config: &TopicConfig) -> batch::Limits {
+    let defaults = batch::Limits::default();
+    let batch_bytes_max = config.batch_bytes_max.unwrap_or(BATCH_BYTES).min(BATCH_BYTES_MAX);
+    batch::Limits {
+        batch_bytes_max,
+        record_bytes_max: record_bytes_max(config),
+        uncompressed_bytes_max: defaults.uncompressed_bytes_max.max(4 * batch_bytes_max),
+        ..defaults
+    }
+}
+
+/// Returns the limits for a Kafka batch after its conversion to Quipu's format. They can exceed
+/// the limits of the topic, because the conversion can make a batch larger.
+pub(super) fn converted_limits(config: &TopicConfig, is_compressed: bool) -> batch::Limits {
+    let mut limits = batch_limits(config);
+    limits.batch_bytes_max = match limits.batch_bytes_max {
+        ..=BATCH_BYTES => BATCH_BYTES,
+        large => 2 * large,
+    };
+    limits.header_name_bytes_max = batch::Limits::LARGEST.header_name_bytes_max;
+    // Kafka limits the size after compression.
+    if is_compressed && config.record_bytes_max.is_none() {
+        limits.record_bytes_max = batch::Limits::LARGEST.record_bytes_max;
+    }
+    limits
+}
+
+/// A request whose fields and batch are valid.
+#[derive(Debug, Clone)]
+pub struct ValidatedRequest {
+    pub target: PartitionRef,
+    pub batch: storage::Entry,
+    pub(super) acks: Acks,
+    /// The transaction of the batch. If its `number` is not 0, [`submit_to`] first begins the
+    /// transaction in the partition.
+    transaction: Option<TransactionRef>,
+    /// The request for other nodes.
+    request: ProduceRequest,
+}
+
+impl ValidatedRequest {
+    /// Creates the entry of a valid batch from the other fields of its request.
+    ///
+    /// # Errors
+    /// [`Error::InvalidField`].
+    pub(super) fn new(
+        request: ProduceRequest,
+        target: PartitionRef,
+        summary: Summary,
+        crc: u32,
+    ) -> Result<Self, Error> {
+        let acks = acks_of(request.acks)?;
+        let mut batch = storage::Entry::new(EntryKind::Records, 0, 0, request.batch.clone(), crc)
+            .with_records(0, summary.record_count);
+        batch.header.format = summary.codec.number() as u8;
+        batch.header.flags = flags_of(request.kafka)?;
+        if let Some(sequence) = request.producer {
+            if sequence.producer_id == 0 || sequence.producer_id >= FIRST_MESSAGE_ID {
+                return Err(Error::field(
+                    "producer.producer_id",
+                    "an id that InitProducer returned",
+                ));
+            }
+            let epoch = u16::try_from(sequence.producer_epoch)
+                .map_err(|_| Error::field("producer.producer_epoch", "at most 65535"))?;
+            batch.header.producer_id = sequence.producer_id;
+            batch.header.producer_epoch = epoch;
+            batch.header.base_sequence = sequence.base_sequence;
+        }
+        if !request.message_id.is_empty() {
+            check_message_id(&request, summary.record_count)?;
+            set_message_id(&mut batch.header, &request.message_id);
+        }
+        let transaction = if request.transaction.is_empty() {
+            None
+        } else {
+            let decoded = TransactionRef::decode(request.transaction.clone());
+            Some(decoded.map_err(|_| Error::field("transaction", "missing"))?)
+        };
+        if transaction.is_some() {
+            batch.header.flags |= TRANSACTIONAL;
+        }
+        Ok(Self { target, batch, acks, transaction, request })
+    }
+
+    /// Creates a request that only looks for an earlier attempt, so the batch need not be valid.
+    fn lookup(request: ProduceRequest, target: PartitionRef) -> Result<Self, Error> {
+        let summary = batch::skim(&request.batch, &batch::Limits::LARGEST)?;
+        let crc = payload_crc(&request.batch);
+        Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc)
+    }
+
+    /// Submits the batch to the local replica if there is memory for it at once.
+    pub(super) fn try_submit(&self, handle: &Handle) -> Result<PendingAppend, RequestError> {
+        let batch = self.batch.clone();
+        if self.is_lookup() { handle.look_up(batch) } else { handle.try_submit(batch, self.acks) }
+    }
+
+    fn is_lookup(&self) -> bool {
+        self.request.is_lookup
+    }
+
+    /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it
+    /// in the partition.
+    pub(crate) fn add_to(&mut self, transaction: TransactionRef, base_sequence: u32) {
+        let TransactionRef { producer_id, producer_epoch, .. } = transaction;
+        self.request.producer =
+            Some(ProducerSequence { producer_id, producer_epoch, base_sequence });
+        self.request.transaction = transaction.encode_to_vec().into();
+        self.transaction = Some(transaction);
+        let header = &mut self.batch.header;
+        header.flags |= TRANSACTIONAL;
+        header.producer_id = producer_id;
+        header.producer_epoch = producer_epoch as u16;
+        header.base_sequence = base_sequence;
+    }
+
+    /// Returns true if repeated requests store the batch only once.
+    fn is_idempotent(&self) -> bool {
+        self.batch.header.producer_id != 0
+    }
+
+    /// Lets the partition accept this batch after a gap in the sequence numbers.
+    ///
+    /// DURABILITY: see [`CONTINUES`].
+    pub(super) fn continue_after_gap(&mut self) {
+        self.batch.header.flags |= CONTINUES;
+        self.request.kafka = KafkaBatch::Continues.into();
+    }
+
+    /// Returns the request for another node. It names the id of the topic, so that the batch
+    /// cannot get into a new topic of the same name.
+    pub(super) fn to_forward(&self) -> ProduceRequest {
+        let topic_id = self.target.topic_id.to_string();
+        let crc = Some(self.batch.header.payload_crc);
+        ProduceRequest { topic_id, crc, ..self.request.clone() }
+    }
+
+    /// Waits for the result of the local replica.
+    pub(super) async fn outcome(
+        &self,
+        context: &Context,
+        appending: PendingAppend,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appending.outcome().await;
+        if let Ok(Appended { is_duplicate: true, base_offset, .. }) = appended
+            && self.is_from_kafka()
+        {
+            retry::check_local(context, self, base_offset).await?;
+        }
+        self.response(context, appended)
+    }
+
+    /// Like [`Self::outcome`], but returns `None` if the result needs a wait.
+    pub(super) fn try_outcome(
+        &self,
+        context: &Context,
+        appending: &mut PendingAppend,
+    ) -> Option<Result<ProduceResponse, Error>> {
+        if self.is_from_kafka() {
+            return None;
+        }
+        Some(self.response(context, appending.try_outcome()?))
+    }
+
+    fn is_from_kafka(&self) -> bool {
+        self.batch.header.flags & MAY_REPEAT_CHANGED != 0
+    }
+
+    /// Creates the response for the result of the local replica. Counts a stored batch.
+    pub(super) fn response(
+        &self,
+        context: &Context,
+        appended: Result<Appended, RequestError>,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appended.map_err(|error| match error {
+            RequestError::NotLeader { .. } => context.not_leader(self.target.log),
+            RequestError::Rejected(Rejection::ReadOnlyMirror | Rejection::Sealed) => {
+                context.read_only_error(&self.request.topic)
+            }
+            // The leader looks for an earlier attempt before it rejects for these reasons.
+            RequestError::Rejected(Rejection::NotStored | Rejection::Conflict(_))
+                if self.is_idempotent() =>
+            {
+                Error::from(error).not_stored()
+            }
+            error => error.into(),
+        })?;
+        self.count_stored(context.counters(), appended.is_duplicate);
+        Ok(ProduceResponse {
+            topic_id: self.target.topic_id.to_string(),
+            base_offset: appended.base_offset,
+            record_count: self.batch.header.record_count,
+            durability: convert::durability(appended.durability).into(),
+            positions: Vec::new(),
+            scanned_bytes: 0,
+            is_duplicate: appended.is_duplicate,
+        })
+    }
+
+    fn count_stored(&self, counters: &Counters, is_duplicate: bool) {
+        let bytes = self.batch.payload.len() as u64;
+        let records = self.batch.header.record_count.into();
+        add(&counters.batches_in, 1);
+        add(&counters.duplicates, is_duplicate.into());
+        add(&counters.bytes_in, bytes);
+        add(&counters.records_in, records);
+        let topic = counters.topic(self.target.topic().uuid());
+        add(&topic.bytes_in, bytes);
+        add(&topic.records_in, records);
+    }
+}
+
+#[cfg(test)]
+mod tests;
