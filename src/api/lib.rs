@@ -6,48 +6,44 @@
 //! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the
 //! leaders.
 //!
-//! Each feature has a folder:
+//! The modules form layers. A module imports only from those that follow it in this table, which
+//! `tests/program/project/tidy.rs` enforces.
 //!
-//! | folder | purpose |
-//! |---|---|
-//! | `log` | stores and reads records |
-//! | `consume` | streams of records for groups and single clients |
-//! | `group` | consumer groups and their offsets |
-//! | `queue` | records for single workers, and the background tasks of queues |
-//! | `exchange` | routes published records to queues |
-//! | `transaction` | changes in several partitions that become visible together |
-//! | `topic`, `cluster` | administration |
-//! | `bucket` | reads records that have left the disks |
-//!
-//! The other modules serve all features, and import from none of them:
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `context` | the state that all requests share: the node, its limits, routing to leaders |
-//! | `access` | users, logins, permissions and the audit log |
-//! | `peer` | the protocol between nodes |
-//! | `tasks` | runs background work, and reports its failures |
-//! | `connection` | the properties of a client's connection |
-//! | `limits` | quotas, rates, memory and threads, with a table of all budgets |
-//! | `outbound` | requests to webhooks and to the issuer of tokens |
-//! | `freshness` | reads the metadata, as new as a decision needs it |
-//! | `lookup` | finds the topic or partition that a request names |
-//! | `commands` | applies commands in the logs of partitions |
-//! | `leaders` | repeats requests until the leaders of partitions have answered |
-//! | `receipt` | the text by which a worker names a delivery |
-//! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
-//! | `clock` | the time for deletions by age |
-//! | `missed` | the groups that have missed records |
-//! | `silence` | notices clients that are frozen or cut off |
-//! | `clients` | the connections, memory, usage and refusals of the clients of this node |
-//! | `obstacle` | the reasons why a partition is not compacted |
-//! | `history` | the load of this node in the last hour |
-//! | `error`, `error_detail`, `status` | the errors of requests, and their messages for clients |
-//! | `page` | pages of long lists |
-//! | `shared` | results that callers share |
-//! | `lifetime` | the end of streams, and its reasons |
-//! | `counters` | counters of requests, records and connections |
-//! | `convert` | conversion between values of the API and of the server |
+//! | layer | module | purpose |
+//! |---|---|---|
+//! | entry | `gate` | admits callers, and checks their permissions |
+//! | features | `consume` | streams of records for groups and single clients |
+//! | | `transaction` | changes in several partitions that become visible together |
+//! | | `group` | creates, alters and deletes groups and queues, and commits offsets |
+//! | | `topic` | administers topics |
+//! | | `queue` | delivers records to workers, and runs the background tasks of queues |
+//! | | `exchange` | routes published records to queues |
+//! | | `cluster` | administers nodes |
+//! | records | `write` | stores records |
+//! | | `progress` | the offsets and lags of groups, which can also hold back producers |
+//! | | `read` | reads records |
+//! | requests | `access` | users, logins and permissions |
+//! | | `commands` | applies commands in the logs of partitions |
+//! | | `leaders` | retries requests until the leaders of partitions have responded |
+//! | | `lifetime` | the end of streams, and its reasons |
+//! | state | `context` | everything that a node holds between requests |
+//! | | `connection` | the properties of a client's connection |
+//! | | `clients` | the connections, refusals and audit log of this node's clients |
+//! | | `bucket` | reads records that have left the disks |
+//! | | `counters` | counters of requests, records and connections |
+//! | | `oidc` | verifies the tokens of an OpenID Connect issuer |
+//! | | `outbound` | HTTP requests to other services |
+//! | foundations | `topic_settings` | the table of topic settings |
+//! | | `limits` | quotas, rates, memory and threads, with a table of all budgets |
+//! | | `error` | the errors of requests, and their messages for clients |
+//! | | `peer` | the protocol between nodes |
+//! | | `tasks` | runs background work, and reports its failures |
+//! | values | `clock` | the time for deletions by age |
+//! | | `convert` | converts between values of the API and of the server |
+//! | | `names` | the names that AMQP queues and exchanges have in the cluster |
+//! | | `page` | pages of long lists |
+//! | | `receipt` | the text by which a worker names a delivery |
+//! | | `shared` | results that concurrent callers share |
 //!
 //! # Invariants
 //! * **Checks come before changes.** A rejected call has changed nothing.

@@ -7,12 +7,24 @@ use std::path::Path;
 
 /// The layers of `src/engine`, the highest first. A module may use the modules of its own layer and
 /// of those below. Cargo enforces the order of the crates.
-const LAYERS: [&[&str]; 5] = [
+const ENGINE_LAYERS: [&[&str]; 5] = [
     &["cluster", "group"],
     &["partition"],
     &["raft"],
     &["storage"],
     &["telemetry", "shutdown", "wait"],
+];
+
+/// The layers of `src/api`, the highest first. A module may use only the modules that follow it, in
+/// its own layer and below, so the imports cannot form a cycle.
+const API_LAYERS: [&[&str]; 7] = [
+    &["gate"],
+    &["consume", "transaction", "group", "topic", "queue", "exchange", "cluster"],
+    &["write", "progress", "read"],
+    &["access", "commands", "leaders", "lifetime"],
+    &["context", "connection", "clients", "bucket", "counters", "oidc", "outbound"],
+    &["topic_settings", "limits", "error", "peer", "tasks"],
+    &["clock", "convert", "names", "page", "receipt", "shared"],
 ];
 
 /// Crates, and the only parts of the engine that may use them.
@@ -31,9 +43,9 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The top module that the file belongs to, if it is in the engine.
-    fn module(&self) -> Option<&str> {
-        let path = self.path.strip_prefix("engine/")?;
+    /// The top module that the file belongs to, if it is in this crate.
+    fn module_in(&self, name: &str) -> Option<&str> {
+        let path = self.path.strip_prefix(name)?.strip_prefix('/')?;
         let module = path.split('/').next()?.trim_end_matches(".rs");
         (module != "lib").then_some(module)
     }
@@ -58,14 +70,23 @@ pub(crate) fn sources() -> Vec<Source> {
                 folders.push(path);
             } else if name.ends_with(".rs") && !name.contains("/tests") {
                 let text = fs::read_to_string(&path).unwrap();
-                let is_code = |line: &&str| *line != "#[cfg(test)]";
-                let code = text.lines().take_while(is_code).map(str::to_owned).collect();
-                sources.push(Source { path: name, code });
+                sources.push(Source { path: name, code: without_tests(&text) });
             }
         }
     }
     assert!(sources.len() > 100, "the sources were not found");
     sources
+}
+
+/// Returns the lines before the module with the unit tests. Other items for tests, such as the
+/// declaration `mod tests;`, can stand anywhere in a file, so they do not end it.
+fn without_tests(text: &str) -> Vec<String> {
+    let lines: Vec<_> = text.lines().collect();
+    let begins_tests = |pair: &[&str]| {
+        pair[0] == "#[cfg(test)]" && pair[1].contains("mod ") && pair[1].ends_with('{')
+    };
+    let end = lines.windows(2).position(begins_tests).unwrap_or(lines.len());
+    lines[..end].iter().map(|line| (*line).to_owned()).collect()
 }
 
 #[track_caller]
@@ -107,15 +128,15 @@ fn modules_used(text: &str) -> BTreeSet<&str> {
 }
 
 fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&module))
+    ENGINE_LAYERS.iter().position(|layer| layer.contains(&module))
 }
 
 #[test]
-fn modules_use_only_their_own_layer_and_those_below() {
+fn modules_of_engine_use_only_their_own_layer_and_those_below() {
     assert_eq!(modules_used("use crate::{a, b::{c, d}}; crate::e::f()"), ["a", "b", "e"].into());
     let mut breaches = Vec::new();
     for source in sources() {
-        let Some(module) = source.module() else { continue };
+        let Some(module) = source.module_in("engine") else { continue };
         let Some(own) = layer(module) else {
             panic!("src/{}: give the module a layer in tests/program/project/tidy.rs", source.path);
         };
@@ -125,6 +146,51 @@ fn modules_use_only_their_own_layer_and_those_below() {
         breaches.extend(upward.map(|to| format!("src/{}: must not use `{to}`", source.path)));
     }
     expect_none(&breaches);
+}
+
+#[test]
+fn modules_of_api_use_only_those_that_follow_them() {
+    let order = API_LAYERS.concat();
+    let rank = |module: &str| order.iter().position(|listed| *listed == module);
+    let sources = sources();
+    // `crate::Context` is a use of the module from which `lib.rs` re-exports the name.
+    let root = sources.iter().find(|source| source.path == "api/lib.rs").unwrap();
+    let exporter = |name: &str| {
+        let mut exports = root.code.iter().filter_map(|line| line.strip_prefix("pub use self::"));
+        let names_it =
+            |line: &&str| line.split([':', '{', '}', ',', ' ', ';']).any(|it| it == name);
+        exports.find(names_it)?.split("::").next()
+    };
+    let mut breaches = Vec::new();
+    for source in &sources {
+        let Some(module) = source.module_in("api") else { continue };
+        let Some(own) = rank(module) else {
+            panic!("src/{}: give the module a layer in tests/program/project/tidy.rs", source.path);
+        };
+        for name in modules_used(&source.text()) {
+            let used = rank(name).or_else(|| rank(exporter(name)?));
+            if used.is_none_or(|used| used < own) {
+                breaches.push(format!("src/{}: must not use `{name}`", source.path));
+            }
+        }
+    }
+    expect_none(&breaches);
+}
+
+#[test]
+fn the_architecture_page_lists_the_same_layers() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/internals/architecture.md");
+    let page = fs::read_to_string(page).unwrap();
+    for layer in ENGINE_LAYERS.iter().chain(&API_LAYERS) {
+        let row = format!("\n| `{}` |", layer.join("`, `"));
+        assert!(page.contains(&row), "the page lacks the row {row}");
+    }
+}
+
+#[test]
+fn a_file_is_read_up_to_its_unit_tests() {
+    let text = "#[cfg(test)]\nmod tests;\nuse crate::a;\n#[cfg(test)]\nmod more {\n}";
+    assert_eq!(without_tests(text), ["#[cfg(test)]", "mod tests;", "use crate::a;"]);
 }
 
 #[test]
