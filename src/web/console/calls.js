@@ -51,9 +51,9 @@ export async function produce(topic, parameters, value) {
 
 // Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that
 // arrive together.
-export async function* readLines(topic, parameters, signal) {
-  const response = await check(
-    await fetch(topicPath(topic, parameters), { headers: headers(), signal }))
+export async function* readLines(topic, parameters, signal, moreHeaders = {}) {
+  const options = { headers: { ...headers(), ...moreHeaders }, signal }
+  const response = await check(await fetch(topicPath(topic, parameters), options))
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   for (let incomplete = ''; ;) {
     const { value, done } = await reader.read()

@@ -129,14 +129,16 @@ async function readPartition(current, { index, high_watermark }, signal) {
       if (parameters.partition) current.notes.push(`The partition ends before offset ${end}.`)
       return { records: [], next: high_watermark }
     }
-    // Unlike an offset, a position may name deleted records.
     from = `${index}:${from}`
   } else if (isPosition(from)) {
     from = from.split(',').find(part => part.startsWith(`${index}:`)) ?? 'earliest'
   }
   const request = { ...parameters, partition: index, from, max_records: SHOWN_MAX + 1 }
   const part = { records: [] }
-  for await (const lines of readLines(topic, request, signal)) {
+  // In `from`, a position with deleted records is an error. As the point at which a read resumes,
+  // it yields a gap, which the page can explain.
+  const resume = isPosition(from) ? { 'last-event-id': from } : {}
+  for await (const lines of readLines(topic, request, signal, resume)) {
     for (const line of lines) {
       if (line.failed) throw new Error(line.failed.message)
       if (line.topic) part.records.push(line)
