@@ -56,5 +56,6 @@ if sys.argv[2] == "produce":
     produce()
 else:
     join, stop = log_pb2.ConsumeJoin(group=sys.argv[3], client_id=sys.argv[4]), threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda *_: stop.set())
     repeat(lambda channel: consume(channel, join, float(sys.argv[5]), stop))

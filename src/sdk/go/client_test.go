@@ -135,6 +135,11 @@ func (f *fixture) progress() *pb.GroupOffset {
 	return found.Offsets[0]
 }
 
+func (f *fixture) hasNoLag() bool {
+	lag := f.progress().Lag
+	return lag != nil && *lag == 0
+}
+
 func (f *fixture) waitUntil(isDone func() bool) {
 	for !isDone() {
 		f.must(f.ctx.Err())
@@ -583,7 +588,7 @@ func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
 			Queue: f.topic, Concurrency: 3, Lease: 5 * time.Second,
 		}, handle)
 	})
-	f.waitUntil(func() bool { return f.progress().Lag == 0 })
+	f.waitUntil(f.hasNoLag)
 	f.equal(f.progress().GetDeadLetters(), uint64(1))
 	mu.Lock()
 	defer mu.Unlock()
@@ -607,7 +612,7 @@ func TestAJobWhoseHandlerGivesUpAfterTheLeaseIsRedelivered(t *testing.T) {
 	f.inBackground(func(ctx context.Context) error {
 		return client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Lease: 5 * time.Second}, handle)
 	})
-	f.waitUntil(func() bool { return f.progress().Lag == 0 })
+	f.waitUntil(f.hasNoLag)
 	f.equal(attempts.Load() > 1, true)
 }
 

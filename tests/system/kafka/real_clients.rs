@@ -496,7 +496,7 @@ async fn javascript_clients_survive_drains_and_a_rolling_restart() {
         }
         for id in 1..=3 {
             nodes.node(id).terminate().unwrap();
-            // Longer than the retries of @platformatic/kafka.
+            // Longer than the default retries of @platformatic/kafka.
             tokio::time::sleep(3 * PAUSE).await;
             nodes.node(id).start();
             nodes.wait_until_healthy().await;

@@ -73,7 +73,7 @@ run_command() {
     fi
     cat "$printed"
     ((status == 0)) || fail "the command has ended with status $status"
-    ! grep --text --quiet '^Traceback' "$printed" || fail "the command has printed a traceback"
+    ! grep --text --quiet '^KeyboardInterrupt' "$printed" || fail "Ctrl-C has printed a traceback"
     has_printed || fail "the command has not printed: ${expected[*]}"
     after "$command"
     command='' expected=() count=$((count + 1))

@@ -1,5 +1,5 @@
-// Produces and consumes with the default settings of a library, until a file exists. Fails if the
-// consumer stops, or misses a record that the producer has confirmed. See `real_clients.rs`.
+// Produces and consumes with a library until a file exists. Fails if the consumer stops, or misses
+// a record that the producer has confirmed. See `real_clients.rs`.
 //
 //   node maintenance.js kafkajs|platformatic TOPIC FILE
 
@@ -35,7 +35,8 @@ async function platformatic(receive) {
   const kafka = require('@platformatic/kafka')
   const sasl = { mechanism: 'PLAIN', ...login }
   const options = { clientId: topic, bootstrapBrokers: brokers, tls, sasl }
-  const consumer = new kafka.Consumer({ ...options, groupId: topic })
+  // The consumer retries a fetch only at the same node, so its retries must outlast a restart.
+  const consumer = new kafka.Consumer({ ...options, groupId: topic, retries: 60 })
   const stream = await consumer.consume({ topics: [topic], mode: 'earliest', autocommit: true })
   stream.on('data', message => receive(`${message.value}`)).on('error', fail)
   const producer = new kafka.Producer({ ...options, serializers: kafka.stringSerializers })

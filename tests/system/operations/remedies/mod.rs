@@ -223,14 +223,18 @@ async fn lost_tails(nodes: u64) {
     site.run("echo lost-record | quipu produce orders");
     site.damage("lost-record").await;
     let remedy = site.remedy("recover --all").await;
-    let command = format!("{} -o json", remedy.rsplit(": ").next().unwrap());
-    // Every copy lacks records, so the command leaves the choice to the operator.
-    let advice = wait_for("the next command", async || {
-        let advice = String::from_utf8(site.try_run(&command).stdout).unwrap();
-        if advice.contains("--node") { Ok(advice) } else { Err(advice) }
-    })
-    .await;
-    site.follow(&advice).await;
+    if nodes == 1 {
+        site.follow(&remedy).await;
+    } else {
+        // Every replica lacks records, so the command leaves the choice to the operator.
+        let command = format!("{} -o json", remedy.rsplit(": ").next().unwrap());
+        let advice = wait_for("the next command", async || {
+            let advice = String::from_utf8(site.try_run(&command).stdout).unwrap();
+            if advice.contains("--node") { Ok(advice) } else { Err(advice) }
+        })
+        .await;
+        site.follow(&advice).await;
+    }
     site.expect_end_of("offline").await;
     site.expect_numbers(30).await;
 
