@@ -280,7 +280,7 @@ pub struct CompleteReassignment {
     pub partition_epoch: u64,
 }
 
-/// Recovers a partition that lost its majority from the copy of its log on one node.
+/// Recovers a partition that lost its majority from the replica files of one node.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RecoverPartition {
     #[prost(message, required, tag = "1")]
@@ -290,7 +290,7 @@ pub struct RecoverPartition {
     /// The [`Partition::epoch`] that the caller knows.
     #[prost(uint64, tag = "3")]
     pub partition_epoch: u64,
-    /// Nodes of the new replicas. The first one has the copy.
+    /// Nodes of the new replicas. The first one has the files.
     #[prost(uint64, repeated, tag = "4")]
     pub nodes: Vec<u64>,
     /// See [`Recovery::leader_epoch`].

@@ -40,7 +40,7 @@ pub struct Link {
     pub excluded_topics: Vec<String>,
     #[prost(bool, tag = "6")]
     pub is_paused: bool,
-    /// Name of the copies, with `*` for the name of the copied topic. Empty for the same name.
+    /// Name of the mirrors, with `*` for the name of the copied topic. Empty for the same name.
     #[prost(string, tag = "9")]
     pub rename: String,
     /// Maximum number of bytes per second that the cluster receives. Zero for no limit.
@@ -117,16 +117,16 @@ impl Link {
         origin.link == Some(self.cluster) && origin.is_renamed != self.rename.is_empty()
     }
 
-    /// Returns the name that the copy of a topic has in this cluster.
-    pub fn copy_name(&self, topic: &str) -> String {
+    /// Returns the name that the mirror of a topic has in this cluster.
+    pub fn mirror_name(&self, topic: &str) -> String {
         if self.rename.is_empty() { topic.to_owned() } else { self.rename.replace('*', topic) }
     }
 
-    /// Returns the name that the topic of a copy has in the origin.
-    pub fn original_name<'a>(&self, copy: &'a str) -> &'a str {
+    /// Returns the name that the topic of a mirror has in the origin.
+    pub fn original_name<'a>(&self, mirror: &'a str) -> &'a str {
         let (before, after) = self.rename.split_once('*').unwrap_or_default();
-        let name = copy.strip_prefix(before).and_then(|name| name.strip_suffix(after));
-        name.unwrap_or(copy)
+        let name = mirror.strip_prefix(before).and_then(|name| name.strip_suffix(after));
+        name.unwrap_or(mirror)
     }
 }
 

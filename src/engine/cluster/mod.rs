@@ -20,7 +20,7 @@
 //! | health | `health` | health of partitions, judged from the reports; no I/O |
 //! | timeline | `timeline` | the time for deletions by age; no I/O |
 //! | registry | `registry` | replicas that run on this node |
-//! | copies | `copies` | the state of the copies of other clusters' topics that this node runs |
+//! | mirrors | `mirrors` | the state of the mirrors of other clusters' topics that this node runs |
 //! | links | `links` | the effect of commands for links to other clusters |
 //! | standby | `pair`, `sync` | the roles of a pair, and what its clusters share; no I/O |
 //! | roles | `role` | which cluster accepts the records of a topic; no I/O |
@@ -33,7 +33,6 @@ pub mod bucket;
 mod clocks;
 pub mod command;
 mod compaction;
-mod copies;
 mod directories;
 mod duplicates;
 mod error;
@@ -43,6 +42,7 @@ mod identity;
 mod links;
 mod liveness;
 mod metadata;
+mod mirrors;
 mod node;
 mod pair;
 pub mod placement;
@@ -64,7 +64,6 @@ pub use quipu_protocol::proto::internal::Resource;
 
 pub use self::addresses::Addresses;
 pub use self::compaction::CompactionRules;
-pub use self::copies::{Copies, CopyStatus, LinkTotals};
 pub use self::directories::KnownDirectories;
 pub use self::duplicates::Duplicates;
 pub use self::error::Rejection;
@@ -77,6 +76,7 @@ pub use self::identity::{
 };
 pub use self::liveness::{Connection, Liveness, MetadataReport};
 pub use self::metadata::{COMMAND_BYTES_MAX, Metadata, Request, Response};
+pub use self::mirrors::{LinkTotals, MirrorStatus, Mirrors};
 pub use self::node::{Node, Outdated, StartError};
 pub use self::placement::{PlacementError, ReplicaSlots, Slots};
 pub use self::registry::{ReconcileError, Registry, StoppedReplica};

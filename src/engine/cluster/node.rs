@@ -90,7 +90,7 @@ pub enum StartError {
     /// A part of the metadata's log that other replicas cannot repair is corrupt or missing.
     ///
     /// DURABILITY: the node does not replace its data by itself. Without the metadata, it cannot
-    /// tell whether other nodes have copies.
+    /// tell whether other nodes have replicas.
     #[error(
         "the metadata on this node is corrupt: {0}; move the data directory aside and keep it; \
          then start the node with an empty data directory if the other nodes are healthy, or \

@@ -370,7 +370,7 @@ impl State {
         self.change_roles(|topic| {
             let stage = match topic.origin() {
                 // A topic that has not caught up yet must not pass for complete.
-                Some(origin) if origin.stage() == Stage::Copying => Stage::Copying,
+                Some(origin) if origin.stage() == Stage::Incomplete => Stage::Incomplete,
                 _ => stage,
             };
             let origin =

@@ -266,7 +266,7 @@ impl Departure {
     }
 }
 
-/// Returns the nodes of a partition that is recovered from the copy on node `first`. Keeps the
+/// Returns the nodes of a partition that is recovered from the files on node `first`. Keeps the
 /// number of replicas if there are enough nodes, and prefers nodes that had one. `dead` nodes are
 /// only chosen if there is no other: they get their replicas when they return.
 pub fn after_recovery(

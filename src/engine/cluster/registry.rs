@@ -40,13 +40,13 @@ use crate::raft::{
     BOOTSTRAP_INDEX, Durability, Membership, OpenError, ShardPool, SubmitError, create_replica,
     is_unused, open_replica, recover_replica,
 };
-use crate::storage::{self, DataDir, RecordKind, is_copy_of};
+use crate::storage::{self, DataDir, RecordKind, is_quarantined_log_of};
 
 /// Maximum number of replicas that are created with one round of syncs.
 const CREATED_TOGETHER_MAX: usize = 256;
 /// Maximum number of copies of a log in quarantine for which a diverged replica is still replaced.
 /// An unknown fault could otherwise fill the disk with them.
-const COPIES_MAX: usize = 3;
+const QUARANTINED_LOGS_MAX: usize = 3;
 /// Maximum number of changed logs that are reconciled alone. For more, one listing of all logs is
 /// faster.
 pub(super) const CHANGED_LOGS_MAX: usize = 256;
@@ -65,7 +65,7 @@ struct DesiredReplica {
     is_first_leader: bool,
     /// Size limit of the log.
     kept_bytes: Option<u64>,
-    /// Set if the replica takes over the local copy of the log.
+    /// Set if the replica takes over the local files of the log.
     recovery: Option<Recovery>,
 }
 
@@ -372,10 +372,13 @@ impl Registry {
     fn replaceable(&self) -> Result<Vec<StoppedReplica>, ReconcileError> {
         let mut diverged = self.diverged();
         if !diverged.is_empty() {
-            let copies = self.dir.quarantined_logs()?;
+            let quarantined = self.dir.quarantined_logs()?;
             diverged.retain(|replica| {
-                let count = copies.iter().filter(|name| is_copy_of(name, replica.log)).count();
-                count < COPIES_MAX
+                let count = quarantined
+                    .iter()
+                    .filter(|name| is_quarantined_log_of(name, replica.log))
+                    .count();
+                count < QUARANTINED_LOGS_MAX
             });
         }
         Ok(diverged)
@@ -545,12 +548,12 @@ impl Registry {
         Ok(())
     }
 
-    /// Returns true if a replica has not yet taken over the copy of its log.
+    /// Returns true if a replica has not yet taken over the files of its log.
     fn is_to_recover(&self, log: LogId, desired: &DesiredReplica) -> bool {
         desired.recovery.is_some() && replica_here(&self.dir, log) != Some(desired.replica)
     }
 
-    /// Makes new replicas take over the copies from which their partitions are recovered. Returns
+    /// Makes new replicas take over the files from which their partitions are recovered. Returns
     /// the replicas for which this failed.
     fn recover_all(
         &self,
@@ -560,7 +563,7 @@ impl Registry {
         for (log, desired) in desired {
             let Some(recovery) = desired.recovery else { continue };
             if !self.is_to_recover(*log, desired) {
-                // The replica has taken over the copy already.
+                // The replica has taken over the files already.
                 continue;
             }
             self.close(*log)?;
@@ -581,7 +584,7 @@ impl Registry {
         Ok(stopped)
     }
 
-    /// Makes `replica` take over the copy of a log.
+    /// Makes `replica` take over the files of a log.
     ///
     /// DURABILITY: the record of the former replica is removed first, because the next steps remove
     /// its votes. The new id is recorded last. In between, no replica runs on the log. If the
@@ -589,9 +592,9 @@ impl Registry {
     fn recover(&self, log: LogId, replica: ReplicaId, recovery: Recovery) -> Result<(), OpenError> {
         forget_replica(&self.dir, log)?;
         self.dir.journal().sync()?;
-        match self.dir.find_copy(log, BOOTSTRAP_INDEX)? {
-            Some(copy) if copy.is_quarantined => self.dir.restore_log(log, &copy)?,
-            None if recovery.is_empty => self.create_empty_copy(log, replica)?,
+        match self.dir.find_replica_files(log, BOOTSTRAP_INDEX)? {
+            Some(files) if files.is_quarantined => self.dir.restore_log(log, &files)?,
+            None if recovery.is_empty => self.create_empty_log(log, replica)?,
             _ => {}
         }
         recover_replica::<Replica>(&self.dir, log, replica, recovery.leader_epoch)?;
@@ -600,8 +603,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Creates a log without entries, from which a partition without any copy is recovered.
-    fn create_empty_copy(&self, log: LogId, replica: ReplicaId) -> storage::Result<()> {
+    /// Creates a log without entries, from which a partition without any files is recovered.
+    fn create_empty_log(&self, log: LogId, replica: ReplicaId) -> storage::Result<()> {
         if self.dir.has_log(log)? {
             // The files are unreadable, or belong to a replica that has waited for a leader.
             self.clear_unrecorded(log)?;

@@ -39,7 +39,7 @@ pub enum RoleState {
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct OriginTopic {
     /// The [`Link::cluster`](super::command::Link::cluster) of the mirror's link. Missing on a
-    /// standby, whose topics all copy those of the primary.
+    /// standby, whose topics all mirror those of the primary.
     #[prost(message, optional, tag = "1")]
     pub link: Option<Id>,
     /// True if that link renames its mirrors.
@@ -66,7 +66,7 @@ pub enum Stage {
     /// The topic lacks only the latest records of the primary.
     Following = 0,
     /// The topic is being copied from its start, and has not caught up yet.
-    Copying = 1,
+    Incomplete = 1,
     /// The topic may contain records that the primary lacks, and has not been compared yet.
     Comparing = 2,
 }

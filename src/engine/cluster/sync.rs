@@ -168,8 +168,8 @@ pub struct SetAside {
     /// The partitions with records that have not reached the primary yet.
     #[prost(btree_map = "uint32, message", tag = "4")]
     pub diverged: BTreeMap<u32, Unsent>,
-    /// True once this cluster has all other records in a new copy of the primary's topic, or if the
-    /// primary has no such topic.
+    /// True once this cluster has all other records in a new mirror of the primary's topic, or if
+    /// the primary has no such topic.
     #[prost(bool, tag = "5")]
     pub is_replaced: bool,
 }
@@ -331,7 +331,7 @@ impl State {
             let partitions = added.clone();
             let create = CreateTopic { id: *id, name, partitions, ..CreateTopic::default() };
             // A topic that the primary has just created only lags, like all others.
-            let stage = if self.pair.is_incomplete { Stage::Copying } else { Stage::Following };
+            let stage = if self.pair.is_incomplete { Stage::Incomplete } else { Stage::Following };
             let origin =
                 OriginTopic { root: shared.root, stage: stage.into(), ..Default::default() };
             let role = TopicRole { version: 1, state: Some(RoleState::Mirror(origin)) };

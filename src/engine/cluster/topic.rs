@@ -70,19 +70,20 @@ pub struct Partition {
     pub skips: Option<DueSkips>,
 }
 
-/// Recovery of a partition from the copy of its log on one node, without its former replicas.
+/// Recovery of a partition from the replica files of one node, without its former replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Recovery {
-    /// The replica that takes over the copy.
+    /// The replica that takes over the files.
     #[prost(uint64, tag = "1")]
     pub replica: u64,
     /// Highest leader epoch that the former replicas may have used. The replica uses a higher one.
     #[prost(uint64, tag = "2")]
     pub leader_epoch: u64,
-    /// Log end offset of the copy, exclusive.
+    /// Log end offset of the files, exclusive.
     #[prost(uint64, tag = "3")]
     pub log_end_offset: u64,
-    /// True if no copy was left, and the operator has agreed to continue with an empty log.
+    /// True if no replica files were left, and the operator has agreed to continue with an empty
+    /// log.
     #[prost(bool, tag = "4")]
     pub is_empty: bool,
 }
@@ -180,7 +181,7 @@ pub struct Topic {
     /// those that only Kafka's tools read. [`Self::config`] has the others.
     #[prost(btree_map = "string, string", tag = "7")]
     pub settings: BTreeMap<String, String>,
-    /// If this topic is a copy, the last known [`Self::settings`] in the other cluster.
+    /// If this topic is a mirror, the last known [`Self::settings`] in the other cluster.
     #[prost(btree_map = "string, string", tag = "8")]
     pub origin_settings: BTreeMap<String, String>,
     /// The last additions of partitions, the latest one last. At most [`ADDITIONS_MAX`].
@@ -265,7 +266,7 @@ impl Topic {
         self.settings.get(RETIRED).is_some_and(|value| value == "true")
     }
 
-    /// Returns the copied topic, if this one is a copy.
+    /// Returns the copied topic, if this one is a mirror.
     pub fn origin(&self) -> Option<OriginTopic> {
         match self.role.state {
             Some(RoleState::Mirror(origin)) => Some(origin),

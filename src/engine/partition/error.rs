@@ -90,8 +90,8 @@ pub enum Rejection {
     /// The group has reached its last generation: delete it.
     #[error("the group has reached its last generation")]
     GenerationExhausted,
-    /// The partition is a copy of one in another cluster, which accepts the records.
-    #[error("the partition is a copy of another cluster's")]
+    /// The partition is a mirror of one in another cluster, which accepts the records.
+    #[error("the partition is a mirror of another cluster's")]
     ReadOnlyMirror,
     /// The partition is sealed: another cluster accepts the records.
     #[error("the partition is sealed for a switchover")]

@@ -30,7 +30,7 @@ use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
 use super::groups::{Group, Position, QueueCall, QueueRef, ScanStart};
-use super::mirror::{CopyStart, Mirror, OriginPosition};
+use super::mirror::{Mirror, MirrorStart, OriginPosition};
 use super::producers::{ProducerBatchId, ProducerSummary, SequenceCheck};
 use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
@@ -53,20 +53,20 @@ pub struct Handle {
     outcomes: Arc<Outcomes>,
 }
 
-/// Memory budget for waiting appends, with a separate one for copies of other clusters. Clones
+/// Memory budget for waiting appends, with a separate one for mirrors of other clusters. Clones
 /// share it.
 #[derive(Debug, Clone)]
 pub struct AppendBudget {
     appends: Budget,
     /// Half as large. Links that catch up take all they get, and must not hold up producers.
-    copies: Budget,
+    mirrors: Budget,
 }
 
 impl AppendBudget {
     /// Creates a budget of `bytes` for all partitions that share it. A larger batch takes all of
     /// it.
     pub fn new(bytes: u32) -> Self {
-        Self { appends: Budget::new(bytes), copies: Budget::new(bytes.div_ceil(2)) }
+        Self { appends: Budget::new(bytes), mirrors: Budget::new(bytes.div_ceil(2)) }
     }
 
     /// Returns the bytes that appends use, and the total.
@@ -145,16 +145,16 @@ impl PendingAppend {
 
 /// The result of copying entries. Resolves when they are committed.
 #[derive(Debug)]
-pub struct CopyFuture {
+pub struct MirrorFuture {
     receiver: oneshot::Receiver<Response>,
 }
 
-impl Future for CopyFuture {
+impl Future for MirrorFuture {
     type Output = Result<(), RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(Pin::new(&mut self.receiver).poll(cx)) {
-            Ok(Response::Copied) => Ok(()),
+            Ok(Response::Mirrored) => Ok(()),
             Ok(other) => Err(error_of(&other)),
             Err(_) => Err(RequestError::Unknown),
         })
@@ -166,7 +166,7 @@ impl Future for CopyFuture {
 pub struct CurrentRole {
     pub role: super::mirror::role::Role,
     /// Token of the seal that the mirror has copied.
-    pub copied_seal: Option<Uuid>,
+    pub mirrored_seal: Option<Uuid>,
 }
 
 /// Reason why a request to a partition failed.
@@ -554,7 +554,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError`].
-    pub async fn copied_deletions(&self) -> Result<u64, RequestError> {
+    pub async fn mirrored_deletions(&self) -> Result<u64, RequestError> {
         let deleted_before = |mirror: &Mirror| mirror.state().compaction().deleted_before;
         self.read(move |state| state.mirror().map_or(0, deleted_before)).await
     }
@@ -575,7 +575,7 @@ impl Handle {
         let seal = |mirror: &Mirror| mirror.state().role().seal;
         let role = move |state: &State| CurrentRole {
             role: state.role(),
-            copied_seal: state.mirror().and_then(seal),
+            mirrored_seal: state.mirror().and_then(seal),
         };
         self.read(role).await
     }
@@ -611,11 +611,11 @@ impl Handle {
     /// # Errors
     /// [`RequestError`]. [`Rejection::NotContinued`] if the mirror is at a later position or copies
     /// another log.
-    pub async fn start_copy(&self, start: CopyStart) -> Result<(), RequestError> {
+    pub async fn start_mirror(&self, start: MirrorStart) -> Result<(), RequestError> {
         self.check_disk()?;
-        let permit = self.budget.copies.take(start.state.len()).await;
-        match self.request(Request::StartCopy(start), permit).await? {
-            Response::Copied => Ok(()),
+        let permit = self.budget.mirrors.take(start.state.len()).await;
+        match self.request(Request::StartMirror(start), permit).await? {
+            Response::Mirrored => Ok(()),
             other => Err(error_of(&other)),
         }
     }
@@ -626,16 +626,16 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
-    pub async fn copy(
+    pub async fn append_mirrored(
         &self,
         after: OriginPosition,
         entries: Vec<Entry>,
-    ) -> Result<CopyFuture, RequestError> {
+    ) -> Result<MirrorFuture, RequestError> {
         self.check_disk()?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
-        let permit = self.budget.copies.take(bytes).await;
-        let receiver = self.send(Request::Copy { after, entries }, permit)?.receiver;
-        Ok(CopyFuture { receiver })
+        let permit = self.budget.mirrors.take(bytes).await;
+        let receiver = self.send(Request::Mirror { after, entries }, permit)?.receiver;
+        Ok(MirrorFuture { receiver })
     }
 
     async fn request(
@@ -804,7 +804,7 @@ fn error_of(response: &Response) -> RequestError {
         | Response::ReadIndex { .. }
         | Response::QueueWait(_)
         | Response::OriginPosition(_)
-        | Response::Copied => RequestError::Unknown,
+        | Response::Mirrored => RequestError::Unknown,
     }
 }
 
@@ -817,10 +817,10 @@ mod tests {
     #[test]
     fn copies_wait_for_memory_and_leave_that_of_producers() {
         let budget = AppendBudget::new(100);
-        let copy = budget.copies.take(30).now_or_never().unwrap();
-        assert!(budget.copies.take(30).now_or_never().is_none());
+        let copy = budget.mirrors.take(30).now_or_never().unwrap();
+        assert!(budget.mirrors.take(30).now_or_never().is_none());
         assert!(budget.appends.try_take(100).is_some());
         drop(copy);
-        assert!(budget.copies.take(1_000).now_or_never().is_some());
+        assert!(budget.mirrors.take(1_000).now_or_never().is_some());
     }
 }

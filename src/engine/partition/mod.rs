@@ -14,7 +14,7 @@
 //! | groups | `groups` | the committed offset of each consumer group, and its queue if it has one |
 //! | queues | `queue/` | leases, retries and dead letters: chooses the records that a worker gets |
 //! | transactions | `transaction/` | records of several partitions that become visible together |
-//! | mirrors | `mirror/` | copies of partitions in other clusters, and moves between clusters |
+//! | mirrors | `mirror/` | mirrors of partitions in other clusters, and takeovers |
 //! | command | `command` | control commands and their encoding |
 //! | replica | `replica` | the state machine with its waiting requests |
 //! | handle | `handle` | the interface for the rest of the server |
@@ -65,8 +65,8 @@ pub use self::command::{
     OffsetCommit, Reply, ResetOffsets, SetRole,
 };
 pub use self::compaction::{
-    CompactError, CompactFacts, CompactReport, CompactionConfig, CopiedRecords, Pass, RecordCopy,
-    compact, compacted_before, is_compaction_due,
+    CompactError, CompactFacts, CompactReport, CompactionConfig, Pass, RecordTransfer,
+    TransferredRecords, compact, compacted_before, is_compaction_due,
 };
 pub use self::condition::{Condition, Conflict};
 pub use self::error::{CommandError, Rejection};
@@ -75,17 +75,18 @@ pub use self::groups::{
     CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef, ScanStart,
 };
 pub use self::handle::{
-    AppendBudget, Appended, CopyFuture, CurrentRole, Handle, PendingAppend, RequestError,
+    AppendBudget, Appended, CurrentRole, Handle, MirrorFuture, PendingAppend, RequestError,
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
 pub use self::mirror::commits::CommitCheck;
 pub use self::mirror::interrupted::InterruptedTransactions;
 pub use self::mirror::origin::{
-    LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part, select as select_records,
+    LogEnd, NextPart, has_position, mirror_start, mirror_start_at, next_part,
+    select as select_records,
 };
 pub use self::mirror::role::Role;
 pub use self::mirror::{
-    CopyError, CopyStart, Mirror, OriginPosition, command_in, decode_entry, encode_header,
+    Mirror, MirrorError, MirrorStart, OriginPosition, command_in, decode_entry, encode_header,
 };
 pub use self::producers::{
     AppendResult, CONTINUES, MAY_REPEAT_CHANGED, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX,

@@ -768,14 +768,14 @@ impl UncommittedBatches {
     /// # Panics
     /// If the entry is not the next one, or is a batch that [`UncommittedBatches::check`] rejects.
     pub(super) fn append(&mut self, header: &EntryHeader, payload: &[u8]) {
-        let is_copy = self.tip.mirror().is_some();
+        let is_mirror = self.tip.mirror().is_some();
         let Effect::Records(stored) = self.tip.apply(header, payload).effect else { return };
         let index = header.index;
         let base_offset = header.base_offset;
         if header.is_transactional() {
             self.in_transaction.push_back(PendingBatch { index, base_offset });
         }
-        if is_copy {
+        if is_mirror {
             return;
         }
         let verdict = stored.verdict;

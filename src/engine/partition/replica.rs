@@ -34,7 +34,7 @@ use super::archive::Archive;
 use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
 use super::groups::{QueueCall, QueueRef};
-use super::mirror::{CopyStart, Mirror, OriginPosition, copy_of, level_of};
+use super::mirror::{Mirror, MirrorStart, OriginPosition, copy_of, level_of};
 use super::producers::{AppendDecision, AppendResult, ProducerBatchId, UncommittedBatches};
 use super::queue::LeaderTime;
 use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement, Upcoming};
@@ -105,9 +105,9 @@ pub enum Request {
     /// Return the position in the log of the origin, after the last entry of the log.
     OriginPosition,
     /// Start to copy a log, or continue after deleted entries.
-    StartCopy(CopyStart),
+    StartMirror(MirrorStart),
     /// Append entries of the origin.
-    Copy {
+    Mirror {
         /// The position that the entries follow.
         after: OriginPosition,
         entries: Vec<Entry>,
@@ -123,12 +123,12 @@ impl Request {
                 Command::BeginTransaction(*transaction).level().max(batch.header.level())
             }
             Self::Command(command) => command.level(),
-            Self::Copy { entries, .. } => {
+            Self::Mirror { entries, .. } => {
                 // All versions reject malformed commands.
                 let levels = entries.iter().map(|entry| level_of(entry).unwrap_or(Level::FIRST));
                 levels.max().unwrap_or(Level::FIRST)
             }
-            Self::StartCopy(start) => {
+            Self::StartMirror(start) => {
                 State::from_checkpoint(&start.state).map_or(Level::FIRST, |state| state.level())
             }
             Self::DeleteRecords(_)
@@ -203,7 +203,7 @@ pub enum Response {
     /// The position of a mirror. `None` if the partition copies no log yet.
     OriginPosition(Option<OriginPosition>),
     /// The entries of the origin are stored.
-    Copied,
+    Mirrored,
     /// The request was rejected. Nothing was changed.
     Rejected(Rejection),
     /// This replica is not the leader. Nothing was changed.
@@ -561,11 +561,11 @@ impl Replica {
         }
     }
 
-    /// Starts a copy. An existing copy continues at a later position of the same log.
-    fn start_copy(
+    /// Starts a mirror. An existing mirror continues at a later position of the same log.
+    fn start_mirror(
         &mut self,
         request_id: RequestId,
-        start: &CopyStart,
+        start: &MirrorStart,
         group: &mut Group,
     ) -> Option<Response> {
         if let response @ Response::NotLeader { .. } = self.origin_position(group) {
@@ -574,20 +574,20 @@ impl Replica {
         let leader_state = self.leader_state.as_ref().expect("only a leader knows the position");
         let state = leader_state.uncommitted.tip();
         let log_end = group.last_tip().end_offset;
-        if !state.may_start_copy(log_end, start) {
+        if !state.may_start_mirror(log_end, start) {
             return Some(Response::Rejected(Rejection::NotContinued));
         }
         let known = state.mirror().map(|mirror| mirror.position().log);
         let mut entries = start.commit_entries(group.last_tip());
         entries.push(start.to_entry(log_end, known));
-        self.propose_copies(request_id, entries, group)
+        self.propose_mirrored(request_id, entries, group)
     }
 
     /// Appends entries of the origin.
     ///
     /// INVARIANT: the entries follow the last copied entry of the log, uncommitted entries
     /// included. So a mirror skips and repeats nothing, whatever a former leader has sent.
-    fn copy(
+    fn append_mirrored(
         &mut self,
         request_id: RequestId,
         after: OriginPosition,
@@ -608,26 +608,26 @@ impl Replica {
                 Err(rejection) => return Some(Response::Rejected(rejection)),
             }
         }
-        self.propose_copies(request_id, entries.into_iter().map(copy_of).collect(), group)
+        self.propose_mirrored(request_id, entries.into_iter().map(copy_of).collect(), group)
     }
 
-    fn propose_copies(
+    fn propose_mirrored(
         &mut self,
         request_id: RequestId,
         copies: Vec<Entry>,
         group: &mut Group,
     ) -> Option<Response> {
         if copies.is_empty() {
-            return Some(Response::Copied);
+            return Some(Response::Mirrored);
         }
         let mut index = 0;
         for copy in copies {
-            match group.propose_copy(copy) {
+            match group.propose_mirrored(copy) {
                 Ok(entry) => index = entry.header.index,
                 Err(reason) => return Some(not_proposed(reason, group)),
             }
         }
-        let waiter = Waiter { request_id, term: group.term(), what: Response::Copied };
+        let waiter = Waiter { request_id, term: group.term(), what: Response::Mirrored };
         self.awaiting_quorum.wait(index, waiter);
         None
     }
@@ -776,8 +776,10 @@ impl StateMachine for Replica {
                 Some(Response::Applied(Reply::OffsetCommitted { offset, generation }))
             }
             Request::OriginPosition => Some(self.origin_position(group)),
-            Request::StartCopy(start) => self.start_copy(request_id, &start, group),
-            Request::Copy { after, entries } => self.copy(request_id, after, entries, group),
+            Request::StartMirror(start) => self.start_mirror(request_id, &start, group),
+            Request::Mirror { after, entries } => {
+                self.append_mirrored(request_id, after, entries, group)
+            }
             Request::Append { batch, acks } => {
                 self.append(request_id, batch, acks, group, now, |_, _| Ok(()))
             }
@@ -852,7 +854,7 @@ impl StateMachine for Replica {
         self.check_role(group, responses);
         self.complete_committed(group, responses);
         self.apply(group, responses)?;
-        group.set_copy(self.state.mirror().is_some());
+        group.set_mirror(self.state.mirror().is_some());
         self.become_leader(group);
         self.complete_reads(group, responses);
         Ok(())
@@ -911,7 +913,7 @@ impl StateMachine for Replica {
         Skipped { losses: self.state.skipped_losses, end }
     }
 
-    fn is_copy(&self) -> bool {
+    fn is_mirror(&self) -> bool {
         self.state.mirror().is_some()
     }
 
@@ -996,7 +998,7 @@ fn outcome(applied: &Applied) -> Response {
         Effect::Control(Err(rejection)) | Effect::LogStart(Err(rejection)) => {
             Response::Rejected(*rejection)
         }
-        Effect::Nothing | Effect::Membership | Effect::Records(_) | Effect::Copied(_) => {
+        Effect::Nothing | Effect::Membership | Effect::Records(_) | Effect::Mirrored(_) => {
             Response::Unknown
         }
     }

@@ -95,12 +95,12 @@ impl Applied {
                 verdict: SequenceCheck::Rejected(rejection), ..
             })
             | Effect::LogStart(Err(rejection))
-            | Effect::Copied(Err(rejection))
+            | Effect::Mirrored(Err(rejection))
             | Effect::Control(Err(rejection)) => Some(*rejection),
             Effect::Records(_)
             | Effect::LogStart(Ok(_))
             | Effect::Control(Ok(_))
-            | Effect::Copied(Ok(()))
+            | Effect::Mirrored(Ok(()))
             | Effect::Nothing
             | Effect::Membership => None,
         }
@@ -119,7 +119,7 @@ pub enum Effect {
     /// The log start is now at this offset, which may be later than the requested one.
     LogStart(Result<u64, Rejection>),
     /// An entry of the origin was applied to the state of the origin.
-    Copied(Result<(), Rejection>),
+    Mirrored(Result<(), Rejection>),
     /// A command was executed or rejected.
     Control(Result<Reply, Rejection>),
 }
@@ -230,7 +230,7 @@ impl State {
         let effect = match (header.kind, update) {
             (Kind::NoOp | Kind::ClockCorrected, _) => Effect::Nothing,
             (Kind::Membership, _) => Effect::Membership,
-            (Kind::Copied, _) => Effect::Copied(self.apply_copied_entry(header, payload)),
+            (Kind::Mirrored, _) => Effect::Mirrored(self.apply_mirrored_entry(header, payload)),
             (Kind::LogStart, _) => Effect::LogStart(self.advance_log_start(header, payload)),
             (Kind::Skip, _) => Effect::Control(self.apply_skip(header, payload)),
             (Kind::Records, update) => Effect::Records(stored_batch(header, &update)),
@@ -250,7 +250,7 @@ impl State {
             return self.set_role(set);
         }
         let skips = self.skips().to_vec();
-        // The groups of the origin are read while those of the copy change.
+        // The groups of the origin are read while those of the mirror change.
         let mirror = self.mirror.take();
         let log_end = header.base_offset;
         let undecided = match &mirror {

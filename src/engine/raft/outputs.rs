@@ -194,8 +194,8 @@ pub struct ReplicaStatus {
     pub log_start: u64,
     /// True if transactions are open.
     pub has_open_transactions: bool,
-    /// True if the log copies another one.
-    pub is_copy: bool,
+    /// True if the log mirrors another one.
+    pub is_mirror: bool,
     pub archived: Option<Archived>,
     pub skipped: Skipped,
     /// Index of the last command that the replica has applied since it was opened. A leader with a
@@ -217,7 +217,7 @@ impl ReplicaStatus {
             committed_end: 0,
             log_start: 0,
             has_open_transactions: false,
-            is_copy: false,
+            is_mirror: false,
             archived: None,
             skipped: Skipped::default(),
             applied_command: 0,

@@ -497,7 +497,7 @@ impl<M: StateMachine> Shard<M> {
             committed_end,
             log_start: slot.machine.log_start().unwrap_or(0),
             has_open_transactions: slot.machine.has_open_transactions(),
-            is_copy: slot.machine.is_copy(),
+            is_mirror: slot.machine.is_mirror(),
             archived: slot.machine.archived(),
             skipped: slot.machine.skipped(),
             applied_command: slot.machine.applied_command(),

@@ -138,8 +138,8 @@ pub trait StateMachine: Sized {
         0
     }
 
-    /// Returns true if the log copies another one.
-    fn is_copy(&self) -> bool {
+    /// Returns true if the log mirrors another one.
+    fn is_mirror(&self) -> bool {
         false
     }
 

@@ -54,7 +54,7 @@ pub enum Kind {
     LogStart = 5,
     /// An entry of another cluster's log, which this log copies. Its base offset may be above the
     /// log end offset, because the copy can lack deleted records.
-    Copied = 6,
+    Mirrored = 6,
     /// The leader's clock was corrected, so append times may decrease at this entry. It is the
     /// first entry of its segment.
     ClockCorrected = 7,
@@ -70,7 +70,7 @@ impl Kind {
             3 => Self::Membership,
             4 => Self::Control,
             5 => Self::LogStart,
-            6 => Self::Copied,
+            6 => Self::Mirrored,
             7 => Self::ClockCorrected,
             8 => Self::Skip,
             _ => return None,
@@ -80,7 +80,7 @@ impl Kind {
 
 /// Header of an entry.
 ///
-/// * `base_offset` is the end offset of the entry before. Only an entry of kind [`Kind::Copied`]
+/// * `base_offset` is the end offset of the entry before. Only an entry of kind [`Kind::Mirrored`]
 ///   or [`Kind::Skip`], and a [`COMPACTED`] one, may skip offsets.
 /// * `append_time_ms` decreases only at an entry of kind [`Kind::ClockCorrected`].
 /// * `chain_checksum` and `synced_index` are set by [`super::Log::append`].
@@ -145,7 +145,7 @@ impl EntryHeader {
             | Kind::Control
             | Kind::Skip
             | Kind::LogStart
-            | Kind::Copied
+            | Kind::Mirrored
             | Kind::ClockCorrected => Level::FIRST,
         }
     }

@@ -78,7 +78,7 @@ impl Tip {
         check(next.term >= self.term, "term", self.term, next.term)?;
         let offset = self.end_offset;
         let next_offset = next.base_offset;
-        let may_skip = (matches!(next.kind, Kind::Copied | Kind::Skip) || next.is_compacted())
+        let may_skip = (matches!(next.kind, Kind::Mirrored | Kind::Skip) || next.is_compacted())
             && next_offset > offset;
         check(next_offset == offset || may_skip, "base offset", offset, next_offset)?;
         let expected = time.cast_unsigned();

@@ -12,7 +12,7 @@
 //! * Compaction (`compacted`): the latest records of their keys, before the first segment.
 //! * Journal (`journal`, `records`): rarely changed data: votes, log starts, watermarks.
 //! * Redo log (`redo`): small appends of all logs, until their segments are synced.
-//! * Data directory (`dir`, `context`, `copies`, `spare_files`): all logs of a node.
+//! * Data directory (`dir`, `context`, `replica_files`, `spare_files`): all logs of a node.
 //! * Threads (`sync`, `cleaner`): syncing; deleting files.
 //! * Recovery (`open`, `segment_files`, `tail_scan`, `recovery`): opening a log after a restart.
 //! * Inspection (`inspect`): examining files without opening them for use.
@@ -64,7 +64,6 @@ mod cleaner;
 mod compacted;
 mod config;
 mod context;
-mod copies;
 mod corruption;
 mod cursor;
 mod dir;
@@ -83,6 +82,7 @@ mod records;
 mod recovery;
 mod redo;
 mod repair;
+mod replica_files;
 mod retention;
 mod scan;
 mod segment;
@@ -96,7 +96,6 @@ mod usage;
 pub use self::compacted::{Compacted, CompactedFile, CompactedWriter};
 pub use self::config::Config;
 pub use self::context::PoisonFlag;
-pub use self::copies::{CopyReport, LogCopy, is_copy_of};
 pub use self::corruption::MissingEntries;
 pub use self::dir::DataDir;
 pub use self::entry::{
@@ -115,6 +114,7 @@ pub use self::log::{Log, LostTail};
 pub use self::reader::{DiskUse, LogReader};
 pub use self::recovery::{FaultyRange, RecoveryReport, ShutdownKind, TailState};
 pub use self::redo::RedoCounts;
+pub use self::replica_files::{FilesReport, ReplicaFiles, is_quarantined_log_of};
 pub use self::segment::{Access, Segment};
 pub(crate) use self::sync::AbortOnPanic;
 pub use self::sync::{LogSync, SyncCallback, SyncRequest, Syncer};

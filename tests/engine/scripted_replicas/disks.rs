@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use quipu_engine::partition::{CopyStart, OriginPosition, Replica, Request, Response, State};
+use quipu_engine::partition::{MirrorStart, OriginPosition, Replica, Request, Response, State};
 use quipu_engine::raft::{
     Durability, Fault, HardState, Input, OpenError, Operation, RequestId, WriteBatch, WriteOp,
     open_replica, recorded_membership,
@@ -465,7 +465,7 @@ fn a_segment_after_an_unknown_entry_has_no_checkpoint() {
     let position = OriginPosition { log: LogId(Uuid::from_u128(9)), tip: Tip::EMPTY };
     let state = State::new().checkpoint();
     let start =
-        CopyStart { position, state, role_version: 1, common_end: 0, committed: Vec::new() };
+        MirrorStart { position, state, role_version: 1, common_end: 0, committed: Vec::new() };
     let mut tip = position.tip;
     let entries = (1..10).map(|index| {
         let unknown: &[u8] = b"\xfa\x07\x00";
@@ -476,9 +476,9 @@ fn a_segment_after_an_unknown_entry_has_no_checkpoint() {
         tip = entry.header.tip();
         entry
     });
-    let copy = Request::Copy { after: position, entries: entries.collect() };
+    let copy = Request::Mirror { after: position, entries: entries.collect() };
     let node = cluster.node(leader);
-    node.request(1, Request::StartCopy(start));
+    node.request(1, Request::StartMirror(start));
     node.request(2, copy);
     cluster.run(100);
     let node = cluster.node(leader);

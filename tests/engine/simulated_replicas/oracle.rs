@@ -195,7 +195,7 @@ fn check(
     let before = committed.get(&(header.index - 1)).map(|before| before.header.end_offset());
     assert!(
         before.is_none_or(|end| end == header.base_offset)
-            || (header.kind == Kind::Copied && before < Some(header.base_offset))
+            || (header.kind == Kind::Mirrored && before < Some(header.base_offset))
             || durability == Durability::Memory,
         "{group}: entry {} starts at {}, but the previous one ends at {before:?}",
         header.index,

@@ -574,11 +574,11 @@ fn the_copy_to_continue_from_is_the_newest_one() {
     let mut log = dir.create_log(LOG, Tip::EMPTY, b"").unwrap();
     for (count, expected) in [(10, true), (10, false), (1, false)] {
         fill(&mut log, count);
-        let copy = dir.find_copy(LOG, 1).unwrap().unwrap();
+        let copy = dir.find_replica_files(LOG, 1).unwrap().unwrap();
         assert_eq!(copy.is_quarantined, expected, "after {count} more entries");
     }
-    let copy = dir.find_copy(LOG, 1).unwrap().unwrap();
-    let report = dir.inspect_copy(&copy, &mut || true).unwrap();
+    let copy = dir.find_replica_files(LOG, 1).unwrap().unwrap();
+    let report = dir.inspect_replica_files(&copy, &mut || true).unwrap();
     assert_eq!((report.last_term, report.last_index), (log.tip().term, 21));
 }
 
@@ -590,8 +590,8 @@ fn skipped_offsets_are_not_missing_from_a_copy() {
     append_all(&mut log, &mut [skip.with_records(1_000_000_001, 0).at_time(100)]).unwrap();
     append_at(&mut log, Kind::Records, 100).unwrap();
     log.sync().unwrap();
-    let copy = dir.find_copy(LOG, 1).unwrap().unwrap();
-    assert_eq!(dir.inspect_copy(&copy, &mut || true).unwrap().missing, []);
+    let copy = dir.find_replica_files(LOG, 1).unwrap().unwrap();
+    assert_eq!(dir.inspect_replica_files(&copy, &mut || true).unwrap().missing, []);
 }
 
 #[test]
@@ -617,7 +617,7 @@ fn records_that_only_a_log_in_quarantine_has_are_found() {
     dir.close_log(live).unwrap();
     dir.quarantine_log(LOG).unwrap();
     let (live, _) = {
-        let copy = dir.find_copy(LOG, 1).unwrap().unwrap();
+        let copy = dir.find_replica_files(LOG, 1).unwrap().unwrap();
         dir.restore_log(LOG, &copy).unwrap();
         dir.open_log(LOG).unwrap()
     };

@@ -240,8 +240,8 @@ fn a_log_in_quarantine_has_all_its_entries() {
     node.logs.clear();
     node.dir.quarantine_log(id(0)).unwrap();
     let dir = open_dir_with(&node.after_power_failure(), config()).unwrap();
-    let copy = dir.find_copy(id(0), 0).unwrap().expect("the copy has an entry");
-    assert_eq!(dir.inspect_copy(&copy, &mut || true).unwrap().last_index, 1);
+    let copy = dir.find_replica_files(id(0), 0).unwrap().expect("the copy has an entry");
+    assert_eq!(dir.inspect_replica_files(&copy, &mut || true).unwrap().last_index, 1);
 }
 
 #[test]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::partition::{
-    Acks, Command, Compact, CompactError, CopiedRecords, Handle, Pass, RecordCopy, RequestError,
-    compact, compacted_before,
+    Acks, Command, Compact, CompactError, Handle, Pass, RecordTransfer, RequestError,
+    TransferredRecords, compact, compacted_before,
 };
 use quipu_engine::raft::Durability;
 use quipu_engine::storage::fs::Fs;
@@ -193,12 +193,13 @@ impl World {
         for n in &reachable {
             let reader = handles[*n].reader();
             for range in reader.missing_records() {
-                let mut copy = RecordCopy::new(reader, range.clone()).unwrap();
+                let mut copy = RecordTransfer::new(reader, range.clone()).unwrap();
                 // The end of a long range can follow later.
                 for _ in 0..1 + self.random.below(10) {
                     let from = reachable[self.random.below(reachable.len() as u64) as usize];
                     let Some(offsets) = copy.wanted().filter(|_| from != *n) else { continue };
-                    if let Ok(found) = CopiedRecords::read(handles[from].committed(), offsets, 500)
+                    if let Ok(found) =
+                        TransferredRecords::read(handles[from].committed(), offsets, 500)
                     {
                         copy.add(&found).unwrap();
                     }
@@ -430,10 +431,10 @@ async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
     assert!(compact(&handles[0], &goal(ends[0]), 1 << 10, &mut |_| {}).unwrap().removed > 0);
     assert_eq!(compacted_before(log.reader), 0, "a new replica would get the replaced records");
     let mut pass = Pass::begin(&|| log, &goal(ends[1]), 1 << 10, &mut |_| {}).unwrap();
-    let mut repair = RecordCopy::new(log.reader, 0..ends[0]).unwrap();
+    let mut repair = RecordTransfer::new(log.reader, 0..ends[0]).unwrap();
     while let Some(offsets) = repair.wanted() {
         repair
-            .add(&CopiedRecords::read(handles[1].committed(), offsets, 1 << 20).unwrap())
+            .add(&TransferredRecords::read(handles[1].committed(), offsets, 1 << 20).unwrap())
             .unwrap();
     }
     repair.finish().unwrap();
@@ -448,8 +449,8 @@ async fn a_pass_reads_each_record_once_after_a_copy_has_ended_within_a_batch() {
     world.append_batch(4).await;
     let handles = world.handles();
     block_until("the records", || handles.iter().all(|it| it.status().high_watermark == 4));
-    let mut copy = RecordCopy::new(handles[0].reader(), 0..2).unwrap();
-    copy.add(&CopiedRecords::read(handles[1].committed(), 0..2, 1 << 20).unwrap()).unwrap();
+    let mut copy = RecordTransfer::new(handles[0].reader(), 0..2).unwrap();
+    copy.add(&TransferredRecords::read(handles[1].committed(), 0..2, 1 << 20).unwrap()).unwrap();
     assert_eq!(copy.finish().unwrap(), 2);
     let goal = Compact { before: 4, ..Compact::default() };
     assert_eq!(compact(&handles[0], &goal, 1 << 10, &mut |_| {}).unwrap().records, 4);

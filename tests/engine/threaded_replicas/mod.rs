@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use quipu_engine::partition::{
     Acks, Command, EndTransaction, FetchError, Handle, InitProducer, LogEnd, RequestError,
-    copy_start_at,
+    mirror_start_at,
 };
 use quipu_engine::raft::{Durability, Operation};
 use quipu_engine::storage::fs::Fs;
@@ -104,7 +104,7 @@ async fn another_copy_continues_with_the_ends_of_transactions() {
     let reader = leader.reader();
     let last_index = leader.status().committed_index;
     let common = LogEnd::at(reader, 1).unwrap();
-    let start = copy_start_at(reader, partition(0), &common, last_index, false).unwrap().unwrap();
+    let start = mirror_start_at(reader, partition(0), &common, last_index, false).unwrap().unwrap();
     let next = reader.header(start.position.tip.index + 1, Access::Blocking).unwrap();
     assert!(next.kind == Kind::Control && next.is_transactional(), "{next:?}");
 }

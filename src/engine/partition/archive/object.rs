@@ -21,9 +21,9 @@ use prost::Message;
 
 use super::ObjectName;
 use crate::partition::compaction::CompactError;
-use crate::partition::mirror::origin::{copy_start_after, select};
+use crate::partition::mirror::origin::{mirror_start_after, select};
 use crate::partition::{
-    Command, CommittedLog, CopyStart, OriginPosition, State, decode_entry, encode_header,
+    Command, CommittedLog, MirrorStart, OriginPosition, State, decode_entry, encode_header,
 };
 use crate::storage::{self, Access, Entry, EntryHeader, HEADER_BYTES, Kind, LogReader};
 
@@ -188,8 +188,8 @@ impl Draft {
         bytes_max: u64,
     ) -> storage::Result<Option<Self>> {
         let CommittedLog { reader, status, outcomes } = log;
-        let Some(CopyStart { position, state, .. }) =
-            copy_start_after(reader, status.group, index)?
+        let Some(MirrorStart { position, state, .. }) =
+            mirror_start_after(reader, status.group, index)?
         else {
             return Ok(None);
         };
@@ -353,7 +353,7 @@ impl Waiting {
 /// upload would cause the next.
 pub fn needs_backup(entry: &Entry) -> bool {
     match entry.header.kind {
-        Kind::Records | Kind::LogStart | Kind::Copied | Kind::Skip => true,
+        Kind::Records | Kind::LogStart | Kind::Mirrored | Kind::Skip => true,
         Kind::NoOp | Kind::Membership | Kind::ClockCorrected => false,
         Kind::Control => !matches!(Command::decode(&entry.payload), Ok(Command::SetArchive(_))),
     }

@@ -3,7 +3,7 @@
 //!
 //! The leader decides up to which offset to compact, and writes that as a [`Compact`] command
 //! (`decision.rs`). Each replica then compacts its own log (`pass.rs`). A replica that lacks
-//! compacted records gets them from another replica (`copy.rs`).
+//! compacted records gets them from another replica (`transfer.rs`).
 //!
 //! A tombstone is a record that deletes its key. It stays until no replica has an earlier record of
 //! the key. Otherwise, the key would return when another replica takes over.
@@ -12,18 +12,18 @@
 //! * An earlier record also holds back a tombstone if it remains only in a segment, because new
 //!   replicas receive all entries of the segments.
 
-mod copy;
 mod decision;
 mod pass;
+mod transfer;
 mod writer;
 
 use std::time::Duration;
 
 use quipu_protocol::batch;
 
-pub use self::copy::{CopiedRecords, RecordCopy};
 pub use self::decision::CompactFacts;
 pub use self::pass::{CompactReport, Pass, compact};
+pub use self::transfer::{RecordTransfer, TransferredRecords};
 use super::command::Compact;
 use super::fetch::FetchError;
 use super::producers::RETRY_WINDOW_MS;
@@ -58,7 +58,7 @@ impl CompactionConfig {
     }
 }
 
-/// Reason why a pass or a copy ended early.
+/// Reason why a pass or a transfer ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum CompactError {
     /// A record cannot be read.

@@ -122,7 +122,7 @@ impl Pass {
                     .map_err(|error| CompactError::Batch { offset: base_offset, error })?;
                 for record in batch.records() {
                     let offset = base_offset + u64::from(record.offset_delta);
-                    // A copy can have ended within a batch, whose first records were then read
+                    // A transfer can have ended within a batch, whose first records were then read
                     // before.
                     if !(next..self.noted.end).contains(&offset) {
                         continue;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::CopyError;
+use super::MirrorError;
 use crate::partition::state::State;
 use crate::partition::transaction::outcomes::{ALL, ended_producer, is_aborted};
 use crate::storage::{self, Access, EntryHeader, LogReader};
@@ -47,10 +47,10 @@ impl CommitCheck {
     /// of [`Self::committed_after`].
     ///
     /// # Errors
-    /// [`CopyError::Incompatible`] if the checkpoint cannot be decoded.
-    pub fn new(checkpoint: &[u8], committed: &[u64]) -> Result<Self, CopyError> {
+    /// [`MirrorError::Incompatible`] if the checkpoint cannot be decoded.
+    pub fn new(checkpoint: &[u8], committed: &[u64]) -> Result<Self, MirrorError> {
         let decoded = State::from_checkpoint(checkpoint)
-            .map_err(|reason| CopyError::Incompatible(reason.to_owned()))?;
+            .map_err(|reason| MirrorError::Incompatible(reason.to_owned()))?;
         let mut state = &decoded;
         while let Some(mirror) = state.mirror() {
             state = mirror.state();
@@ -70,7 +70,8 @@ impl CommitCheck {
     pub fn note(&mut self, header: &EntryHeader) {
         let Some(producer) = ended_producer(header) else { return };
         if producer == ALL {
-            // The origin has skipped deleted entries while it was a copy, and has reported the gap.
+            // The origin has skipped deleted entries while it was a mirror, and has reported the
+            // gap.
             self.pending.clear();
         } else if let Some(offset) = self.pending.remove(&producer)
             && is_aborted(header)

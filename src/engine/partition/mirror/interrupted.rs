@@ -1,4 +1,4 @@
-//! Finds the outcomes of the transactions that were open when a copy was interrupted.
+//! Finds the outcomes of the transactions that were open when a mirror was interrupted.
 //!
 //! During the interruption, compaction in the origin can delete the entry that ends such a
 //! transaction. The compacted records still show the outcome, because they include no aborted
@@ -6,18 +6,18 @@
 //!
 //! * If the origin has any record of the transaction, then the transaction has committed.
 //! * Otherwise, the transaction has aborted, or later records have replaced all of its records. In
-//!   both cases, the copy may hide them.
+//!   both cases, the mirror may hide them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quipu_protocol::batch::{Scratch, verify_stored};
 
-use super::CopyError;
+use super::MirrorError;
 use crate::partition::transaction::outcomes::{ALL, ended_producer};
 use crate::storage::{self, Access, Entry, EntryHeader, LogReader};
 
-/// The transactions that have records in the log of a copy, but no end.
+/// The transactions that have records in the log of a mirror, but no end.
 #[derive(Debug, Default)]
 pub struct InterruptedTransactions {
     /// The offsets of each record batch with its producer, in the order of the log.
@@ -71,13 +71,13 @@ impl InterruptedTransactions {
     /// Notes a batch of the origin's compacted records.
     ///
     /// # Errors
-    /// [`CopyError::Damaged`] if the batch is invalid.
-    pub fn note(&mut self, entry: &Entry) -> Result<(), CopyError> {
+    /// [`MirrorError::Damaged`] if the batch is invalid.
+    pub fn note(&mut self, entry: &Entry) -> Result<(), MirrorError> {
         let EntryHeader { base_offset, record_count, .. } = entry.header;
         assert!(entry.header.is_compacted(), "the batch at {base_offset} can be an aborted one");
         let mut scratch = Scratch::default();
         let batch = verify_stored(&entry.payload, None, record_count, &mut scratch)
-            .map_err(|error| CopyError::Damaged(error.to_string()))?;
+            .map_err(|error| MirrorError::Damaged(error.to_string()))?;
         for record in batch.records() {
             let offset = base_offset + u64::from(record.offset_delta);
             let n = self.batches.partition_point(|(offsets, _)| offsets.end <= offset);

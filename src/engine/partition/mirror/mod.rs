@@ -5,9 +5,9 @@
 //! | entry of the origin | entry of the mirror |
 //! |---|---|
 //! | record batch | the same entry, with an index and a term of the mirror |
-//! | any other entry | an entry of kind [`Kind::Copied`] with its header and payload |
+//! | any other entry | an entry of kind [`Kind::Mirrored`] with its header and payload |
 //!
-//! The first copied entry follows a *start*: an entry of kind [`Kind::Copied`] with the position
+//! The first copied entry follows a *start*: an entry of kind [`Kind::Mirrored`] with the position
 //! and the state of the origin. Another start follows if the origin has deleted entries before they
 //! were copied. All other entries are local, such as membership changes and offset commits of local
 //! groups. They have no records, so all offsets are those of the origin.
@@ -17,7 +17,7 @@
 //!
 //! The state of a mirror includes the state of the origin after the last copied entry. Both
 //! clusters compute it with the same function from the same entries. So records, the position of
-//! the copy, producers and group offsets are always durable together.
+//! the mirror, producers and group offsets are always durable together.
 //!
 //! ```text
 //! 0 u8 1, start    1 u64 role version   9 u64 log end offset of the mirror   17 position
@@ -172,7 +172,7 @@ impl OriginPosition {
 
 /// The position and the state of the origin from which a mirror copies entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CopyStart {
+pub struct MirrorStart {
     /// The position that the first copied entry follows.
     pub position: OriginPosition,
     /// Checkpoint of the origin at this position.
@@ -188,15 +188,15 @@ pub struct CopyStart {
     pub committed: Vec<u64>,
 }
 
-impl CopyStart {
-    /// Creates the start of a copy that has all records before `position`.
+impl MirrorStart {
+    /// Creates the start of a mirror that has all records before `position`.
     pub fn new(position: OriginPosition, state: Bytes) -> Self {
         let common_end = position.tip.end_offset;
         Self { position, state, role_version: 0, common_end, committed: Vec::new() }
     }
 
-    /// Creates the start of a copy that gets compacted records first, from `offset` on. Tombstones
-    /// before `deleted_before` are missing among them.
+    /// Creates the start of a mirror that gets compacted records first, from `offset` on.
+    /// Tombstones before `deleted_before` are missing among them.
     pub fn before_records(log: LogId, offset: u64, deleted_before: u64) -> Self {
         let compaction = Compact { deleted_before, ..Compact::default() };
         let state = State { compaction, ..State::new() }.checkpoint();
@@ -237,7 +237,7 @@ impl CopyStart {
 
 /// Reason for not copying an entry or a state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CopyError {
+pub enum MirrorError {
     /// It was damaged on the way.
     #[error("received damaged data: {0}")]
     Damaged(String),
@@ -252,20 +252,20 @@ pub enum CopyError {
     TooLarge(usize),
 }
 
-impl CopyStart {
+impl MirrorStart {
     /// Checks a start that another cluster sent.
     ///
     /// # Errors
-    /// [`CopyError`].
-    pub fn check(self) -> Result<Self, CopyError> {
+    /// [`MirrorError`].
+    pub fn check(self) -> Result<Self, MirrorError> {
         let bytes = self.state.len();
         if bytes > STATE_BYTES_MAX {
-            return Err(CopyError::TooLarge(bytes));
+            return Err(MirrorError::TooLarge(bytes));
         }
         match State::from_checkpoint(&self.state) {
             Ok(state) if state.applied_index == self.position.tip.index => Ok(self),
-            Ok(_) => Err(CopyError::Damaged("the state is from another position".to_owned())),
-            Err(reason) => Err(CopyError::Incompatible(reason.to_owned())),
+            Ok(_) => Err(MirrorError::Damaged("the state is from another position".to_owned())),
+            Err(reason) => Err(MirrorError::Incompatible(reason.to_owned())),
         }
     }
 }
@@ -279,19 +279,22 @@ pub fn encode_header(header: &EntryHeader) -> Bytes {
 /// Decodes an entry that another cluster sent.
 ///
 /// # Errors
-/// [`CopyError`].
-pub fn decode_entry(header: &[u8], payload: Bytes) -> Result<Entry, CopyError> {
-    let header = header.try_into().map_err(|_| CopyError::Damaged("a header is cut".to_owned()))?;
+/// [`MirrorError`].
+pub fn decode_entry(header: &[u8], payload: Bytes) -> Result<Entry, MirrorError> {
+    let header =
+        header.try_into().map_err(|_| MirrorError::Damaged("a header is cut".to_owned()))?;
     let header = EntryHeader::decode(header, HEADER_SEED).map_err(|error| match error {
-        HeaderError::Unknown { .. } => CopyError::Incompatible(error.to_string()),
-        _ => CopyError::Damaged(error.to_string()),
+        HeaderError::Unknown { .. } => MirrorError::Incompatible(error.to_string()),
+        _ => MirrorError::Damaged(error.to_string()),
     })?;
     let entry = Entry { header, payload };
     if !entry.is_intact() {
-        return Err(CopyError::Damaged(format!("the payload of entry {}", header.index)));
+        return Err(MirrorError::Damaged(format!("the payload of entry {}", header.index)));
     }
     match level_of(&entry) {
-        Err(error) if !error.is_deterministic() => Err(CopyError::Incompatible(error.to_string())),
+        Err(error) if !error.is_deterministic() => {
+            Err(MirrorError::Incompatible(error.to_string()))
+        }
         _ => Ok(entry),
     }
 }
@@ -300,7 +303,7 @@ pub fn decode_entry(header: &[u8], payload: Bytes) -> Result<Entry, CopyError> {
 pub fn command_in(entry: &Entry) -> Option<(EntryHeader, Command)> {
     let mut header = entry.header;
     let mut payload = &*entry.payload;
-    while header.kind == Kind::Copied {
+    while header.kind == Kind::Mirrored {
         let Ok(Payload::Entry(copied, rest)) = Payload::decode(payload) else { return None };
         (header, payload) = (copied, rest);
     }
@@ -320,7 +323,7 @@ pub(super) fn level_of(entry: &Entry) -> Result<Level, CommandError> {
     let mut header = entry.header;
     let mut payload = &*entry.payload;
     let mut level = header.level();
-    while header.kind == Kind::Copied {
+    while header.kind == Kind::Mirrored {
         match Payload::decode(payload)? {
             Payload::Start { state, .. } => return Ok(level.max(origin_state(state)?.level())),
             Payload::Entry(copied, rest) => (header, payload) = (copied, rest),
@@ -334,7 +337,7 @@ pub(super) fn level_of(entry: &Entry) -> Result<Level, CommandError> {
     }
 }
 
-/// Decodes the state in the start of a copy.
+/// Decodes the state in the start of a mirror.
 fn origin_state(state: &[u8]) -> Result<State, CommandError> {
     // The leader has decoded the state, so it is valid for the version of the leader.
     State::from_checkpoint(state).map_err(|_| CommandError::UnknownFormat { found: START })
@@ -351,7 +354,7 @@ pub(super) fn copy_of(mut entry: Entry) -> Entry {
     payload.put_u8(ENTRY);
     payload.put_slice(&encode_header(&entry.header));
     payload.put_slice(&entry.payload);
-    // If the origin is a copy itself, its entry can skip offsets.
+    // If the origin is a mirror itself, its entry can skip offsets.
     let copy = origin_entry(payload.freeze()).with_records(entry.header.base_offset, 0);
     let mut copy = copy.at_time(entry.header.append_time_ms);
     if entry.header.is_transactional() {
@@ -364,10 +367,10 @@ pub(super) fn copy_of(mut entry: Entry) -> Entry {
 
 fn origin_entry(payload: Bytes) -> Entry {
     let payload_crc = crc32fast::hash(&payload);
-    Entry::new(Kind::Copied, 0, 0, payload, payload_crc)
+    Entry::new(Kind::Mirrored, 0, 0, payload, payload_crc)
 }
 
-/// The payload of an entry of kind [`Kind::Copied`].
+/// The payload of an entry of kind [`Kind::Mirrored`].
 enum Payload<'a> {
     Start { role_version: u64, log_end: u64, position: OriginPosition, state: &'a [u8] },
     Entry(EntryHeader, &'a [u8]),
@@ -379,7 +382,7 @@ impl<'a> Payload<'a> {
         let malformed = |fault| CommandError::Malformed { position: 0, fault };
         match bytes.try_get_u8().map_err(|_| malformed("the payload is empty"))? {
             START => {
-                let fault = "the start of a copy is truncated";
+                let fault = "the start of a mirror is truncated";
                 let role_version = bytes.try_get_u64_le().map_err(|_| malformed(fault))?;
                 let log_end = bytes.try_get_u64_le().map_err(|_| malformed(fault))?;
                 let position = OriginPosition::decode(&mut bytes).ok_or(malformed(fault))?;
@@ -442,12 +445,12 @@ impl Mirror {
 }
 
 impl State {
-    /// Returns true if a copy can start in a log with this state and end.
-    pub(super) fn may_start_copy(&self, log_end: u64, start: &CopyStart) -> bool {
+    /// Returns true if a mirror can start in a log with this state and end.
+    pub(super) fn may_start_mirror(&self, log_end: u64, start: &MirrorStart) -> bool {
         let current = self.role().version;
         let next_offset = start.position.tip.end_offset;
         if next_offset < log_end {
-            // The copy would repeat offsets that the log has already.
+            // The mirror would repeat offsets that the log has already.
             return false;
         }
         if !start.committed.is_empty() && start.common_end != log_end {
@@ -471,13 +474,13 @@ impl State {
             // late request.
             return false;
         }
-        // DURABILITY: the local records are from another log, or there are none. So the copy must
+        // DURABILITY: the local records are from another log, or there are none. So the mirror must
         // continue after the last record that both logs have.
         start.common_end == log_end || log_end == 0
     }
 
-    /// Applies an entry of kind [`Kind::Copied`].
-    pub(super) fn apply_copied_entry(
+    /// Applies an entry of kind [`Kind::Mirrored`].
+    pub(super) fn apply_mirrored_entry(
         &mut self,
         header: &EntryHeader,
         payload: &[u8],

@@ -1,4 +1,4 @@
-//! Reads the log of a partition for its copies in other clusters.
+//! Reads the log of a partition for its mirrors in other clusters.
 //!
 //! # Invariants
 //! * A log with open transactions that continues another one starts directly after their last
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quipu_protocol::batch::compact::Merger;
 use quipu_protocol::types::LogId;
 
-use super::{CopyStart, OriginPosition, encode_header};
+use super::{MirrorStart, OriginPosition, encode_header};
 use crate::partition::compaction::CompactError;
 use crate::partition::handle::Handle;
 use crate::partition::state::State;
@@ -23,26 +23,26 @@ use crate::storage::{self, Access, Entry, EntryHeader, Kind, LogReader};
 /// Size of the entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// Returns the position and the state before the first entry of the log, for a new copy. Blocks on
-/// the disk.
+/// Returns the position and the state before the first entry of the log, for a new mirror. Blocks
+/// on the disk.
 ///
 /// # Errors
 /// As [`LogReader::checkpoint_before`].
-pub fn copy_start(reader: &LogReader, log: LogId) -> storage::Result<Option<CopyStart>> {
+pub fn mirror_start(reader: &LogReader, log: LogId) -> storage::Result<Option<MirrorStart>> {
     let base = read_base(reader)?;
-    Ok(base.map(|base| CopyStart::new(OriginPosition { log, tip: base.tip }, base.state)))
+    Ok(base.map(|base| MirrorStart::new(OriginPosition { log, tip: base.tip }, base.state)))
 }
 
-/// The next part of a log for a copy that lacks deleted entries.
+/// The next part of a log for a mirror that lacks deleted entries.
 #[derive(Debug)]
 pub enum NextPart {
     /// Records of these entries that compaction has left, and the offset after them.
     Records(Vec<Entry>, u64),
-    /// The state with which the copy continues at the next entries.
-    Start(CopyStart),
+    /// The state with which the mirror continues at the next entries.
+    Start(MirrorStart),
 }
 
-/// Returns the next part for a copy that has all records before `offset`. Blocks on the disk.
+/// Returns the next part for a mirror that has all records before `offset`. Blocks on the disk.
 ///
 /// # Errors
 /// [`CompactError`].
@@ -52,14 +52,14 @@ pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, Compa
     let mut next = offset.max(handle.committed().local_start());
     loop {
         let start = if next < reader.segments()[0].base_offset() {
-            copy_start(reader, log)?
+            mirror_start(reader, log)?
         } else {
-            // The copy can have a part of the records of an entry.
+            // The mirror can have a part of the records of an entry.
             let index = reader.index_of_offset(next, Access::Blocking)?;
             let last_index = handle.status().committed_index;
             let has_part =
                 index <= last_index && reader.header(index, Access::Blocking)?.base_offset < next;
-            copy_start_after(reader, log, last_index.min(index - u64::from(!has_part)))?
+            mirror_start_after(reader, log, last_index.min(index - u64::from(!has_part)))?
         };
         let Some(start) = start else { return Ok(None) };
         let end = start.position.tip.end_offset;
@@ -97,7 +97,7 @@ pub fn select(entries: Vec<Entry>, offsets: &Range<u64>) -> Result<Vec<Entry>, C
         selected.extend(merged.map_err(|error| CompactError::Batch { offset, error })?);
     }
     selected.extend(merger.finish());
-    // The index has no meaning for the copy.
+    // The index has no meaning for the mirror.
     Ok(selected.into_iter().map(|batch| Entry::of_compacted(1, batch)).collect())
 }
 
@@ -159,13 +159,13 @@ impl LogEnd {
 ///
 /// # Errors
 /// As [`LogReader::read`].
-pub fn copy_start_at(
+pub fn mirror_start_at(
     reader: &LogReader,
     log: LogId,
     end: &LogEnd,
     last_index: u64,
     has_continued: bool,
-) -> storage::Result<Option<CopyStart>> {
+) -> storage::Result<Option<MirrorStart>> {
     let log_start = reader.log_start_offset();
     let has_same_records = match end.offset.cmp(&log_start) {
         Ordering::Less => has_continued,
@@ -187,8 +187,8 @@ pub fn copy_start_at(
     } else {
         reader.index_of_offset(end.offset.max(log_start), Access::Blocking)? - 1
     };
-    let start = copy_start_after(reader, log, last_index.min(index))?;
-    Ok(start.map(|start| CopyStart { common_end: end.offset, ..start }))
+    let start = mirror_start_after(reader, log, last_index.min(index))?;
+    Ok(start.map(|start| MirrorStart { common_end: end.offset, ..start }))
 }
 
 /// Returns true if a log has the last record batch of another one, as far as both still have it.
@@ -203,11 +203,11 @@ fn has_batch(reader: &LogReader, end: &LogEnd, has_continued: bool) -> storage::
 
 /// Returns the position and the state right after the entry `index`. Returns `None` if the log no
 /// longer has it.
-pub(in crate::partition) fn copy_start_after(
+pub(in crate::partition) fn mirror_start_after(
     reader: &LogReader,
     log: LogId,
     index: u64,
-) -> storage::Result<Option<CopyStart>> {
+) -> storage::Result<Option<MirrorStart>> {
     let Some(base) = read_checkpoint(reader, index)? else { return Ok(None) };
     let Ok(mut state) = State::from_checkpoint(&base.state) else { return Ok(None) };
     let mut tip = base.tip;
@@ -220,7 +220,7 @@ pub(in crate::partition) fn copy_start_after(
             tip = entry.header.tip();
         }
     }
-    Ok(Some(CopyStart::new(OriginPosition { log, tip }, state.checkpoint())))
+    Ok(Some(MirrorStart::new(OriginPosition { log, tip }, state.checkpoint())))
 }
 
 /// Returns true if a log has the entry of this position up to `last_index`, or has deleted it with

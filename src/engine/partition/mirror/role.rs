@@ -43,7 +43,7 @@ pub struct Role {
 
 /// A log of another cluster whose records this partition has.
 ///
-/// The former primary compares its log with this one before it becomes a copy. Retention can have
+/// The former primary compares its log with this one before it becomes a mirror. Retention can have
 /// deleted the records that both logs have, and then only this shows that they are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ContinuedLog {
@@ -79,8 +79,8 @@ impl State {
         }
         match seal {
             Some(_) if self.mirror.is_some() => return Err(Rejection::ReadOnlyMirror),
-            // The other cluster does not know their outcome. A copy can have transactions that hold
-            // offsets.
+            // The other cluster does not know their outcome. A mirror can have transactions that
+            // hold offsets.
             _ if self.has_open_transactions() => return Err(Rejection::TransactionOpen),
             Some(_) => {}
             None => self.take_over(),

@@ -10,10 +10,10 @@ use uuid::Uuid;
 
 use super::replicas::{TestEntry, entries_of, proposal};
 use super::*;
-use crate::partition::mirror::{CopyStart, OriginPosition, copy_of};
+use crate::partition::mirror::{MirrorStart, OriginPosition, copy_of};
 use crate::partition::producers::UncommittedBatches;
 use crate::partition::{
-    CopyError, DeliveryId, FenceGeneration, LeaseRecords, Leased, ResetOffsets, SetRole,
+    DeliveryId, FenceGeneration, LeaseRecords, Leased, MirrorError, ResetOffsets, SetRole,
     SettleRecords, Settled, Settlement, decode_entry, encode_header,
 };
 use crate::storage::Tip;
@@ -47,8 +47,8 @@ impl Origin {
         origin
     }
 
-    fn start_at(&self, n: usize) -> CopyStart {
-        CopyStart::new(self.positions[n], self.states[n].checkpoint())
+    fn start_at(&self, n: usize) -> MirrorStart {
+        MirrorStart::new(self.positions[n], self.states[n].checkpoint())
     }
 }
 
@@ -75,9 +75,9 @@ impl TestMirror {
         effect
     }
 
-    fn start(&mut self, start: &CopyStart) {
+    fn start(&mut self, start: &MirrorStart) {
         let entry = start.to_entry(self.end_offset, None);
-        assert_eq!(self.append(entry), Effect::Copied(Ok(())));
+        assert_eq!(self.append(entry), Effect::Mirrored(Ok(())));
     }
 
     fn check(&self, origin: &Origin, n: usize) {
@@ -145,7 +145,7 @@ proptest! {
         mirror.start(&origin.start_at(at));
         let log = origin.positions[at].log;
         let base_offset = mirror.end_offset;
-        mirror.start(&CopyStart::before_records(log, base_offset, 0));
+        mirror.start(&MirrorStart::before_records(log, base_offset, 0));
         if base_offset > 0 {
             let known = mirror.state.mirror().unwrap().state();
             prop_assert_eq!(
@@ -205,12 +205,12 @@ proptest! {
             entry.header.chain_checksum = 5;
             let header = encode_header(&entry.header);
             let decoded = decode_entry(&header, entry.payload.clone());
-            prop_assert!(!matches!(decoded, Err(CopyError::Damaged(_))), "{:?}", decoded);
+            prop_assert!(!matches!(decoded, Err(MirrorError::Damaged(_))), "{:?}", decoded);
             let mut flipped = header.to_vec();
             flipped[bit / 8 % header.len()] ^= 1 << (bit % 8);
             prop_assert!(matches!(
                 decode_entry(&flipped, entry.payload.clone()),
-                Err(CopyError::Damaged(_))
+                Err(MirrorError::Damaged(_))
             ));
         }
     }
@@ -222,14 +222,14 @@ fn an_entry_that_does_not_follow_is_rejected_and_changes_nothing() {
     let origin = Origin::new(&proposals);
     let mut mirror = TestMirror::new();
     let early = copy_of(origin.entries[0].clone());
-    assert_eq!(mirror.append(early), Effect::Copied(Err(Rejection::NotContinued)));
+    assert_eq!(mirror.append(early), Effect::Mirrored(Err(Rejection::NotContinued)));
     mirror.start(&origin.start_at(0));
     let skipping = copy_of(origin.entries[1].clone());
-    assert_eq!(mirror.append(skipping), Effect::Copied(Err(Rejection::NotContinued)));
+    assert_eq!(mirror.append(skipping), Effect::Mirrored(Err(Rejection::NotContinued)));
     mirror.check(&origin, 0);
     let mut forged = origin.entries[0].clone();
     forged.header.chain_checksum ^= 1;
-    assert_eq!(mirror.append(copy_of(forged)), Effect::Copied(Err(Rejection::NotContinued)));
+    assert_eq!(mirror.append(copy_of(forged)), Effect::Mirrored(Err(Rejection::NotContinued)));
     mirror.append(copy_of(origin.entries[0].clone()));
     mirror.check(&origin, 1);
 }
@@ -245,20 +245,20 @@ fn an_entry_of_a_newer_version_is_not_copied() {
     let crc = crc32fast::hash(&checkpoint);
     checkpoint.extend_from_slice(&crc.to_le_bytes());
     let position = OriginPosition { log: ORIGIN, tip: Tip::EMPTY };
-    let start = CopyStart {
+    let start = MirrorStart {
         position,
         state: checkpoint.into(),
         role_version: 0,
         common_end: 0,
         committed: Vec::new(),
     };
-    assert!(matches!(start.clone().check(), Err(CopyError::Incompatible(_))));
+    assert!(matches!(start.clone().check(), Err(MirrorError::Incompatible(_))));
     // The origin may have copied them itself.
     for mut entry in [unknown, start.to_entry(0, None)] {
         for _ in 0..3 {
             entry.header.index = 1;
             let decoded = decode_entry(&encode_header(&entry.header), entry.payload.clone());
-            assert!(matches!(decoded, Err(CopyError::Incompatible(_))), "{decoded:?}");
+            assert!(matches!(decoded, Err(MirrorError::Incompatible(_))), "{decoded:?}");
             entry = copy_of(entry);
         }
     }
@@ -350,7 +350,7 @@ fn a_copy_of_a_mirror_takes_over_the_producers_of_the_first_log() {
     };
     let state = middle.state.checkpoint();
     let mut last = TestMirror::new();
-    last.start(&CopyStart {
+    last.start(&MirrorStart {
         position,
         state,
         role_version: 1,
@@ -467,10 +467,10 @@ fn a_copy_keeps_its_log_start_if_compaction_has_replaced_all_early_records() {
     let log = Origin::new(&[]).positions[0].log;
     for log_start in [0, 24] {
         let mut mirror = TestMirror::new();
-        mirror.start(&CopyStart::before_records(log, log_start, 0));
+        mirror.start(&MirrorStart::before_records(log, log_start, 0));
         let mut position = OriginPosition::after_records(log, 26);
         position.tip.index = 7;
-        mirror.start(&CopyStart::new(position, State::starting_after(7).checkpoint()));
+        mirror.start(&MirrorStart::new(position, State::starting_after(7).checkpoint()));
         assert_eq!(mirror.state.log_start(), log_start);
     }
 }

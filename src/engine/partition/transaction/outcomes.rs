@@ -15,8 +15,8 @@ use crate::storage::{ABORTED, Access, Entry, EntryHeader, Kind, LogReader, Resul
 
 /// Maximum number of outcomes that are remembered.
 const REMEMBERED_MAX: usize = 1_000;
-/// The producer id of an entry that ends the open transactions of all producers. The log of a copy
-/// has such an entry where it lacks the ends of transactions.
+/// The producer id of an entry that ends the open transactions of all producers. The log of a
+/// mirror has such an entry where it lacks the ends of transactions.
 pub(in crate::partition) const ALL: u64 = 0;
 
 /// The outcomes that readers of a partition have found last, by producer.
@@ -146,15 +146,15 @@ mod tests {
         entry
     }
 
-    /// The log of a copy can lack the end of a transaction. Its batches must not get the outcome of
-    /// the next one.
+    /// The log of a mirror can lack the end of a transaction. Its batches must not get the outcome
+    /// of the next one.
     #[test]
     fn a_batch_has_the_first_outcome_after_it() {
         let mut entries = vec![
             entry(Kind::Records, 7, 0),
             entry(Kind::Records, 8, 0),
             entry(Kind::Control, 8, 0),
-            entry(Kind::Copied, ALL, ABORTED),
+            entry(Kind::Mirrored, ALL, ABORTED),
             entry(Kind::Records, 7, 0),
             entry(Kind::Records, 9, 0),
             entry(Kind::Control, 7, 0),

@@ -236,9 +236,9 @@ pub struct Group {
     outbox: Vec<(Priority, PeerMessage)>,
     /// Asks the successor of this leader to start an election. Sent when all entries are committed.
     succession: Option<(Priority, PeerMessage)>,
-    /// True if the log copies another one. Other entries then get the append time of the entry
+    /// True if the log mirrors another one. Other entries then get the append time of the entry
     /// before. A local time could be later than that of the next copied entry.
-    is_copy: bool,
+    is_mirror: bool,
     seed: u64,
     /// Term at the start of the replica.
     first_term: u64,
@@ -312,7 +312,7 @@ impl Group {
             is_commit_due: false,
             outbox: Vec::new(),
             succession: None,
-            is_copy: false,
+            is_mirror: false,
             seed,
             first_term: hard_state.term,
             recent_index: 0,

@@ -70,7 +70,7 @@ impl Group {
     ///
     /// # Errors
     /// [`NotProposed`]: nothing has changed, except that append times may decrease from here on.
-    pub fn propose_copy(&mut self, entry: Entry) -> Result<Entry, NotProposed> {
+    pub fn propose_mirrored(&mut self, entry: Entry) -> Result<Entry, NotProposed> {
         if !self.is_writable() {
             return Err(NotProposed::NotLeader);
         }
@@ -82,14 +82,14 @@ impl Group {
         self.propose_one(entry, time_ms)
     }
 
-    /// Sets whether the log copies another one with [`Self::propose_copy`].
-    pub fn set_copy(&mut self, is_copy: bool) {
-        self.is_copy = is_copy;
+    /// Sets whether the log mirrors another one with [`Self::propose_mirrored`].
+    pub fn set_mirror(&mut self, is_mirror: bool) {
+        self.is_mirror = is_mirror;
     }
 
-    /// Returns the append time of a new entry that is not a copy.
+    /// Returns the append time of a new entry that is not mirrored.
     pub(super) fn append_time_ms(&self, now_ms: i64) -> i64 {
-        if self.is_copy { self.last_tip().append_time_ms } else { now_ms }
+        if self.is_mirror { self.last_tip().append_time_ms } else { now_ms }
     }
 
     fn propose_one(&mut self, entry: Entry, now_ms: i64) -> Result<Entry, NotProposed> {

@@ -263,7 +263,7 @@ impl<M: StateMachine> EventLoop<M> {
         {
             let missed_by = mem::take(&mut frame.missed_by);
             if priority == Priority::Bulk {
-                self.counters.copy_rate.count(frame.bytes(), Instant::now());
+                self.counters.catch_up_rate.count(frame.bytes(), Instant::now());
             }
             if !(self.config.send)(to, priority, frame) {
                 count(&self.counters.frames_lost, 1);

@@ -12,9 +12,9 @@
 //! other nodes are dropped, because Raft repeats them. Completed syncs must not be lost, so sync
 //! threads wait until there is space.
 
+mod catch_up_rate;
 mod changes;
 mod clock;
-mod copy_rate;
 mod event_loop;
 mod stats;
 

@@ -7,8 +7,8 @@ use std::sync::{Mutex, MutexGuard};
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
+use super::catch_up_rate::CatchUpRate;
 use super::changes::{ChangeFeed, ChangedLogs};
-use super::copy_rate::CopyRate;
 use crate::raft::error::Dropped;
 use crate::raft::group::{Impairment, Role};
 use crate::raft::outputs::ReplicaStatus;
@@ -45,7 +45,7 @@ pub struct Counters {
     has_stalled: AtomicBool,
     is_disk_full: AtomicBool,
     /// Limits the data for new replicas.
-    pub copy_rate: CopyRate,
+    pub catch_up_rate: CatchUpRate,
     /// State of each shard. Written only when it changes.
     states: Mutex<BTreeMap<usize, ShardState>>,
     /// Groups of each shard that are not healthy.

@@ -2,8 +2,8 @@
 //! two of them.
 
 use quipu_engine::partition::{
-    Command, CommittedLog, Compact, CompactError, CompactFacts, CopiedRecords, FetchError,
-    Outcomes, Pass, RecordCopy, Request, compacted_before, is_compaction_due,
+    Command, CommittedLog, Compact, CompactError, CompactFacts, FetchError, Outcomes, Pass,
+    RecordTransfer, Request, TransferredRecords, compacted_before, is_compaction_due,
 };
 use quipu_engine::raft::{RequestId, Role};
 use quipu_engine::storage::{Error, LogReader};
@@ -18,7 +18,7 @@ use crate::simulated_replicas::clients::SentRequest;
 pub struct Compactor {
     question: Option<Question>,
     pass: Option<Pass>,
-    copy: Option<RecordCopy>,
+    copy: Option<RecordTransfer>,
 }
 
 /// A leader asks one replica after the other how far it has compacted.
@@ -214,11 +214,11 @@ impl World {
         &mut self,
         id: NodeId,
         reader: &LogReader,
-        copy: &mut Option<RecordCopy>,
+        copy: &mut Option<RecordTransfer>,
     ) -> Result<bool, CompactError> {
         let mut file = match (copy.take(), reader.missing_records().first()) {
             (Some(file), _) => file,
-            (None, Some(missing)) => RecordCopy::new(reader, missing.clone())?,
+            (None, Some(missing)) => RecordTransfer::new(reader, missing.clone())?,
             (None, None) => return Ok(false),
         };
         for _ in 0..self.plan.nodes {
@@ -231,8 +231,9 @@ impl World {
             let other = NodeId(self.rng.between(1, self.plan.nodes));
             let bytes_max = self.rng.between(1, 4096) as usize;
             if other != id && self.is_member(other) && self.are_connected(id, other) {
-                let found = self
-                    .with_log(other, |log| CopiedRecords::read(log, offsets.clone(), bytes_max));
+                let found = self.with_log(other, |log| {
+                    TransferredRecords::read(log, offsets.clone(), bytes_max)
+                });
                 if let Some(found) =
                     found.and_then(Result::ok).filter(|found| found.next_offset > offsets.start)
                 {

@@ -105,7 +105,7 @@ impl<M: StateMachine> EventLoop<M> {
     pub(super) fn read(&mut self) {
         for read in std::mem::take(&mut self.out.effects.cold_reads) {
             let Some(reader) = self.disk.reader(read.group) else { continue };
-            if read.is_for_new_replica && self.counters.copy_rate.is_exceeded(Instant::now()) {
+            if read.is_for_new_replica && self.counters.catch_up_rate.is_exceeded(Instant::now()) {
                 self.inputs.push(not_read(&read));
                 continue;
             }

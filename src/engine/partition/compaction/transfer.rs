@@ -1,5 +1,5 @@
-//! Copies compacted records from one replica to another. Raft does not replicate them, because they
-//! are before the start of its log.
+//! Transfers compacted records from one replica to another. Raft does not replicate them, because
+//! they are before the start of its log.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::storage::{self, Access, Compacted, Entry, LogReader};
 
 /// Records of another replica.
 #[derive(Debug)]
-pub struct CopiedRecords {
+pub struct TransferredRecords {
     /// Entries with record batches.
     pub entries: Vec<Entry>,
     /// Offset to continue from.
@@ -19,7 +19,7 @@ pub struct CopiedRecords {
     pub state: Compacted,
 }
 
-impl CopiedRecords {
+impl TransferredRecords {
     /// Reads about `bytes_max` bytes of records for another replica. Blocks on the disk.
     ///
     /// # Errors
@@ -44,7 +44,7 @@ impl CopiedRecords {
 
 /// A compacted file that is filled with the records of other replicas. Each part can come from
 /// another replica.
-pub struct RecordCopy {
+pub struct RecordTransfer {
     writer: RecordWriter,
     /// The offsets that are not copied yet.
     missing: Range<u64>,
@@ -53,13 +53,13 @@ pub struct RecordCopy {
     state: Option<Compacted>,
 }
 
-impl std::fmt::Debug for RecordCopy {
+impl std::fmt::Debug for RecordTransfer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "a copy that lacks {:?}", self.missing)
+        write!(f, "a transfer that lacks {:?}", self.missing)
     }
 }
 
-impl RecordCopy {
+impl RecordTransfer {
     /// Begins a file for a range of [`LogReader::missing_records`]. A long range can need several
     /// files.
     ///
@@ -84,8 +84,8 @@ impl RecordCopy {
     /// Adds the answer for the [wanted](Self::wanted) offsets. Blocks on the disk.
     ///
     /// # Errors
-    /// [`CompactError`]. The copy must not continue.
-    pub fn add(&mut self, found: &CopiedRecords) -> Result<(), CompactError> {
+    /// [`CompactError`]. The transfer must not continue.
+    pub fn add(&mut self, found: &TransferredRecords) -> Result<(), CompactError> {
         let part = self.missing.start..found.next_offset.min(self.missing.end);
         for entry in &found.entries {
             self.writer.add(entry, |offset, _| part.contains(&offset))?;

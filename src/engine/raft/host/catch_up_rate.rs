@@ -9,7 +9,7 @@ const BURST: Duration = Duration::from_millis(500);
 
 /// A maximum number of bytes per second, shared by all shards.
 #[derive(Debug, Default)]
-pub struct CopyRate(Mutex<Inner>);
+pub struct CatchUpRate(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -19,7 +19,7 @@ struct Inner {
     paid_at: Option<Instant>,
 }
 
-impl CopyRate {
+impl CatchUpRate {
     /// Sets the limit. Zero for none.
     pub fn set(&self, bytes_per_second: u64) {
         self.0.lock().expect("no thread panics with the lock").bytes_per_second = bytes_per_second;
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn data_is_sent_at_the_configured_rate() {
-        let rate = CopyRate::default();
+        let rate = CatchUpRate::default();
         let start = Instant::now();
         rate.count(1_000_000, start);
         assert!(!rate.is_exceeded(start), "there is no limit");

@@ -1,4 +1,4 @@
-//! The state of the copies that this node runs.
+//! The state of the mirrors that this node runs.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
@@ -11,18 +11,18 @@ use quipu_protocol::types::{EARLIEST_TIME_MS, LogId, now_ms};
 const CURRENT_FOR: Duration = Duration::from_secs(2);
 /// Time without an answer of the origin after which it counts as unreachable.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
-/// Time without an answer of the origin after which a copy counts as stalled.
+/// Time without an answer of the origin after which a mirror counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 /// The state of a copied partition that this node leads.
 #[derive(Debug, Clone)]
-pub struct CopyStatus {
+pub struct MirrorStatus {
     /// The name of the link.
     pub link: String,
     pub is_paused: bool,
     /// True while a task copies the partition.
     has_task: bool,
-    /// True while the stream of the copy is open.
+    /// True while the stream of the mirror is open.
     pub is_open: bool,
     /// The version of the topic's role in which the origin has confirmed that its log continues
     /// this one, or has refused to. 0 until then.
@@ -35,21 +35,21 @@ pub struct CopyStatus {
     pub high_watermark: u64,
     /// The age of the first missing record at the last measurement.
     pub lag_ms_then: u64,
-    /// The last measurement by the leader of the origin, or the start of the copy.
+    /// The last measurement by the leader of the origin, or the start of the mirror.
     pub measured: Instant,
-    /// The time of the last contact, or of the start of the copy.
+    /// The time of the last contact, or of the start of the mirror.
     pub contact: Instant,
     /// True once the leader of the origin has answered.
     pub has_contact: bool,
     pub received_bytes: u64,
-    /// The state and the error since the last failure. `None` while the copy runs.
+    /// The state and the error since the last failure. `None` while the mirror runs.
     pub failure: Option<(MirrorState, ErrorDetail)>,
     /// If that failure is a divergence, the first offset that the origin may lack.
     pub diverged_offset: Option<u64>,
 }
 
-impl CopyStatus {
-    /// Creates the state of a copy that starts.
+impl MirrorStatus {
+    /// Creates the state of a mirror that starts.
     pub fn new(link: &str) -> Self {
         Self {
             link: link.to_owned(),
@@ -81,7 +81,7 @@ impl CopyStatus {
         self.has_contact = true;
     }
 
-    /// Notes why the copy was interrupted. An outage of the origin does not hide that it has
+    /// Notes why the mirror was interrupted. An outage of the origin does not hide that it has
     /// deleted the topic.
     pub fn note_failure(&mut self, state: MirrorState, error: ErrorDetail) {
         self.is_open = false;
@@ -123,19 +123,19 @@ impl CopyStatus {
             None if !self.is_open || !self.has_contact => MirrorState::Connecting,
             None if silence > SILENT_AFTER => MirrorState::Connecting,
             None if self.lag_records() == 0 => MirrorState::Live,
-            None => MirrorState::Copying,
+            None => MirrorState::Behind,
         }
     }
 }
 
-/// The copies that this node runs.
+/// The mirrors that this node runs.
 #[derive(Debug, Default)]
-pub struct Copies(Mutex<Inner>);
+pub struct Mirrors(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The copies by local log, also those of paused links.
-    running: HashMap<LogId, CopyStatus>,
+    /// The mirrors by local log, also those of paused links.
+    running: HashMap<LogId, MirrorStatus>,
     /// Counters by link.
     totals: BTreeMap<String, LinkTotals>,
 }
@@ -148,25 +148,25 @@ pub struct LinkTotals {
     /// Records that the origin deleted before they were copied.
     pub missed_records: u64,
     /// Matching topics that are not copied. Only on the node that compares the topics.
-    pub not_copied: u64,
+    pub not_mirrored: u64,
 }
 
-impl Copies {
+impl Mirrors {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().expect("no thread panics while it holds the lock")
     }
 
-    /// Notes that a stream for a copy starts.
+    /// Notes that a stream for a mirror starts.
     pub fn start(&self, log: LogId, link: &str) {
         let mut inner = self.lock();
-        let status = inner.running.entry(log).or_insert_with(|| CopyStatus::new(link));
+        let status = inner.running.entry(log).or_insert_with(|| MirrorStatus::new(link));
         link.clone_into(&mut status.link);
         status.has_task = true;
         status.is_paused = false;
         status.failure = None;
     }
 
-    /// Notes that a copy no longer has a stream.
+    /// Notes that a mirror no longer has a stream.
     pub fn end(&self, log: LogId) {
         self.update(log, |status| {
             status.has_task = false;
@@ -186,13 +186,13 @@ impl Copies {
         });
     }
 
-    /// Keeps the given copies of a link, and those with a task, which can have started since.
+    /// Keeps the given mirrors of a link, and those with a task, which can have started since.
     pub fn set_all(&self, link: &str, is_paused: bool, logs: &HashSet<LogId>) {
         let mut inner = self.lock();
-        let is_kept = |log: &LogId, status: &CopyStatus| status.has_task || logs.contains(log);
+        let is_kept = |log: &LogId, status: &MirrorStatus| status.has_task || logs.contains(log);
         inner.running.retain(|log, status| status.link != link || is_kept(log, status));
         for log in logs {
-            let status = inner.running.entry(*log).or_insert_with(|| CopyStatus::new(link));
+            let status = inner.running.entry(*log).or_insert_with(|| MirrorStatus::new(link));
             status.is_paused = is_paused;
         }
     }
@@ -204,8 +204,8 @@ impl Copies {
         inner.totals.retain(|link, _| is_there(link));
     }
 
-    /// Changes the state of a copy.
-    pub fn update(&self, log: LogId, change: impl FnOnce(&mut CopyStatus)) {
+    /// Changes the state of a mirror.
+    pub fn update(&self, log: LogId, change: impl FnOnce(&mut MirrorStatus)) {
         if let Some(status) = self.lock().running.get_mut(&log) {
             change(status);
         }
@@ -220,13 +220,13 @@ impl Copies {
     }
 
     /// Notes the number of matching topics that a link does not copy.
-    pub fn note_not_copied(&self, link: &str, topics: u64) {
-        self.change_totals(link, |totals| totals.not_copied = topics);
+    pub fn note_not_mirrored(&self, link: &str, topics: u64) {
+        self.change_totals(link, |totals| totals.not_mirrored = topics);
     }
 
     /// Forgets these numbers, because another node compares the topics.
-    pub fn forget_not_copied(&self) {
-        self.lock().totals.values_mut().for_each(|totals| totals.not_copied = 0);
+    pub fn forget_not_mirrored(&self) {
+        self.lock().totals.values_mut().for_each(|totals| totals.not_mirrored = 0);
     }
 
     fn change_totals(&self, link: &str, change: impl FnOnce(&mut LinkTotals)) {
@@ -237,13 +237,13 @@ impl Copies {
         change(inner.totals.get_mut(link).expect("it was just inserted"));
     }
 
-    /// Returns the state of a copy.
-    pub fn get(&self, log: LogId) -> Option<CopyStatus> {
+    /// Returns the state of a mirror.
+    pub fn get(&self, log: LogId) -> Option<MirrorStatus> {
         self.lock().running.get(&log).cloned()
     }
 
-    /// Returns the state of all copies.
-    pub fn all(&self) -> Vec<(LogId, CopyStatus)> {
+    /// Returns the state of all mirrors.
+    pub fn all(&self) -> Vec<(LogId, MirrorStatus)> {
         self.lock().running.iter().map(|(log, status)| (*log, status.clone())).collect()
     }
 
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn lag_is_zero_only_if_the_origin_answers_and_no_record_is_missing() {
-        let mut status = CopyStatus::new("hq");
+        let mut status = MirrorStatus::new("hq");
         assert_eq!(status.state(), MirrorState::Connecting);
         status.append_time_ms = now_ms() - 90_000;
         assert!(status.lag_ms() >= 90_000, "the origin has never answered");
@@ -267,7 +267,7 @@ mod tests {
         status.note_lag(0, 0);
         assert_eq!((status.state(), status.lag_ms()), (MirrorState::Live, 0));
         status.note_lag(5, 8_000);
-        assert_eq!((status.state(), status.lag_records()), (MirrorState::Copying, 5));
+        assert_eq!((status.state(), status.lag_records()), (MirrorState::Behind, 5));
         assert!(status.lag_ms() >= 8_000);
         status.end_offset = 5;
         assert_eq!((status.state(), status.lag_ms()), (MirrorState::Live, 0));
@@ -275,25 +275,25 @@ mod tests {
 
     #[test]
     fn late_reports_do_not_undo_the_progress_of_a_copy() {
-        let copies = Copies::default();
+        let mirrors = Mirrors::default();
         let log = LogId(uuid::Uuid::from_u128(1));
-        copies.start(log, "hq");
-        copies.update(log, |status| {
+        mirrors.start(log, "hq");
+        mirrors.update(log, |status| {
             status.is_open = true;
             status.end_offset = 6;
         });
-        copies.retain_links(|_| false);
-        copies.set_all("hq", false, &HashSet::new());
-        copies.note_stored(log, 0, 0);
-        assert_eq!(copies.get(log).map(|status| status.end_offset), Some(6));
-        copies.end(log);
-        copies.set_all("hq", false, &HashSet::new());
-        assert!(copies.get(log).is_none());
+        mirrors.retain_links(|_| false);
+        mirrors.set_all("hq", false, &HashSet::new());
+        mirrors.note_stored(log, 0, 0);
+        assert_eq!(mirrors.get(log).map(|status| status.end_offset), Some(6));
+        mirrors.end(log);
+        mirrors.set_all("hq", false, &HashSet::new());
+        assert!(mirrors.get(log).is_none());
     }
 
     #[test]
     fn a_copy_whose_origin_is_silent_does_not_count_as_current() {
-        let mut status = CopyStatus { is_open: true, ..CopyStatus::new("hq") };
+        let mut status = MirrorStatus { is_open: true, ..MirrorStatus::new("hq") };
         status.note_lag(0, 0);
         status.contact -= SILENT_AFTER * 2;
         assert_eq!(status.state(), MirrorState::Connecting, "the stream hangs without an error");

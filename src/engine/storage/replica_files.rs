@@ -1,7 +1,7 @@
-//! Copies of a log in a data directory: the live log, and logs with its id in quarantine.
+//! The files of a replica in a data directory: the live log, and logs with its id in quarantine.
 //!
 //! # Invariants
-//! * A partition continues from its newest copy, even if that copy is in quarantine, so that
+//! * A partition continues from its newest replica, even if that copy is in quarantine, so that
 //!   readers lose no records that are still on disk.
 
 use std::ops::{ControlFlow, Range};
@@ -18,18 +18,18 @@ use super::reader::LogReader;
 use super::segment::Access;
 use super::segment_files::Files;
 
-/// A copy of a log in a data directory.
+/// The files of one log in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogCopy {
-    /// Directory of the copy.
+pub struct ReplicaFiles {
+    /// The directory of the log.
     pub path: PathBuf,
-    /// True if the copy is in quarantine. [`DataDir::restore_log`] restores it.
+    /// True if the log is in quarantine. [`DataDir::restore_log`] restores it.
     pub is_quarantined: bool,
 }
 
-/// The contents of a copy of a log.
+/// The contents of a replica's files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CopyReport {
+pub struct FilesReport {
     /// First offset that can be read.
     pub log_start_offset: u64,
     /// Offset after the last record, exclusive.
@@ -42,54 +42,54 @@ pub struct CopyReport {
     pub end_time_ms: Option<i64>,
     /// Ranges of offsets between start and end that are corrupt or missing.
     pub missing: Vec<Range<u64>>,
-    /// The offset up to which the copy was checked for missing records, exclusive.
+    /// The offset up to which the log was checked for missing records, exclusive.
     pub checked_offset: u64,
     /// Entries that were on disk after the last one that can be read.
     pub lost_entries: u64,
 }
 
 impl DataDir {
-    /// Returns the copy of a log to continue from. Its last entry comes after `after_index`, and
-    /// has the highest term and index of all copies. The live log takes precedence over equal
-    /// copies in quarantine, and later ones over earlier ones.
+    /// Returns the files to continue from. Their last entry comes after `after_index`, and
+    /// has the highest term and index of all logs with this id. The live log takes precedence over
+    /// equal logs in quarantine, and later ones over earlier ones.
     ///
     /// DURABILITY: a live log that has just begun to copy the partition lacks records that a copy
     /// in quarantine has.
     ///
     /// # Errors
     /// The system's error.
-    pub fn find_copy(&self, id: LogId, after_index: u64) -> Result<Option<LogCopy>> {
-        let live = LogCopy { path: self.context.log_dir(id), is_quarantined: false };
+    pub fn find_replica_files(&self, id: LogId, after_index: u64) -> Result<Option<ReplicaFiles>> {
+        let live = ReplicaFiles { path: self.context.log_dir(id), is_quarantined: false };
         let quarantine = self.root().join(QUARANTINE);
-        let mut aside: Vec<(u64, LogCopy)> = Vec::new();
+        let mut aside: Vec<(u64, ReplicaFiles)> = Vec::new();
         for name in self.quarantined_logs()? {
             if let Some(number) = quarantine_number(&name, id) {
-                let copy = LogCopy { path: quarantine.join(name), is_quarantined: true };
-                aside.push((number, copy));
+                let files = ReplicaFiles { path: quarantine.join(name), is_quarantined: true };
+                aside.push((number, files));
             }
         }
         aside.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
         let mut newest = None;
-        for copy in std::iter::once(live).chain(aside.into_iter().map(|(_, copy)| copy)) {
-            let end = self.end_of(&copy.path)?.filter(|(_, last_index)| *last_index > after_index);
+        for files in std::iter::once(live).chain(aside.into_iter().map(|(_, files)| files)) {
+            let end = self.end_of(&files.path)?.filter(|(_, last_index)| *last_index > after_index);
             if end > newest.as_ref().and_then(|(end, _)| *end) {
-                newest = Some((end, copy));
+                newest = Some((end, files));
             }
         }
-        Ok(newest.map(|(_, copy)| copy))
+        Ok(newest.map(|(_, files)| files))
     }
 
-    /// Reads a copy without changing it. The search for missing records ends when `may_go_on`
+    /// Reads the files without changing them. The search for missing records ends when `may_go_on`
     /// returns false.
     ///
     /// # Errors
     /// As [`Inspector::open`].
-    pub fn inspect_copy(
+    pub fn inspect_replica_files(
         &self,
-        copy: &LogCopy,
+        files: &ReplicaFiles,
         may_go_on: &mut dyn FnMut() -> bool,
-    ) -> Result<CopyReport> {
-        let inspector = Inspector::open(self.context.fs.clone(), &copy.path, None)?;
+    ) -> Result<FilesReport> {
+        let inspector = Inspector::open(self.context.fs.clone(), &files.path, None)?;
         let last_segment = Start { index: u64::MAX, offset: 0 };
         let mut end_time_ms = None;
         let report = inspector.walk(last_segment, &mut |entry: &EntryView<'_>| {
@@ -98,13 +98,13 @@ impl DataDir {
         });
         let end = report.logs.into_iter().next().expect("an inspector of a log reports on it");
         let (last_term, last_index) = end.end.unwrap_or_default();
-        let mut found = CopyReport {
+        let mut found = FilesReport {
             log_end_offset: end.log_end_offset,
             last_index,
             last_term,
             end_time_ms,
             lost_entries: end.watermark.saturating_sub(last_index),
-            ..CopyReport::default()
+            ..FilesReport::default()
         };
         // The offset after the last entry of a segment. Compacted records have gaps, and reach up
         // to the first segment.
@@ -118,7 +118,7 @@ impl DataDir {
             if !header.is_compacted() {
                 let start =
                     next_offset.unwrap_or(if has_compacted { header.base_offset } else { 0 });
-                let may_skip = matches!(header.kind, Kind::Skip | Kind::Copied);
+                let may_skip = matches!(header.kind, Kind::Skip | Kind::Mirrored);
                 if !may_skip || next_index != Some(header.index) {
                     found.missing.push(start..header.base_offset);
                 }
@@ -195,15 +195,15 @@ impl DataDir {
     ///
     /// # Errors
     /// The system's error.
-    pub fn restore_log(&self, id: LogId, copy: &LogCopy) -> Result<()> {
-        assert!(copy.is_quarantined, "{} is not in quarantine", copy.path.display());
+    pub fn restore_log(&self, id: LogId, files: &ReplicaFiles) -> Result<()> {
+        assert!(files.is_quarantined, "{} is not in quarantine", files.path.display());
         let to = self.context.log_dir(id);
         if self.context.fs.list(&to).is_ok() {
             self.quarantine_log(id)?;
         }
-        // DURABILITY: the log start of another copy would delete segments of this one.
+        // DURABILITY: the log start of another log would delete segments of this one.
         self.forget_state(id)?;
-        self.context.move_durably(&copy.path, &to)
+        self.context.move_durably(&files.path, &to)
     }
 
     /// Returns the term and the index of the last entry of the log in a directory. `None` if no log
@@ -223,8 +223,8 @@ impl DataDir {
     }
 }
 
-/// Returns true if an entry of the directory `quarantine` with this name is a copy of a log.
-pub fn is_copy_of(name: &str, id: LogId) -> bool {
+/// Returns true if an entry of the directory `quarantine` with this name is a log with this id.
+pub fn is_quarantined_log_of(name: &str, id: LogId) -> bool {
     quarantine_number(name, id).is_some()
 }
 
