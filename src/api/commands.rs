@@ -118,7 +118,7 @@ pub(crate) async fn raise_generations(
 }
 
 /// Returns the command that lets a partition reject all generations of a group before this one.
-pub fn fence(group: &Group, log: LogId, generation: u64) -> (LogId, Command) {
+pub(crate) fn fence(group: &Group, log: LogId, generation: u64) -> (LogId, Command) {
     let start = topic_of(log)
         .and_then(|(topic, partition)| group.start_offset(topic, partition))
         .unwrap_or(NO_START);

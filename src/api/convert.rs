@@ -57,7 +57,7 @@ fn check(name: &str, is_good: bool) -> Result<(), Error> {
 ///
 /// # Errors
 /// [`Error::InvalidField`].
-pub fn topic_id(text: &str) -> Result<Option<Uuid>, Error> {
+pub(crate) fn topic_id(text: &str) -> Result<Option<Uuid>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -65,7 +65,7 @@ pub fn topic_id(text: &str) -> Result<Option<Uuid>, Error> {
 }
 
 /// Converts the durability of a stored batch for the API.
-pub fn durability(durability: raft::Durability) -> api::Durability {
+pub(crate) fn durability(durability: raft::Durability) -> api::Durability {
     match durability {
         raft::Durability::Fsync => api::Durability::Fsync,
         raft::Durability::Memory => api::Durability::Memory,
@@ -73,7 +73,7 @@ pub fn durability(durability: raft::Durability) -> api::Durability {
 }
 
 /// Converts a log entry with records for readers.
-pub fn stored_batch(entry: Entry) -> api::StoredBatch {
+pub(crate) fn stored_batch(entry: Entry) -> api::StoredBatch {
     let header = entry.header;
     // Clients that do not know compacted batches would compute wrong offsets for their records.
     let (batch, compacted) = if header.is_compacted() {
@@ -93,7 +93,7 @@ pub fn stored_batch(entry: Entry) -> api::StoredBatch {
 }
 
 /// Returns the size of a batch within the message that carries it, in bytes.
-pub fn encoded_bytes(batch: &api::StoredBatch) -> usize {
+pub(crate) fn encoded_bytes(batch: &api::StoredBatch) -> usize {
     let len = batch.encoded_len();
     // The tag and the length of the field.
     1 + prost::encoding::encoded_len_varint(len as u64) + len
@@ -141,7 +141,7 @@ impl From<OffsetSpec> for api::OffsetSpec {
 ///
 /// # Errors
 /// [`Error::InvalidField`].
-pub fn check_time(time_ms: i64, allow_future: bool) -> Result<i64, Error> {
+pub(crate) fn check_time(time_ms: i64, allow_future: bool) -> Result<i64, Error> {
     let now_ms = now_ms();
     if allow_future || time_ms <= now_ms.saturating_add(CLOCK_TOLERANCE_MS) {
         return Ok(time_ms);
@@ -159,7 +159,7 @@ pub fn check_time(time_ms: i64, allow_future: bool) -> Result<i64, Error> {
 ///
 /// # Errors
 /// [`Error::InvalidField`] if it is missing, only valid for groups, or a time in the future.
-pub fn parse_offset_spec(
+pub(crate) fn parse_offset_spec(
     field: &'static str,
     given: Option<api::OffsetSpec>,
 ) -> Result<OffsetSpec, Error> {

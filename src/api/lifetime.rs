@@ -9,13 +9,13 @@ use quipu_protocol::proto::stream::Share;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Context, Error};
 use crate::connection::silence::Silence;
 use crate::counters::OpenStream;
 use crate::limits::calls::Holder;
 use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::CallSource;
+use crate::{Context, Error};
 
 /// The messages of one side of a stream.
 pub type Messages<T> = BoxStream<'static, Result<T, Error>>;

@@ -50,7 +50,7 @@ pub fn name_of(queue: &Group) -> &str {
 }
 
 /// Describes a route with the names that its exchange or its queue has in the cluster.
-pub fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
+pub(crate) fn shown_route(route: &DeadLetterRoute) -> api::DeadLetterRoute {
     let stored = |name: &str| stored_name(&route.virtual_host, name).into_owned();
     if route.exchange.is_empty() {
         let routing_key = route.routing_key.as_deref().map(stored);

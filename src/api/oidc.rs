@@ -95,7 +95,7 @@ pub(super) struct Verified {
 
 impl Issuer {
     /// Returns `None` if the configuration has no issuer.
-    pub fn new(config: &OidcConfig) -> Option<Self> {
+    pub(crate) fn new(config: &OidcConfig) -> Option<Self> {
         config.issuer.as_ref().map(|_| Self {
             config: config.clone(),
             keys: Mutex::default(),

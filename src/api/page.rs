@@ -11,7 +11,7 @@ const PAGE_DEFAULT: u32 = 1_000;
 const PAGE_MAX: u32 = 10_000;
 
 /// Returns the number of elements on a page, of which the client has requested `requested`.
-pub fn page_size(requested: u32) -> usize {
+pub(crate) fn page_size(requested: u32) -> usize {
     match requested {
         0 => PAGE_DEFAULT as usize,
         size => size.min(PAGE_MAX) as usize,

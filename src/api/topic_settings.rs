@@ -343,7 +343,7 @@ impl Settings {
     ///
     /// # Errors
     /// Those of [`Self::with`].
-    pub fn with_explicit(self, values: &HashMap<String, String>) -> Result<Self, Error> {
+    pub(crate) fn with_explicit(self, values: &HashMap<String, String>) -> Result<Self, Error> {
         let mut settings = self.with(values)?;
         for row in
             values.keys().filter_map(|name| Setting::named(name)).filter(|row| row.is_in_kafka)
@@ -377,7 +377,11 @@ impl Settings {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] for an unknown name.
-    pub fn without(mut self, names: &[String], defaults: &TopicConfig) -> Result<Self, Error> {
+    pub(crate) fn without(
+        mut self,
+        names: &[String],
+        defaults: &TopicConfig,
+    ) -> Result<Self, Error> {
         for name in names {
             if let Some(Setting { storage: Storage::Field { reset, .. }, .. }) = row_of(name)? {
                 reset(&mut self.config, defaults);

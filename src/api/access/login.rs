@@ -21,13 +21,13 @@ use quipu_protocol::tls::{
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::time;
 
-use crate::{Error, Freshness};
+use super::Access;
 use crate::clients::audit::Actor;
+use crate::clients::connections::{ClientEntry, Login};
 use crate::error::{AccessError, invalid};
 use crate::limits::calls::Holder;
 use crate::oidc::Verified;
-use super::Access;
-use crate::clients::connections::{ClientEntry, Login};
+use crate::{Error, Freshness};
 
 // A stranger must not learn which users exist, so an unknown user and an unknown token have the
 // same error.
@@ -118,7 +118,7 @@ impl Principal {
     }
 
     /// Puts the login into a request for another node.
-    pub fn pass_on(&self, request: &mut ServeKafkaRequest) {
+    pub(crate) fn pass_on(&self, request: &mut ServeKafkaRequest) {
         request.user.clone_from(&self.name);
         match &self.proof {
             Proof::Token(hash) => request.token_sha256 = hash.bytes().to_vec().into(),
@@ -133,7 +133,7 @@ impl Principal {
         &self.name
     }
 
-    pub fn holder(&self) -> Holder {
+    pub(crate) fn holder(&self) -> Holder {
         Holder::User(self.name.clone())
     }
 

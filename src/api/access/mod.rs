@@ -26,8 +26,6 @@ use super::{Context, Error};
 use crate::Freshness;
 use crate::error::AccessError;
 
-
-
 /// Decides what clients may do. A cheap clone.
 #[derive(Debug, Clone)]
 pub struct Access {
@@ -51,7 +49,11 @@ impl Access {
     ///
     /// # Errors
     /// [`Error::Access`]; [`Error::Starting`].
-    pub async fn authorize(&self, user: &Principal, request: &dyn Guarded) -> Result<(), Error> {
+    pub(crate) async fn authorize(
+        &self,
+        user: &Principal,
+        request: &dyn Guarded,
+    ) -> Result<(), Error> {
         // The token in `admin.token` may do everything, and is valid without the metadata.
         if user.is_built_in_admin(&self.tls) {
             return Ok(());

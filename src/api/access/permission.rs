@@ -153,7 +153,6 @@ fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
     may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| group.has_inbox())
 }
 
-
 /// Returns the name of the topic or group that the user's grants must match. Returns `None` if the
 /// request has an id, a receipt or a policy that is malformed or refers to nothing in `state`.
 fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
@@ -190,4 +189,3 @@ pub fn dead_letter_queue_in(policy: &str) -> Option<String> {
     let policy: serde_json::Value = serde_json::from_str(policy).ok()?;
     policy["deadLetterTargetArn"].as_str()?.rsplit(':').next().map(str::to_owned)
 }
-

@@ -10,13 +10,13 @@ use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::{Context, Error, Freshness};
+use super::{View, routes};
 use crate::convert::{check_group_name, check_name};
 use crate::error::AccessError;
 use crate::limits::quota::RATE_MIN;
 use crate::page::Page;
 use crate::peer::RequestContext;
-use super::{View, routes};
+use crate::{Context, Error, Freshness};
 
 const GRANTS_MAX: usize = 100;
 const TOKENS_MAX: usize = 10;
@@ -160,7 +160,7 @@ fn action_of(value: i32) -> Result<RouteAction, Error> {
 /// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
 /// this function creates a missing user, and deletes a user without grants, logins and quota. Such
 /// a tool cannot be asked about routes, so they stay.
-pub async fn edit(
+pub(crate) async fn edit(
     context: &Context,
     name: &str,
     call: RequestContext,

@@ -42,5 +42,3 @@ impl Flushes {
         wait::for_value(self.0.subscribe(), |(_, served)| *served >= number).await;
     }
 }
-
-

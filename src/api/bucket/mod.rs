@@ -50,7 +50,6 @@ const FAULT_TIME: Duration = Duration::from_secs(60);
 /// a record with a higher epoch would ignore all leaders of the partition as outdated.
 const INHERITED_LEADER_EPOCH: u64 = 1;
 
-
 /// A node's access to the bucket of its cluster.
 #[derive(Debug)]
 pub struct BucketAccess {
@@ -111,7 +110,6 @@ struct CountedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
-
 
 impl Drop for TombstoneHold<'_> {
     fn drop(&mut self) {
@@ -319,8 +317,8 @@ impl BucketAccess {
         if let Some(store) = known.as_ref().filter(|store| store.url() == bucket.url) {
             return Ok(store.clone());
         }
-        let store = Store::open(&bucket.url, self.counters.clone())
-            .map_err(BucketError::Unavailable)?;
+        let store =
+            Store::open(&bucket.url, self.counters.clone()).map_err(BucketError::Unavailable)?;
         Ok(known.insert(store).clone())
     }
 
@@ -333,24 +331,6 @@ impl BucketAccess {
         }
         let age_ms = now_ms().saturating_sub(self.saved_until_ms.load(Ordering::Relaxed));
         u64::try_from(age_ms / 1000).unwrap_or(0)
-    }
-
-    /// Estimates the size of a partition's readable records in bytes, whether they are on the disk
-    /// or in the bucket.
-    ///
-    /// # Errors
-    /// [`BucketError`] if some records are only in the bucket, and it cannot be listed.
-    pub async fn retained_bytes(&self, handle: &Handle) -> Result<u64, BucketError> {
-        let disk = handle.reader();
-        let disk_start = disk.log_start_offset();
-        let log_start = handle.log_start();
-        if disk_start <= log_start {
-            return Ok(disk.bytes_from(log_start));
-        }
-        let catalog = self.catalog(handle, disk_start).await?;
-        let objects = &catalog.objects[catalog.position_of(log_start)..];
-        let archived_bytes: u64 = objects.iter().map(|name| name.record_bytes).sum();
-        Ok(archived_bytes + disk.bytes_from(catalog.archive.last.end_offset))
     }
 
     /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that
@@ -458,8 +438,7 @@ impl BucketAccess {
         if offset == block_start && bytes_max > 1 {
             self.forget_block_before(&object, n);
         }
-        let entries =
-            self.read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
+        let entries = self.read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
         let high_watermark = handle.status().high_watermark;
         let mut fetched = Fetched {
             is_skip: false,
@@ -502,10 +481,8 @@ impl BucketAccess {
         let store = next.store.clone();
         // Like all loads, the confirmation must outlive a caller that does not wait.
         let key = (next.name(), usize::MAX);
-        let confirmed = self
-            .blocks
-            .get(key, || async move { Err(store.confirm(missing).await) })
-            .await;
+        let confirmed =
+            self.blocks.get(key, || async move { Err(store.confirm(missing).await) }).await;
         self.forget_catalog(handle.log());
         confirmed.expect_err("the load returns an error")
     }

@@ -49,8 +49,6 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// The size from which the checksum of an upload would block a thread of the runtime for too long.
 const LARGE_UPLOAD_BYTES: usize = 1 << 20;
 
-
-
 /// The requests of a node to its bucket.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
@@ -352,7 +350,7 @@ impl Store {
     ///
     /// A directory that is not mounted, or a deleted bucket, must not look like the loss of single
     /// objects: queues would count failures.
-    pub async fn confirm(&self, missing: BucketError) -> BucketError {
+    pub(crate) async fn confirm(&self, missing: BucketError) -> BucketError {
         match self.check_is_there().await {
             Ok(()) => missing,
             Err(error) => BucketError::Unavailable(format!("{missing}, and {error}")),

@@ -19,10 +19,10 @@ use quipu_protocol::proto::{DESCRIPTORS, UnaryRequest};
 use serde_json::{Map, Value as Json, json};
 use tokio::time::sleep;
 
-use crate::{Clients, Error};
 use crate::error::detail::{VALUE_BYTES_MAX, shorten};
 use crate::outbound::endpoint::Endpoint;
 use crate::topic_settings::Setting;
+use crate::{Clients, Error};
 
 /// The time for which equal events are counted.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -112,7 +112,7 @@ impl Actor {
     }
 
     /// Returns the name of the user, or else the address.
-    pub fn client(&self) -> String {
+    pub(crate) fn client(&self) -> String {
         if self.user.is_empty() { self.address.to_string() } else { self.user.clone() }
     }
 
@@ -230,7 +230,7 @@ impl Event {
 impl Change {
     /// Begins the event of a request that its client may send. Returns `None` if the request only
     /// asks what would happen.
-    pub fn begin<Q: UnaryRequest>(
+    pub(crate) fn begin<Q: UnaryRequest>(
         clients: &Arc<Clients>,
         actor: Actor,
         method: &'static str,

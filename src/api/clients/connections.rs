@@ -72,7 +72,7 @@ impl ConnectedClients {
                 protocol: (*protocol).to_owned(),
                 address: description.address.to_string(),
                 user,
- token_id,
+                token_id,
                 client_id: description.client_id.get().cloned().unwrap_or_default(),
                 connected_ms: description.connected_ms,
             });
@@ -111,4 +111,3 @@ impl Drop for ClientEntry {
         self.all.lock().remove(&self.number);
     }
 }
-

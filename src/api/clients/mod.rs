@@ -2,7 +2,7 @@
 
 pub mod audit;
 pub mod connections;
-pub mod refused;
+pub(crate) mod refused;
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,9 +13,9 @@ use quipu_protocol::types::Id;
 use self::audit::AuditLog;
 use self::connections::ConnectedClients;
 use self::refused::RefusedCalls;
+use crate::Error;
 use crate::counters::Counters;
 use crate::limits::quota::{FullTopics, Usages};
-use crate::Error;
 
 /// The clients of a node. The port for clients opens before the node runs, so this state is older
 /// than the [`Context`](super::Context).

@@ -32,7 +32,13 @@ struct Refused {
 impl RefusedCalls {
     /// Notes a call. `is_accepted` is true if the node serves the call despite the error, because
     /// TLS is still optional.
-    pub fn note(&self, client: String, method: &'static str, error: &Error, is_accepted: bool) {
+    pub(crate) fn note(
+        &self,
+        client: String,
+        method: &'static str,
+        error: &Error,
+        is_accepted: bool,
+    ) {
         let error = error.detail();
         let client = shorten(client, VALUE_BYTES_MAX);
         let mut calls = self.0.lock().expect("no thread panics with the lock");
@@ -50,7 +56,7 @@ impl RefusedCalls {
     }
 
     /// Returns the calls of the last hour.
-    pub fn list(&self) -> Vec<api::RefusedCall> {
+    pub(crate) fn list(&self) -> Vec<api::RefusedCall> {
         let mut calls = self.0.lock().expect("no thread panics with the lock");
         calls.retain(|_, call| call.last.elapsed() < AGE_MAX);
         let listed = calls.iter().map(|((client, method, _), call)| api::RefusedCall {

@@ -5,11 +5,10 @@ use quipu_protocol::types::NodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::{Context, Error, Freshness};
 use crate::context::lookup::find_group;
-use crate::context::measurements::Measured;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::peer::RequestContext;
+use crate::{Context, Error, Freshness};
 
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;
@@ -36,7 +35,8 @@ pub async fn get(
     }
     if let Some(name) = history_of_group {
         // The samples have the lag of the named group. An empty name means all groups.
-        let group = if name.is_empty() { None } else { Some(find_group(context, name).await?.1.id) };
+        let group =
+            if name.is_empty() { None } else { Some(find_group(context, name).await?.1.id) };
         let history = context.measured().history().samples(Instant::now(), group);
         return Ok(api::GetMetricsResponse { text: String::new(), history });
     }

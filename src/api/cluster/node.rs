@@ -12,11 +12,11 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{LogId, now_ms};
 
-use crate::{Context, Error};
-use crate::context::obstacle::{Obstacle, Obstacles};
+use super::{ALIVE_WITHIN, quarantine};
+use crate::context::obstacle::Obstacle;
 use crate::peer::RequestContext;
 use crate::tasks::Failure;
-use super::{ALIVE_WITHIN, quarantine};
+use crate::{Context, Error};
 
 /// Maximum number of stopped replicas in a response, and of partitions that are not compacted.
 const REPLICAS_MAX: usize = 100;

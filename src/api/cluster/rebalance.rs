@@ -69,7 +69,7 @@ pub async fn describe_rebalance(context: &Context) -> Result<api::RebalanceRespo
         moves: moves.into_iter().map(describe).collect(),
         reassigning_partitions: state.moving_partitions() as u32,
         running: state.rebalance().is_some(),
-        silent_nodes: silent_nodes(context, &state),
+        silent_node_ids: silent_nodes(context, &state),
     })
 }
 

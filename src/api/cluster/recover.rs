@@ -36,9 +36,9 @@ pub async fn recover_metadata(
         let text = "the metadata has a leader and needs no recovery";
         return Err(Error::Precondition(text.to_owned()));
     }
-    let copies = metadata_copies(context);
+    let candidates = metadata_replicas(context);
     check_majority_is_lost(context).await?;
-    check_is_newest(request.node_id, &copies)?;
+    check_is_newest(request.node_id, &candidates)?;
     let state = node.state();
     if !request.validate_only {
         let current = node.identity();
@@ -54,7 +54,7 @@ pub async fn recover_metadata(
         stored.expect("storing an identity does not panic")?;
     }
     Ok(api::RecoverMetadataResponse {
-        copies,
+        candidates,
         topic_count: state.topics().len() as u32,
         partition_count: state.partitions() as u32,
     })
@@ -89,11 +89,11 @@ fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
 }
 
 /// Returns for each node the index of the last metadata entry that the node has applied. The index
-/// is 0 if the copy must not count: the node does not answer, or its metadata has diverged.
-fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
+/// is 0 if the replica must not count: the node does not answer, or its metadata has diverged.
+fn metadata_replicas(context: &Context) -> Vec<api::MetadataReplica> {
     let node = context.node();
     let state = node.state();
-    let mut copies = Vec::new();
+    let mut candidates = Vec::new();
     for known in state.nodes() {
         let id = known.node_id();
         let alive = is_alive(context, id);
@@ -104,9 +104,9 @@ fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
             Some(report) if alive => report.applied_index,
             _ => 0,
         };
-        copies.push(api::MetadataCopy { node_id: id.0, alive, applied_index });
+        candidates.push(api::MetadataReplica { node_id: id.0, alive, applied_index });
     }
-    copies
+    candidates
 }
 
 /// Fails while a majority of the voters runs: they will elect a leader, or can be repaired.
@@ -152,9 +152,12 @@ async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
 }
 
 /// Fails if a running node has newer metadata.
-fn check_is_newest(node: u64, copies: &[api::MetadataCopy]) -> Result<(), Error> {
-    let own = copies.iter().find(|copy| copy.node_id == node).map_or(0, |copy| copy.applied_index);
-    let newest = copies.iter().max_by_key(|copy| copy.applied_index);
+fn check_is_newest(node: u64, candidates: &[api::MetadataReplica]) -> Result<(), Error> {
+    let own = candidates
+        .iter()
+        .find(|replica| replica.node_id == node)
+        .map_or(0, |replica| replica.applied_index);
+    let newest = candidates.iter().max_by_key(|replica| replica.applied_index);
     if let Some(newest) = newest
         && newest.applied_index > own
     {

@@ -14,9 +14,9 @@ use quipu_protocol::proto::stream::Client;
 use quipu_protocol::tls::ClientCertificate;
 use tokio::sync::Semaphore;
 
+use self::silence::Silence;
 use self::unread::Unread;
 use crate::clients::connections::ClientEntry;
-use self::silence::Silence;
 use crate::error::Refusal;
 use crate::limits::quota::ConnectionSlots;
 

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
-use crate::{Context, Error, Freshness};
+use super::multi_fetch::Position;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{OffsetSpec, parse_offset_spec};
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::peer::{CallSource, RequestContext};
 use crate::read::offsets::{look_up, resolve_start_offsets};
 use crate::read::position;
-use super::multi_fetch::Position;
+use crate::{Context, Error, Freshness};
 
 /// Partitions, each with the offsets at which reading begins and ends.
 pub(super) type Assigned = Vec<(PartitionRef, Position)>;

@@ -16,12 +16,12 @@ use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1::ResumePosition;
 use tokio::time::sleep;
 
-use crate::{Context, Error};
 use crate::commands::{execute_in_generation, fence};
 use crate::context::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::lag;
 use crate::transaction::coordinator::ask_outcome;
+use crate::{Context, Error};
 
 const PAUSE: Duration = Duration::from_millis(100);
 

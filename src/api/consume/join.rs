@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use quipu_engine::cluster::Rejection;
 use quipu_engine::cluster::command::{CommandKind, Id};
-use quipu_engine::group::{
-    Group, JoinGroup, Member, Mode, Session, Sessions, TOPICS_MAX, session_timeout,
-};
+use quipu_engine::group::{Group, JoinGroup, Member, Mode, Session, TOPICS_MAX, session_timeout};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ConsumeJoin, ErrorReason};
 use quipu_protocol::types::NAME_BYTES_MAX;
@@ -15,11 +13,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use crate::{Context, Error};
 use crate::context::lookup::find_group;
 use crate::group::offsets::member_of;
 use crate::group::subscribe::add_topics_of;
 use crate::peer::{Backoff, CallSource, RequestContext};
+use crate::{Context, Error};
 
 /// Time limit for joining.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -20,19 +20,19 @@ use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{Context, Error};
-use crate::context::lookup::PartitionRef;
-use crate::group::offsets::{Commit, check_metadata, commit};
-use crate::limits::NAMED_PARTITIONS_MAX;
-use crate::peer::{CallSource, RequestContext};
-use crate::progress::lag;
-use crate::read::records::MESSAGE_RECORDS_MAX;
 use super::assignments::{Action, AssignmentPhase, Assignments, left_ms};
 use super::fence::{FencedPartition, fence_and_load};
 use super::join::{Joined, heartbeat_interval};
 use super::multi_fetch::Position;
 use super::pace::Pace;
 use super::unsent::end_of_records;
+use crate::context::lookup::PartitionRef;
+use crate::group::offsets::{Commit, check_metadata, commit};
+use crate::limits::NAMED_PARTITIONS_MAX;
+use crate::peer::{CallSource, RequestContext};
+use crate::progress::lag;
+use crate::read::records::MESSAGE_RECORDS_MAX;
+use crate::{Context, Error};
 
 /// Time between two attempts to release partitions.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -24,7 +24,6 @@ use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Context, Error, Freshness};
 use crate::context::lookup::PartitionRef;
 use crate::convert::parse_filter;
 use crate::counters::add;
@@ -32,6 +31,7 @@ use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 use crate::read::fetch;
+use crate::{Context, Error, Freshness};
 
 /// Approximate size of a message with records, in bytes.
 const MESSAGE_BYTES: u32 = 1 << 20;

@@ -14,7 +14,12 @@ use quipu_protocol::proto::v1::consume_response::Message as Response;
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Context, Error};
+use super::assign::{self, Assigned};
+use super::join::join;
+use super::member::{Member, Output};
+use super::multi_fetch::{FetchEvent, MultiFetcher};
+use super::unsent::Unsent;
+use super::{CREDIT_BYTES_MAX, credit};
 use crate::connection::silence::Silence;
 use crate::lifetime::{End, Lifetime, Messages, StreamContext};
 use crate::limits::quota::{RECHECK_INTERVAL, Throttle};
@@ -22,12 +27,7 @@ use crate::limits::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 use crate::read::position;
 use crate::read::records::{Form, MESSAGE_RECORDS_MAX};
-use super::{CREDIT_BYTES_MAX, credit};
-use super::assign::{self, Assigned};
-use super::join::join;
-use super::member::{Member, Output};
-use super::multi_fetch::{FetchEvent, MultiFetcher};
-use super::unsent::Unsent;
+use crate::{Context, Error};
 
 /// Maximum number of responses that wait for the client. At the limit, its requests are not read.
 const OUTBOX_MAX: usize = 64;

@@ -16,10 +16,10 @@ use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Context, Error};
 use crate::convert::encoded_bytes;
 use crate::limits::read_buffer::{Disconnect, Space};
 use crate::read::records::{Form, MESSAGE_BYTES, PLAIN_BYTES, Records, is_to_convert, to_plain};
+use crate::{Context, Error};
 
 /// Time without a sent part after which the other parts are dropped. They are converted again when
 /// the client reads on.

@@ -135,7 +135,7 @@ impl Context {
     ///
     /// Any stranger can cause such calls. So after a failure, further calls do not wait for a
     /// while, and cannot hold up other calls while the metadata has no leader.
-    pub async fn catch_up_before_refusal(&self) -> bool {
+    pub(crate) async fn catch_up_before_refusal(&self) -> bool {
         let confirmations = self.confirmations();
         let Ok(_waiting) = confirmations.waiting_refusals.try_acquire() else { return false };
         let arrived = Instant::now();

@@ -58,4 +58,3 @@ impl KeyOrders {
         known.insert(id, order);
     }
 }
-

@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use quipu_engine::cluster::command::{Id, Topic, TopicConfig, topic_of};
 use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::Group;
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use uuid::Uuid;
-use quipu_engine::group::Group;
 
 use crate::{Context, Error, Freshness, convert};
 
@@ -67,7 +67,7 @@ impl Context {
     /// # Errors
     /// [`Error::InvalidName`], [`Error::UnknownTopic`], [`Error::UnknownTopicId`], or those of
     /// [`Self::find_newest`].
-    pub async fn lookup(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+    pub(crate) async fn lookup(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
         self.find_or_follow(|| self.find(topic, topic_id)).await
     }
 
@@ -76,7 +76,7 @@ impl Context {
     ///
     /// # Errors
     /// As [`Self::lookup`].
-    pub async fn lookup_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+    pub(crate) async fn lookup_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
         self.find_or_follow(|| self.find_any(topic, topic_id)).await
     }
 
@@ -85,7 +85,11 @@ impl Context {
     ///
     /// # Errors
     /// As [`Self::target`].
-    pub async fn any_target(&self, topic: &str, partition: u32) -> Result<PartitionRef, Error> {
+    pub(crate) async fn any_target(
+        &self,
+        topic: &str,
+        partition: u32,
+    ) -> Result<PartitionRef, Error> {
         self.find_or_follow(|| self.partition_of(&self.find_any(topic, "")?, partition)).await
     }
 
@@ -114,7 +118,7 @@ impl Context {
     ///
     /// # Errors
     /// As [`Self::lookup`].
-    pub fn find(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+    pub(crate) fn find(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
         if convert::is_internal(topic) {
             return Err(Error::InvalidName(topic.to_owned()));
         }
@@ -143,7 +147,7 @@ impl Context {
     ///
     /// # Errors
     /// As [`Self::target`].
-    pub fn find_target(
+    pub(crate) fn find_target(
         &self,
         topic: &str,
         topic_id: &str,
@@ -175,15 +179,19 @@ impl Context {
     /// records would be told to give up its offset.
     pub(crate) fn check_has_skipped(&self, handle: &Handle) -> Result<(), Error> {
         match self.node().state().due_skips(handle.log()) {
-            Some(due) if handle.status().skipped.losses < due.losses => Err(Error::NotReady("the partition has yet to skip the offsets of lost records")),
+            Some(due) if handle.status().skipped.losses < due.losses => {
+                Err(Error::NotReady("the partition has yet to skip the offsets of lost records"))
+            }
             _ => Ok(()),
         }
     }
 
     /// Returns the reason why a topic does not accept records.
-    pub fn read_only_error(&self, topic: &str) -> Error {
+    pub(crate) fn read_only_error(&self, topic: &str) -> Error {
         let state = self.node().state();
-        let Some(found) = state.topic_named(topic) else { return Error::NotReady("the topic has just been deleted") };
+        let Some(found) = state.topic_named(topic) else {
+            return Error::NotReady("the topic has just been deleted");
+        };
         if found.set_aside.is_some() {
             let text = format!("{topic} is set aside and read-only; see `quipu standby diverged`");
             return Error::Precondition(text);
@@ -194,7 +202,9 @@ impl Context {
         }
         match self.check_primary(&state) {
             Err(reason) => reason.into(),
-            Ok(()) => Error::NotReady("the partition is changing its role, and accepts no records yet"),
+            Ok(()) => {
+                Error::NotReady("the partition is changing its role, and accepts no records yet")
+            }
         }
     }
 
@@ -202,7 +212,7 @@ impl Context {
     /// the topic is a mirror, because clients do not retry then, and another node can have
     /// confirmed its detachment already. If this node cannot get the newest metadata, the error
     /// lets the client try another node.
-    pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
+    pub(crate) async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
         if is_mirror && let Err(error) = self.state(Freshness::Linearizable).await {
             return error;
@@ -225,7 +235,7 @@ impl Context {
     /// # Errors
     /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this
     /// node cannot follow the newest metadata, which may have it.
-    pub async fn find_newest<T>(
+    pub(crate) async fn find_newest<T>(
         &self,
         find: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -254,7 +264,7 @@ pub(crate) fn is_missing(error: &Error) -> bool {
 ///
 /// # Errors
 /// [`Error::InvalidName`], [`Rejection::UnknownGroup`], or those of [`Context::find_newest`].
-pub async fn find_group(
+pub(crate) async fn find_group(
     context: &Context,
     name: &str,
 ) -> Result<(Arc<State>, Arc<Group>), Error> {
@@ -270,4 +280,3 @@ pub async fn find_group(
     };
     context.find_newest(find).await
 }
-

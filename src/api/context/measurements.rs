@@ -18,11 +18,11 @@ use quipu_protocol::proto::internal::{
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::time::{Instant, timeout};
 
-use crate::{Context, Error};
+use super::history::History;
 use crate::counters::Counters;
 use crate::peer::{CallSource, RequestContext};
 use crate::shared::Shared;
-use super::history::History;
+use crate::{Context, Error};
 
 /// Time for which callers share the measurements of all nodes.
 const SHARED_FOR: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size of a partition, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Size {
+pub(crate) struct Size {
     /// The size of the largest replica.
     pub(crate) one_replica: u64,
     pub all_replicas: u64,
@@ -90,7 +90,7 @@ pub struct Measurements {
 
 impl Measurements {
     /// Returns the size of a partition. `None` if no node has measured it.
-    pub fn size(&self, log: LogId) -> Option<Size> {
+    pub(crate) fn size(&self, log: LogId) -> Option<Size> {
         self.sizes.get(&log).copied()
     }
 

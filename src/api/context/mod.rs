@@ -32,7 +32,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, Id, Topic, topic_of};
-use quipu_engine::cluster::{CommandResult, Copies, Node, State};
+use quipu_engine::cluster::{CommandResult, Mirrors, Node, State};
 use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
 use quipu_engine::shutdown::{Shutdown, Stage};
@@ -66,7 +66,7 @@ use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, Requ
 use crate::tasks::Runner;
 
 /// Maximum number of concurrent searches through the files of logs.
-const COPY_CHECKS_MAX: usize = 2;
+const FILE_CHECKS_MAX: usize = 2;
 /// Time limit for finding the leader of the metadata for a command.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
@@ -94,7 +94,7 @@ struct Inner {
     bucket: BucketAccess,
     cold_reads: ThreadBudget,
     batch_checks: ThreadBudget,
-    copy_checks: ThreadBudget,
+    file_checks: ThreadBudget,
     filter_runs: ThreadBudget,
     confirmations: Confirmations,
     /// True once the node knows that no other cluster had taken over when it started.
@@ -110,7 +110,7 @@ struct Inner {
     key_orders: KeyOrders,
     time_index: TimeIndex,
     writers: Writers,
-    mirrors: Copies,
+    mirrors: Mirrors,
     peer: Peer,
 }
 
@@ -150,7 +150,7 @@ impl Context {
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
-            copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
+            file_checks: ThreadBudget::new(FILE_CHECKS_MAX),
             filter_runs: ThreadBudget::new(limits.batch_checks_max),
             confirmations: Confirmations::default(),
             is_role_confirmed: AtomicBool::new(false),
@@ -164,7 +164,7 @@ impl Context {
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),
-            mirrors: Copies::default(),
+            mirrors: Mirrors::default(),
             peer: Peer::default(),
             limits,
         }))
@@ -188,7 +188,7 @@ impl Context {
     }
 
     /// Returns the status of the partitions that this node mirrors from another cluster.
-    pub fn mirrors(&self) -> &Copies {
+    pub fn mirrors(&self) -> &Mirrors {
         &self.0.mirrors
     }
 
@@ -220,7 +220,7 @@ impl Context {
 
     /// Waits until no other call places new replicas. Topics that are created at the same time
     /// would otherwise be placed on the same nodes.
-    pub(crate) async fn lock_placement(&self) -> MutexGuard<'_, ()> {
+    pub async fn lock_placement(&self) -> MutexGuard<'_, ()> {
         self.0.placing_replicas.lock().await
     }
 
@@ -267,7 +267,7 @@ impl Context {
     }
 
     /// Returns the metrics of this node.
-    pub fn metrics(&self) -> &Arc<Metrics> {
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
         &self.0.metrics
     }
 
@@ -342,7 +342,7 @@ impl Context {
     ///
     /// # Errors
     /// [`Error::Draining`] after [`Self::close`]; [`Error::Overloaded`].
-    pub fn admit(&self, holder: &Holder) -> Result<CallPermit, Error> {
+    pub(crate) fn admit(&self, holder: &Holder) -> Result<CallPermit, Error> {
         if self.0.shutdown.stage() == Stage::Stopping {
             return Err(Error::Draining);
         }
@@ -351,7 +351,7 @@ impl Context {
 
     /// Admits a call as soon as the limit allows it, also while the node is drained. For
     /// protocols whose clients cannot be told to use another node.
-    pub async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
+    pub(crate) async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
         loop {
             if let Some(permit) = self.0.calls.try_take(holder) {
                 return permit;
@@ -371,15 +371,15 @@ impl Context {
 
     /// Runs a search through the files of a log on another thread, as soon as a permit is free.
     /// Reads for consumers do not wait for it.
-    pub(crate) async fn check_copy<T: Send + 'static>(
+    pub(crate) async fn check_files<T: Send + 'static>(
         &self,
         check: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.0.copy_checks.run(check).await
+        self.0.file_checks.run(check).await
     }
 
     /// Runs a computation about records: see [`ThreadBudget::compute`].
-    pub fn compute<T: Send + 'static>(
+    pub(crate) fn compute<T: Send + 'static>(
         &self,
         bytes: usize,
         computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,
@@ -471,9 +471,9 @@ impl Context {
         let route = self.route(log, hint);
         let Route::Local(handle) = &route else { return route };
         let status = handle.status();
-        // Only groups of this cluster hold offsets in a copy. It opens after their transactions
+        // Only groups of this cluster hold offsets in a mirror. It opens after their transactions
         // end.
-        if !status.is_copy || status.has_open_transactions {
+        if !status.is_mirror || status.has_open_transactions {
             return route;
         }
         let state = self.node().state();
@@ -487,7 +487,7 @@ impl Context {
 
     /// Waits until all partitions of topics have leaders, if a node has just ended. Its clients
     /// would otherwise ask again and again, or only after a long pause.
-    pub async fn wait_for_next_leaders(&self, topics: &[Id]) {
+    pub(crate) async fn wait_for_next_leaders(&self, topics: &[Id]) {
         let node = self.node();
         loop {
             let state = node.state();

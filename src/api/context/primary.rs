@@ -14,9 +14,8 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::PairRole;
 use quipu_protocol::proto::Method;
 
-use crate::{Context, Error};
 use crate::error::NotPrimary;
-
+use crate::{Context, Error};
 
 /// The roles in which a cluster serves a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +27,6 @@ pub enum Availability {
     /// The call belongs to an application.
     OnlyPrimary,
 }
-
-
 
 impl Availability {
     /// Classifies a call. `reads_standby` is true if its client accepts outdated data.
@@ -53,7 +50,7 @@ impl Availability {
             | M::DescribeBucket
             | M::VerifyBucket
             | M::Restore
-            | M::DescribeCopy
+            | M::DescribeReplicaFiles
             | M::RecoverPartition
             | M::DescribeStandby
             | M::Switchover
@@ -63,7 +60,7 @@ impl Availability {
             | M::ListDiverged
             | M::ResendDiverged
             | M::WatchPeer => Self::Always,
-            M::GetDefinitions | M::Pull | M::ReportCopies => Self::UnlessStandby,
+            M::GetDefinitions | M::Pull | M::ReportMirrors => Self::UnlessStandby,
             // A standby deletes only the topics that it has set aside: see `State::check_fence`.
             M::DeleteTopic if reads_standby => Self::Always,
             M::Consume if reads_standby => Self::Always,

@@ -9,13 +9,12 @@ use crate::{Context, Error};
 /// of the clock.
 const PRODUCER_IDS: u64 = 100;
 
-
 impl Context {
     /// Returns an unused producer id.
     ///
     /// # Errors
     /// As [`Self::propose`].
-    pub async fn producer_id(&self) -> Result<u64, Error> {
+    pub(crate) async fn producer_id(&self) -> Result<u64, Error> {
         loop {
             if let Some(id) = self.node().take_producer_id() {
                 return Ok(id);

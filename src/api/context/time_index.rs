@@ -75,4 +75,3 @@ impl TimeIndex {
         all.count += 1;
     }
 }
-

@@ -34,4 +34,3 @@ impl Writers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(writer);
     }
 }
-

@@ -17,8 +17,8 @@ use quipu_protocol::types::{Id, now_ms};
 use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
-use crate::Error;
 use self::missed::Missed;
+use crate::Error;
 use crate::limits::calls::CallPermit;
 
 /// Returns the name of a code as the gRPC specification writes it.
@@ -283,7 +283,7 @@ impl Counters {
     }
 
     /// Returns the counters of a topic. Waits and allocates only at the first use of a topic.
-    pub fn topic(&self, id: Uuid) -> Arc<TopicCounters> {
+    pub(crate) fn topic(&self, id: Uuid) -> Arc<TopicCounters> {
         if let Some(counters) = self.topics.load().get(&id) {
             return counters.clone();
         }
@@ -378,7 +378,7 @@ impl Counters {
     }
 
     /// Counts the outcomes of offset commits.
-    pub fn count_commits<T, E>(&self, outcomes: &[Result<T, E>]) {
+    pub(crate) fn count_commits<T, E>(&self, outcomes: &[Result<T, E>]) {
         let refused = outcomes.iter().filter(|outcome| outcome.is_err()).count();
         add(&self.offsets_rejected, refused as u64);
         add(&self.offsets_committed, (outcomes.len() - refused) as u64);

@@ -105,7 +105,7 @@ pub enum NotPrimary {
 
 impl NotPrimary {
     /// Returns the value of `role` in the error's metadata.
-    pub fn role(self) -> &'static str {
+    pub(crate) fn role(self) -> &'static str {
         match self {
             Self::Standby => "standby",
             Self::Sealed => "sealed",
@@ -172,4 +172,3 @@ mod tests {
         }
     }
 }
-

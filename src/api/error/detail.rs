@@ -14,8 +14,8 @@ use quipu_protocol::batch;
 use quipu_protocol::proto::error::Handling;
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason};
 
-use crate::Error;
 use super::{AccessError, BucketError, TooManyConnections};
+use crate::Error;
 
 /// The generation that an error names.
 pub(super) const GENERATION: &str = "generation";

@@ -169,7 +169,7 @@ pub enum Error {
     /// The partition is not assigned to the member.
     #[error("the partition is not assigned to the member; commit only assigned partitions")]
     NotOwner,
-    /// The topic is a copy, so only its origin accepts the request.
+    /// The topic is a mirror, so only its origin accepts the request.
     #[error("topic {topic:?} is a read-only mirror; write to its origin: {addresses}")]
     ReadOnlyMirror {
         topic: String,
@@ -346,7 +346,7 @@ impl Error {
     }
 
     /// Returns the generation that the error names: the current one of the partition.
-    pub fn generation(&self) -> Option<u64> {
+    pub(crate) fn generation(&self) -> Option<u64> {
         match self {
             Self::Partition(RequestError::Rejected(Rejection::IllegalGeneration { current })) => {
                 Some(*current)
@@ -357,7 +357,7 @@ impl Error {
     }
 
     /// Returns the leader that the error names.
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         match self {
             Self::NotLeader { leader, .. } => *leader,
             Self::Partition(RequestError::NotLeader { leader }) => {

@@ -20,7 +20,6 @@ use quipu_engine::cluster::command::{
     Binding, CommandKind, DeleteExchange, Exchange, ExchangeKind, SetBinding,
 };
 use quipu_engine::cluster::{MATCH_ARGUMENT, MATCH_VALUES, Rejection, State};
-use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;

@@ -16,12 +16,12 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
 use tokio::time::timeout_at;
 
-use crate::{Context, Error, Freshness, convert};
+use super::publisher::{Publisher, Target};
 use crate::counters::add;
 use crate::limits::quota::Throttle;
 use crate::names::{name_of, stored_name};
 use crate::peer::RequestContext;
-use super::publisher::{Publisher, Target};
+use crate::{Context, Error, Freshness, convert};
 
 /// Maximum length of a routing key, as in AMQP.
 pub const KEY_BYTES_MAX: usize = 255;
@@ -45,7 +45,7 @@ pub struct Address<'a> {
 
 /// The result of [`route`].
 #[derive(Debug, Default)]
-pub struct Routed<'a> {
+pub(crate) struct Routed<'a> {
     pub queues: Vec<&'a Arc<Group>>,
     /// True if the header [`DELAY`] has its effect.
     pub is_delayed: bool,
@@ -63,7 +63,11 @@ pub(crate) fn check_exchange(state: &State, name: &str) -> Result<(), Error> {
 }
 
 /// Returns the queues that get a record. There are none if the exchange does not exist.
-pub fn route<'a>(state: &'a State, address: &Address<'_>, header: &HeaderLookup<'_>) -> Routed<'a> {
+pub(crate) fn route<'a>(
+    state: &'a State,
+    address: &Address<'_>,
+    header: &HeaderLookup<'_>,
+) -> Routed<'a> {
     let mut routed = Routed::default();
     if address.exchange.is_empty() {
         for key in address.keys {
@@ -107,7 +111,7 @@ pub(crate) fn check_unprefixed(state: &State, address: &Address<'_>) -> Result<(
 ///
 /// # Errors
 /// The queue has no topic of its own.
-pub fn target(
+pub(crate) fn target(
     state: &State,
     queue: &Group,
     key: impl AsRef<[u8]>,

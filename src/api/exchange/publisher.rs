@@ -21,13 +21,13 @@ use quipu_protocol::types::{Id, sequence_after};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Context, Error};
 use crate::counters::add;
 use crate::limits::BATCH_BYTES;
 use crate::peer::{Backoff, CallError, CallSource, RequestContext};
-use crate::progress::room::GRACE;
 use crate::progress::room;
+use crate::progress::room::GRACE;
 use crate::write::produce::produce;
+use crate::{Context, Error};
 
 /// The time for which a lane tries to store a record. It must be shorter than the time in which a
 /// partition recognizes a repeated batch.
@@ -40,7 +40,7 @@ const ROOM_POLL: Duration = Duration::from_millis(5);
 /// unbounded queue that holds up all publishers on its node.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Size of a batch with several records, in bytes.
-pub const BATCH_BYTES_MAX: usize = 1 << 20;
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_RECORDS_MAX: usize = 10_000;
 /// Size of the batches that all lanes together have in flight. One record can have a copy in
 /// thousands of batches.
@@ -50,7 +50,7 @@ const RECORDS_FIELD: u32 = 2;
 
 /// A partition that gets a copy of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Target {
+pub(crate) struct Target {
     pub topic: Id,
     pub partition: u32,
 }
@@ -109,7 +109,12 @@ impl Default for Publisher {
 impl Publisher {
     /// Begins to store a copy of a record in each partition. If the result is dropped, the copies
     /// may be stored or not.
-    pub fn send(&self, context: &Context, record: api::LogRecord, targets: &[Target]) -> Storing {
+    pub(crate) fn send(
+        &self,
+        context: &Context,
+        record: api::LogRecord,
+        targets: &[Target],
+    ) -> Storing {
         let bytes = prost::encoding::message::encoded_len(RECORDS_FIELD, &record);
         let record = Arc::new(record);
         let deadline = Instant::now() + STORE_TIME_MAX;
@@ -338,7 +343,7 @@ impl Lane {
 }
 
 /// Encodes records as a `RecordBatch` of about `bytes` bytes.
-pub fn encode<'a>(records: impl Iterator<Item = &'a api::LogRecord>, bytes: usize) -> Bytes {
+pub(crate) fn encode<'a>(records: impl Iterator<Item = &'a api::LogRecord>, bytes: usize) -> Bytes {
     let mut batch = Vec::with_capacity(bytes);
     for record in records {
         prost::encoding::message::encode(RECORDS_FIELD, record, &mut batch);

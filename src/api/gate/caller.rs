@@ -13,16 +13,16 @@ use quipu_engine::wait;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::{Method, UnaryRequest};
 
-use crate::{Context, Error};
-use crate::access::{Access, Credential, Principal, View};
+use super::authorized::need;
+use super::{Authorized, Gate, to};
 use crate::access::user::unique_name;
+use crate::access::{Access, Credential, Principal, View};
 use crate::clients::audit::{Actor, Change};
 use crate::error::{AccessError, invalid};
 use crate::limits::calls::Holder;
 use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
-use super::{Authorized, Gate, to};
-use super::authorized::need;
+use crate::{Context, Error};
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
 /// `admin.token` can be deleted.

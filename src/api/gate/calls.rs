@@ -6,7 +6,8 @@ use quipu_engine::group::Group;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::{UnaryRequest, v1 as api};
 
-use crate::{Context, Error, Freshness, cluster, exchange, topic};
+use super::authorized::need;
+use super::{Authorized, Caller, to};
 use crate::access::{dead_letter_queue_in, user};
 use crate::clients::audit::Change;
 use crate::group::{admin, offsets, subscribe};
@@ -15,9 +16,8 @@ use crate::progress::{lag, partitions};
 use crate::queue::settle;
 use crate::topic_settings::LAST_MOVE_TASK;
 use crate::transaction::coordinator::own_call;
-use super::{Authorized, Caller, to};
-use super::authorized::need;
 use crate::write::conditional;
+use crate::{Context, Error, Freshness, cluster, exchange, topic};
 
 type Serving<'a, R> = BoxFuture<'a, Result<R, Error>>;
 

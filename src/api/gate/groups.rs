@@ -12,7 +12,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, topic_of};
 use quipu_engine::group::{
     self, AlterGroup, CreateGroup, Group, GroupKind, JoinGroup, LeaveGroups, LeavingMember,
-    QueueSettings, ReleaseAssignments, Sessions, SetClassicMembers, Start, StartOffset,
+    QueueSettings, ReleaseAssignments, SetClassicMembers, Start, StartOffset,
 };
 use quipu_engine::partition::{Command, HoldOffset, OffsetCommit};
 use quipu_protocol::proto::error::Effect;
@@ -22,20 +22,20 @@ use quipu_protocol::types::{Id, LogId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::{Context, Error};
+use super::authorized::need;
+use super::to::{self, OnGroup};
+use super::{Authorized, Caller};
 use crate::clients::audit::Change;
 use crate::commands::{self, execute_in_generation};
 use crate::context::lookup::PartitionRef;
+use crate::context::lookup::find_group;
 use crate::group::{admin, cleanup};
 use crate::peer::RequestContext;
 use crate::progress::lag;
 use crate::queue::receive::receive;
 use crate::queue::session::Session;
 use crate::transaction::coordinator::{ask_outcome, own_call};
-use super::{Authorized, Caller};
-use super::authorized::need;
-use super::to::{self, OnGroup};
-use crate::context::lookup::find_group;
+use crate::{Context, Error};
 
 type Outcomes = Vec<Result<CommandApplied, Error>>;
 

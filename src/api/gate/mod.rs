@@ -83,17 +83,17 @@ pub use self::queues::{HeldReceipt, Leased, QueueSource};
 pub use self::records::{PartitionReader, Replica};
 pub use self::topology::Topology;
 pub use self::transactions::{Enlisted, TransactionCoordinator};
-pub use crate::group::queues::Spare;
-use crate::{Context, Error, Freshness};
 use crate::access::Access;
 use crate::clients::connections::ClientEntry;
 use crate::context::primary::Availability;
 use crate::counters::Counters;
 use crate::exchange::publisher::Publisher;
+pub use crate::group::queues::Spare;
 use crate::limits::Limits;
 use crate::limits::calls::{CallPermit, Holder};
 use crate::limits::compute::Computation;
 use crate::limits::read_buffer::ReadBuffer;
+use crate::{Context, Error, Freshness};
 
 /// The part of a node that a protocol may use without a permission. A cheap clone.
 #[derive(Debug, Clone)]

@@ -10,7 +10,8 @@ use quipu_engine::cluster::command::Exchange;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{AckRequest, ErrorReason, LogRecord, ProduceRequest, WriteRequest};
 
-use crate::{Context, Error};
+use super::authorized::need;
+use super::{Caller, Gate, HeldReceipt, WriteTurn, to};
 use crate::counters::add;
 use crate::exchange::message::{Message, comparable};
 use crate::exchange::publish::{self, Address};
@@ -19,8 +20,7 @@ use crate::names::stored_name;
 use crate::peer::{Backoff, RequestContext};
 use crate::progress::room;
 use crate::transaction::write::write;
-use super::{Caller, Gate, HeldReceipt, WriteTurn, to};
-use super::authorized::need;
+use crate::{Context, Error};
 
 /// An address to which a client may publish, with the metadata by which to route.
 pub struct Entrance<'a> {

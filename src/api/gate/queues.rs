@@ -3,26 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX, Sessions};
+use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX};
 use quipu_engine::wait;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::Id;
 use tokio::sync::watch;
 
-use crate::{Context, Error, Freshness};
+use super::authorized::need;
+use super::to::{self, OnGroup};
+use super::{Authorized, Call, Caller};
 use crate::access::routes;
 use crate::clients::audit::Change;
+use crate::group::queues::{self, Spare};
 use crate::names::shown_route;
-use crate::peer::{CallError, RequestContext};
+use crate::peer::RequestContext;
 use crate::progress::partitions;
 use crate::queue::declared::{self, Membership};
 use crate::queue::length::{self, Length};
 use crate::queue::receive::Found;
-use super::{Authorized, Call, Caller};
-use super::authorized::need;
-use super::to::{self, OnGroup};
-use crate::group::queues::{self, Spare};
+use crate::{Context, Error, Freshness};
 
 /// Leases the records of one queue for the consumers on this node. A cheap clone.
 #[derive(Debug, Clone)]
@@ -182,7 +182,12 @@ impl Authorized<to::Work> {
     }
 
     /// Drops the messages of the queue.
-    pub async fn purge(&self, queue: &Group, spare: Spare, call: RequestContext) -> Result<(), Error> {
+    pub async fn purge(
+        &self,
+        queue: &Group,
+        spare: Spare,
+        call: RequestContext,
+    ) -> Result<(), Error> {
         let request = queues::purge_request(queue, spare);
         let change = self.caller.begin_queue_change(queue, &request);
         Change::end(change, Box::pin(queues::purge(self.context(), request, call)).await)

@@ -15,7 +15,8 @@ use quipu_protocol::proto::internal::ServeKafkaRequest;
 use quipu_protocol::proto::v1::{Acks, PartitionOffset};
 use quipu_protocol::types::{LogId, NodeId};
 
-use crate::{Context, Error, Route, TopicRef};
+use super::to::{self, OnTopic};
+use super::{Authorized, Caller, ReadTurn, WriteTurn};
 use crate::context::lookup::PartitionRef;
 use crate::convert::OffsetSpec;
 use crate::limits::read_buffer::Disconnect;
@@ -25,8 +26,7 @@ use crate::read::offsets::look_up;
 use crate::read::time_search::Search;
 use crate::write::retry;
 use crate::write::submit::{self, ConvertedBatch, Leaders, Submitted};
-use super::{Authorized, Caller, ReadTurn, WriteTurn};
-use super::to::{self, OnTopic};
+use crate::{Context, Error, Route, TopicRef};
 
 /// A partition that a client may read now.
 #[derive(Debug)]

@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tracing::Instrument as _;
 
-use crate::{Context, Error};
+use super::Caller;
 use crate::lifetime::{Messages, StreamContext, error_of};
 use crate::limits::quota::WAIT_MAX;
 use crate::peer::RequestContext;
-use crate::queue::{receive, settle};
 use crate::queue::session::Session;
-use super::Caller;
+use crate::queue::{receive, settle};
+use crate::{Context, Error};
 
 /// Maximum number of requests that run, or whose responses wait for the connection.
 const REQUESTS_MAX: usize = 256;

@@ -20,22 +20,21 @@ use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::{Context, Error, Freshness, convert};
+use super::queues;
+use super::{offsets, webhook};
 use crate::access::View;
 use crate::commands::execute;
 use crate::context::lookup::PartitionRef;
+use crate::context::lookup::find_group;
 use crate::context::measurements;
 use crate::exchange::publish::KEY_BYTES_MAX;
-use crate::names::stored_name;
+use crate::names::shown_route;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::{lag, partitions};
 use crate::queue::declared;
-use super::{offsets, webhook};
-use crate::context::lookup::find_group;
-use crate::names::shown_route;
 use crate::queue::declared::check_not_exclusive;
-use super::queues;
+use crate::{Context, Error, Freshness, convert};
 
 pub const SESSION_TIMEOUT_MS: u32 = 30_000;
 const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
@@ -305,8 +304,6 @@ pub(super) fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
     }
 }
 
-
-
 pub async fn describe(
     context: &Context,
     request: api::DescribeGroupRequest,
@@ -483,7 +480,7 @@ pub async fn delete_call(
 /// Deletes a group. Without `force`, refuses a group with members, and a queue with unfinished
 /// records such as leased ones or dead letters. Unread records count only in the topics that are
 /// deleted with the queue.
-pub async fn delete(
+pub(crate) async fn delete(
     context: &Context,
     request: api::DeleteGroupRequest,
     call: RequestContext,
@@ -575,7 +572,6 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
     let next = next.map(|next| partition_token(&next.topic, next.partition));
     Ok((described, next.unwrap_or_default()))
 }
-
 
 fn shown_declaration(declaration: Declaration) -> api::Declaration {
     let Declaration { virtual_host, name, arguments, .. } = declaration;

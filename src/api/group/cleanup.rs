@@ -120,7 +120,10 @@ pub(crate) async fn delete_offsets(
         Ok(()) => done,
         // The tool can repeat the request. Until then, the partitions keep all records for the
         // group.
-        Err(_) => done.into_iter().map(|done| done.and(Err(Error::NotReady("the group has not left the partitions yet")))).collect(),
+        Err(_) => done
+            .into_iter()
+            .map(|done| done.and(Err(Error::NotReady("the group has not left the partitions yet"))))
+            .collect(),
     }
 }
 

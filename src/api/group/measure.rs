@@ -17,7 +17,6 @@ use tokio::task::{spawn_blocking, yield_now};
 
 use crate::Context;
 use crate::context::measurements;
-use crate::context::scanned::Scanned;
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a
 /// record takes longer.
@@ -248,8 +247,11 @@ fn offset_of<'a>(
 async fn age_seconds(context: &Context, handle: &Handle, mut offset: u64) -> u64 {
     let reader = handle.reader();
     let local_start = handle.committed().local_start();
-    let archived =
-        if offset < local_start { context.bucket().archived_time_near(handle, offset) } else { None };
+    let archived = if offset < local_start {
+        context.bucket().archived_time_near(handle, offset)
+    } else {
+        None
+    };
     // Until the bucket has answered, the oldest record on the disk gives a lower bound.
     offset = offset.max(local_start);
     let found =

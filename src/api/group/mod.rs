@@ -8,8 +8,8 @@
 //! | TraceRecord | `trace` |
 //!
 //! `queues` creates, purges and deletes queues for all protocols. `cleanup` deletes the offsets of
-//! deleted groups, and `removals` finished subscriptions. `webhook` checks the settings of webhooks,
-//! and `measure` measures all groups in the partitions that this node leads.
+//! deleted groups, and `removals` finished subscriptions. `webhook` checks the settings of
+//! webhooks, and `measure` measures all groups in the partitions that this node leads.
 
 pub mod admin;
 pub(crate) mod cleanup;
@@ -22,7 +22,6 @@ pub mod trace;
 mod webhook;
 
 pub use self::cleanup::delete_orphaned_offsets;
-
 
 /// Passes the valid requests to one call of `run`. Returns a result for each request, in order. An
 /// invalid request keeps its error.
@@ -40,4 +39,3 @@ pub async fn run_valid<Q, A, E, F: Future<Output = Vec<Result<A, E>>>>(
     let mut result = || results.next().expect("each valid request has a result");
     checked.into_iter().map(|checked| checked.and_then(|()| result())).collect()
 }
-

@@ -16,7 +16,7 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
-use crate::{Context, Error};
+use super::run_valid;
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
 use crate::context::lookup::{PartitionRef, find_group};
 use crate::limits::NAMED_PARTITIONS_MAX;
@@ -26,7 +26,7 @@ use crate::progress::lag;
 use crate::progress::partitions::{self, GroupPartition};
 use crate::queue::open::keeps_any;
 use crate::queue::upcoming::count_delayed;
-use super::run_valid;
+use crate::{Context, Error};
 
 /// Maximum number of partitions whose offsets one call resets.
 const RESETS_MAX: usize = 5_000;
@@ -40,7 +40,7 @@ const NO_MEMBER: Id = Id { high: u64::MAX, low: u64::MAX };
 
 /// A checked offset commit.
 #[derive(Debug, Clone)]
-pub struct Commit {
+pub(crate) struct Commit {
     pub log: LogId,
     pub generation: u64,
     pub next_offset: u64,
@@ -49,7 +49,7 @@ pub struct Commit {
 }
 
 impl Commit {
-    pub fn of(self, group: Id, member: Id) -> OffsetCommit {
+    pub(crate) fn of(self, group: Id, member: Id) -> OffsetCommit {
         OffsetCommit {
             group,
             generation: self.generation,
@@ -65,7 +65,7 @@ impl Commit {
 /// the order of the commits.
 ///
 /// A commit can be repeated: the same offset has no further effect.
-pub async fn commit(
+pub(crate) async fn commit(
     context: &Context,
     group: &Group,
     member: Id,
@@ -176,7 +176,7 @@ async fn known_or_new(
 }
 
 /// Parses the optional id of a member.
-pub fn member_of(text: &str) -> Result<Option<Id>, Error> {
+pub(crate) fn member_of(text: &str) -> Result<Option<Id>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -386,7 +386,7 @@ fn shown(
     }
     // `without_match` counts the next offsets that the filter of a queue is known to skip.
     let next_offset = progress.offset + progress.without_match;
-    // Records that retention has deleted count as `skipped_records`, not as lag.
+    // Records that retention has deleted count as `missed_records`, not as lag.
     let next_readable = next_offset.max(progress.log_start_offset);
     let unread = lag::unread(&progress);
     let is_queue = group.mode().is_queue();
@@ -403,7 +403,7 @@ fn shown(
         // Dead letters and delayed records are no lag.
         lag: Some(unread + progress.blocked + progress.leased + progress.retrying),
         lag_ms: Some(u64::try_from(age_ms).unwrap_or(0)),
-        skipped_records: skips::count(&progress.skips, next_offset..next_readable),
+        missed_records: skips::count(&progress.skips, next_offset..next_readable),
         skips: progress.skips,
         leased: is_queue.then_some(progress.leased),
         retrying: is_queue.then_some(progress.retrying),

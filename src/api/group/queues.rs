@@ -34,7 +34,7 @@ pub enum Spare {
 ///
 /// # Errors
 /// [`Rejection::GroupExists`], [`Rejection::TopicExists`], or a limit.
-pub async fn create(
+pub(crate) async fn create(
     context: &Context,
     queue: &Group,
     own: &OwnTopic,
@@ -152,7 +152,7 @@ pub(crate) async fn purge(
 ///
 /// # Errors
 /// The group has members, or other groups read its topics, and the request does not accept that.
-pub async fn delete(
+pub(crate) async fn delete(
     context: &Context,
     queue: &Group,
     request: &DeleteGroupRequest,
@@ -223,4 +223,3 @@ async fn check_redriven_letters(
     }
     Ok(())
 }
-

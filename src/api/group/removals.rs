@@ -11,17 +11,17 @@ use quipu_engine::cluster::command::{CommandKind, DeleteTopic, Topic};
 use quipu_engine::cluster::{State, tick};
 use quipu_engine::group::subscription::{is_abandoned, reads};
 
+use super::subscribe::remove_if_finished;
 use crate::Context;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::{buffered, lag, partitions};
 use crate::tasks::{Failures, Task};
 use crate::topic_settings::SNS_PREFIX;
-use super::subscribe::remove_if_finished;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Removes finished subscriptions and abandoned topics while this node leads the metadata.
-pub(crate) struct Removals {
+pub struct Removals {
     context: Context,
 }
 
@@ -79,7 +79,7 @@ async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures>
         state.topics_from(SNS_PREFIX).take_while(|topic| topic.name.starts_with(SNS_PREFIX));
     let abandoned: Vec<_> = of_sns.filter(|topic| is_abandoned(state, topic)).collect();
     for topic in abandoned {
-        if is_needed_by_copies(context, state, topic).await {
+        if is_needed_by_mirrors(context, state, topic).await {
             continue;
         }
         match context
@@ -96,8 +96,8 @@ async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures>
 /// Returns true if another cluster may still need records of a topic whose only remaining groups
 /// are those of links.
 ///
-/// DURABILITY: queues in the other cluster can subscribe to its copy of the topic.
-async fn is_needed_by_copies(context: &Context, state: &State, topic: &Topic) -> bool {
+/// DURABILITY: queues in the other cluster can subscribe to its mirror of the topic.
+async fn is_needed_by_mirrors(context: &Context, state: &State, topic: &Topic) -> bool {
     let partitions: Vec<_> = partitions::partitions_of(topic).collect();
     for link in state.groups().iter().filter(|group| reads(group, topic)) {
         let call = RequestContext::with_default_timeout(CallSource::INTERNAL);

@@ -17,7 +17,7 @@ use quipu_protocol::types::LogId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::{Context, Error, Freshness};
+use super::admin::{check_topics, settings_of};
 use crate::commands::execute;
 use crate::context::lookup::find_group;
 use crate::convert::{self, OffsetSpec};
@@ -27,7 +27,7 @@ use crate::progress::partitions::{self, GroupPartition};
 use crate::queue::declared::check_not_exclusive;
 use crate::read::offsets::look_up;
 use crate::topic_settings::SNS_PREFIX;
-use super::admin::{check_topics, settings_of};
+use crate::{Context, Error, Freshness};
 
 /// Serves a Subscribe call. `check_admin` fails unless the client is an administrator.
 pub(crate) async fn subscribe<F: Future<Output = Result<(), Error>>>(

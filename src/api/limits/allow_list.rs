@@ -144,5 +144,4 @@ mod tests {
         }
         assert_eq!(AllowList::parse("example.org"), None);
     }
-
 }

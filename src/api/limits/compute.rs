@@ -38,7 +38,7 @@ impl ThreadBudget {
     /// records take a tenth of the time, so they do not count.
     ///
     /// The computation gets a buffer for decompressed records.
-    pub fn compute<T: Send + 'static>(
+    pub(crate) fn compute<T: Send + 'static>(
         &self,
         bytes: usize,
         computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,

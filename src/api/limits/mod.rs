@@ -40,14 +40,14 @@ use quipu_protocol::batch;
 use self::allow_list::AllowList;
 
 /// Maximum size of a response with more than one batch, in bytes.
-pub const RESPONSE_BYTES_MAX: usize = 3_670_016;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 3_670_016;
 /// Maximum size of a batch, in bytes, unless its topic has another one. The response with such a
 /// batch fits a message.
 pub const BATCH_BYTES: u32 = RESPONSE_BYTES_MAX as u32;
 /// Maximum size of a record, in bytes, unless its topic has another one.
-pub const RECORD_BYTES: u32 = 1 << 20;
+pub(crate) const RECORD_BYTES: u32 = 1 << 20;
 /// The largest limits that a topic can have.
-pub const BATCH_BYTES_MAX: u32 = batch::Limits::LARGEST.batch_bytes_max;
+pub(crate) const BATCH_BYTES_MAX: u32 = batch::Limits::LARGEST.batch_bytes_max;
 pub const RECORD_BYTES_MAX: u32 = batch::Limits::LARGEST.record_bytes_max;
 /// Maximum size of a request with a batch, in bytes. As it arrives, it counts for the memory of its
 /// client.
@@ -56,7 +56,7 @@ pub const PRODUCE_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX as usize + (1 << 
 pub const NAMED_PARTITIONS_MAX: usize = 1_000;
 
 /// Returns the maximum size of a record in a topic, in bytes. It grows with that of a batch.
-pub fn record_bytes_max(config: &TopicConfig) -> u32 {
+pub(crate) fn record_bytes_max(config: &TopicConfig) -> u32 {
     let growing = RECORD_BYTES.max(config.batch_bytes_max.unwrap_or(0));
     config.record_bytes_max.unwrap_or(growing).min(RECORD_BYTES_MAX)
 }
@@ -143,10 +143,6 @@ impl Default for Limits {
     }
 }
 
-
-
-
-
 /// The settings `bucket.*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BucketConfig {
@@ -167,4 +163,3 @@ impl Default for BucketConfig {
         }
     }
 }
-

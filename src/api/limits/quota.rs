@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
-use quipu_engine::cluster::{Node, State};
 use quipu_engine::cluster::command::{Quota, topic_of};
+use quipu_engine::cluster::{Node, State};
 use quipu_protocol::proto::internal::ReplicaSize;
 use quipu_protocol::types::{Id, LogId};
 use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
@@ -164,7 +164,7 @@ impl Meter {
 }
 
 impl Throttle {
-    pub fn new(node: Arc<Node>, usages: &Usages, user: &str) -> Self {
+    pub(crate) fn new(node: Arc<Node>, usages: &Usages, user: &str) -> Self {
         Self(Some((node, usages.of(user))))
     }
 
@@ -355,4 +355,3 @@ pub fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullTopics {
     }
     full
 }
-

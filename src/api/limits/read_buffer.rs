@@ -62,7 +62,7 @@ struct HeldBytes {
 
 impl ReadBuffer {
     /// Creates a buffer for up to `bytes_max` bytes.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
         let free = Arc::new(Semaphore::new(bytes_max as usize));
         Self { free, bytes_max, unread: Arc::default() }

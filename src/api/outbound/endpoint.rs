@@ -12,13 +12,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use http::Uri;
 
 use crate::Error;
-use crate::limits::compute::ThreadBudget;
 use crate::limits::allow_list::AllowList;
+use crate::limits::compute::ThreadBudget;
 
 const URL_BYTES_MAX: usize = 2_048;
-
-
-
 
 /// The URL of a webhook, or of the issuer of tokens.
 pub struct Endpoint {
@@ -44,7 +41,7 @@ pub enum AddressError {
 }
 
 impl Endpoint {
-    pub fn parse(url: &str) -> Result<Self, Error> {
+    pub(crate) fn parse(url: &str) -> Result<Self, Error> {
         let expected =
             format!("an http or https URL of at most {URL_BYTES_MAX} bytes, without credentials");
         Self::try_parse(url).ok_or_else(|| Error::field("webhook.url", expected))
@@ -86,7 +83,10 @@ impl Endpoint {
     }
 
     /// Returns the allowed addresses that the endpoint has now. There is at least one.
-    pub async fn resolve(&self, allowed: &AllowList) -> Result<Vec<SocketAddr>, AddressError> {
+    pub(crate) async fn resolve(
+        &self,
+        allowed: &AllowList,
+    ) -> Result<Vec<SocketAddr>, AddressError> {
         let name = (self.host.clone(), self.port);
         let found = self.lookups.run(move || name.to_socket_addrs().ok()).await;
         let found = found.ok().flatten().ok_or(AddressError::Unknown)?;
@@ -100,8 +100,6 @@ impl Endpoint {
         Ok(usable)
     }
 }
-
-
 
 #[cfg(test)]
 mod tests {

@@ -28,8 +28,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::limits::allow_list::AllowList;
 use super::endpoint::{AddressError, Endpoint};
+use crate::limits::allow_list::AllowList;
 
 /// Maximum size of the head of a response, and of its body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -68,7 +68,7 @@ pub struct Connector {
 }
 
 /// An open connection. It is closed when it is dropped.
-pub struct Connection {
+pub(crate) struct Connection {
     requests: SendRequest<Full<Bytes>>,
     used_at: Instant,
     _task: DropGuard,
@@ -97,7 +97,7 @@ impl Connector {
 
     /// Sends a request, and returns the head of the response. Uses the `idle` connection if there
     /// is one, and leaves a connection there if the next request can use it.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         endpoint: &Endpoint,
         idle: &mut Option<Connection>,

@@ -156,7 +156,7 @@ impl Bootstrap {
     }
 
     /// Returns the address at which other nodes reach `node`.
-    pub fn peer_address(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn peer_address(&self, node: NodeId) -> Option<String> {
         if let Some(running) = self.node.get() {
             return running.peer_address(node);
         }

@@ -87,7 +87,7 @@ impl Channels {
     ///
     /// # Errors
     /// [`PeerError`] if the address is invalid.
-    pub fn get(&self, node: NodeId, address: &str) -> Result<Channel, PeerError> {
+    pub(crate) fn get(&self, node: NodeId, address: &str) -> Result<Channel, PeerError> {
         let mut by_node = self.by_node.lock().expect("no thread panics with the lock");
         if let Some((_, channel)) = by_node.get(&node).filter(|(current, _)| current == address) {
             return Ok(channel.clone());
@@ -98,12 +98,6 @@ impl Channels {
         let channel = tls::connect_lazy(&endpoint, self.to_peers());
         by_node.insert(node, (address.to_owned(), channel.clone()));
         Ok(channel)
-    }
-
-    /// Removes the channels to nodes that were removed.
-    pub fn retain(&self, is_there: impl Fn(NodeId) -> bool) {
-        let mut by_node = self.by_node.lock().expect("no thread panics with the lock");
-        by_node.retain(|node, _| is_there(*node));
     }
 }
 
@@ -188,8 +182,7 @@ mod tests {
         channels.get(NodeId(1), "127.0.0.1:2").unwrap();
         channels.get(NodeId(2), "127.0.0.1:3").unwrap();
         assert_eq!(address(1).as_deref(), Some("127.0.0.1:2"));
-        channels.retain(|node| node == NodeId(1));
-        assert_eq!(address(2), None);
+        assert_eq!(address(2).as_deref(), Some("127.0.0.1:3"));
         assert!(channels.get(NodeId(3), "no address").is_err());
     }
 

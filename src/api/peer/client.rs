@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{Command, CommandKind};
 use quipu_engine::cluster::{self, Identity, Node, ReplicaReport, ReplicaSlots};
-use quipu_engine::partition::CopiedRecords;
+use quipu_engine::partition::TransferredRecords;
 use quipu_engine::storage::{Compacted, Entry, EntryHeader, HEADER_BYTES};
 use quipu_protocol::proto::internal::{
-    BootstrapClusterRequest, CopiedEntry, CopyRecordsRequest, DescribeReplicaRequest,
-    GetIdentityRequest, HeartbeatRequest, ProposeRequest, TransferLeadershipRequest,
+    BootstrapClusterRequest, DescribeReplicaRequest, GetIdentityRequest, HeartbeatRequest,
+    ProposeRequest, TransferLeadershipRequest, TransferRecordsRequest, TransferredEntry,
 };
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{self, BytesList};
@@ -28,7 +28,7 @@ use super::transport::note_outdated;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-const COPY_TIMEOUT: Duration = Duration::from_secs(30);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Seed for the headers of copied entries. Headers in segments have a salt.
 const HEADER_SEED: u32 = 0;
 
@@ -276,19 +276,19 @@ pub async fn inspect_replica(
 ///
 /// # Errors
 /// [`PeerError`], also if an entry is invalid.
-pub async fn copy_records(
+pub async fn transfer_records(
     channel: Channel,
     cluster: ClusterId,
     log: LogId,
     offsets: Range<u64>,
-) -> Result<CopiedRecords, PeerError> {
-    let request = CopyRecordsRequest {
+) -> Result<TransferredRecords, PeerError> {
+    let request = TransferRecordsRequest {
         cluster_id: Some(cluster.into()),
         log_id: Some(log.into()),
         offset: offsets.start,
         end_offset: offsets.end,
     };
-    let found = call(channel, request, COPY_TIMEOUT).await?;
+    let found = call(channel, request, TRANSFER_TIMEOUT).await?;
     let entries = found.entries.into_iter().map(entry_of).collect::<Option<_>>();
     let state = Compacted {
         compared_before: found.compared_before,
@@ -296,17 +296,17 @@ pub async fn copy_records(
         ..Compacted::NOTHING
     };
     let entries = entries.ok_or(PeerError("its response has an invalid entry".to_owned()))?;
-    Ok(CopiedRecords { entries, next_offset: found.next_offset, state })
+    Ok(TransferredRecords { entries, next_offset: found.next_offset, state })
 }
 
 /// Encodes an entry for another replica.
-pub(super) fn copied_entry(entry: Entry) -> CopiedEntry {
+pub(super) fn transferred_entry(entry: Entry) -> TransferredEntry {
     let header = entry.header.encode(HEADER_SEED).to_vec().into();
-    CopiedEntry { header, payload: entry.payload }
+    TransferredEntry { header, payload: entry.payload }
 }
 
 /// Decodes an entry from another replica. Returns `None` if the entry is damaged.
-fn entry_of(copied: CopiedEntry) -> Option<Entry> {
+fn entry_of(copied: TransferredEntry) -> Option<Entry> {
     let header: &[u8; HEADER_BYTES] = copied.header.as_ref().try_into().ok()?;
     let header = EntryHeader::decode(header, HEADER_SEED).ok()?;
     let entry = Entry { header, payload: copied.payload };

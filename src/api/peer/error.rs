@@ -25,12 +25,12 @@ impl CallError {
     }
 
     /// Returns the reason, or `None` if the connection failed.
-    pub fn reason(&self) -> Option<ErrorReason> {
+    pub(crate) fn reason(&self) -> Option<ErrorReason> {
         Some(self.detail.reason()).filter(|reason| *reason != ErrorReason::Unspecified)
     }
 
     /// Returns a value of the metadata.
-    pub fn number(&self, name: &str) -> Option<u64> {
+    pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.detail.metadata.get(name)?.parse().ok()
     }
 }

@@ -24,8 +24,8 @@ pub use self::channels::{
     Channels, FORWARD_HEADER, FORWARD_OFF, addressee, forward, forward_stream,
 };
 pub use self::client::{
-    Heartbeat, NodeIdentity, PeerError, ReplicaStatus, announce, copy_records, identify,
-    inspect_replica, propose_at, send_bootstrap, supported_level, transfer_replica,
+    Heartbeat, NodeIdentity, PeerError, ReplicaStatus, announce, identify, inspect_replica,
+    propose_at, send_bootstrap, supported_level, transfer_records, transfer_replica,
 };
 pub use self::error::CallError;
 pub use self::produce_stream::{ForwardStream, ResponseReceiver};

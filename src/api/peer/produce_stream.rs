@@ -60,20 +60,23 @@ pub struct ForwardStream {
 
 impl ForwardStream {
     /// Opens a stream of requests over `channel`.
-    pub fn open(channel: Channel, trace: Option<TraceContext>) -> Self {
+    pub(crate) fn open(channel: Channel, trace: Option<TraceContext>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(run(channel, queue, trace));
         Self { requests }
     }
 
     /// Returns false if the stream has ended and a new one is necessary.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         !self.requests.is_closed()
     }
 
     /// Sends a request. Returns it to the caller if the queue is full or the stream has ended.
     #[allow(clippy::result_large_err, reason = "the request is sent again at once")]
-    pub fn try_send(&self, request: ProduceRequest) -> Result<ResponseReceiver, ProduceRequest> {
+    pub(crate) fn try_send(
+        &self,
+        request: ProduceRequest,
+    ) -> Result<ResponseReceiver, ProduceRequest> {
         let (response, outcome) = oneshot::channel();
         let sent = self.requests.try_send((request, Unsent(Some(response))));
         sent.map(|()| outcome).map_err(|error| error.into_inner().0)
@@ -86,7 +89,7 @@ impl ForwardStream {
         clippy::async_yields_async,
         reason = "the outcome arrives later than the space in the queue"
     )]
-    pub fn send(
+    pub(crate) fn send(
         &self,
         request: ProduceRequest,
     ) -> impl Future<Output = ResponseReceiver> + Send + 'static {

@@ -57,7 +57,7 @@ pub struct Proposer {
 
 impl Proposer {
     /// Creates a proposer for `node`.
-    pub fn new(node: Arc<Node>, channels: Arc<Channels>) -> Self {
+    pub(crate) fn new(node: Arc<Node>, channels: Arc<Channels>) -> Self {
         Self { node, channels }
     }
 
@@ -83,7 +83,7 @@ impl Proposer {
     ///
     /// # Errors
     /// [`ProposeError::NoLeader`].
-    pub async fn catch_up(&self, deadline: Instant) -> Result<bool, ProposeError> {
+    pub(crate) async fn catch_up(&self, deadline: Instant) -> Result<bool, ProposeError> {
         let proposed = self.retry_until_leader(deadline, None).await?;
         Ok(self.wait_until_applied(proposed.index, deadline).await)
     }

@@ -91,7 +91,7 @@ impl RequestContext {
     }
 
     /// Returns the time since an item of a stream was received, at most its time limit.
-    pub fn stream_item_age(&self) -> Duration {
+    pub(crate) fn stream_item_age(&self) -> Duration {
         TIMEOUT_DEFAULT.saturating_sub(self.time_left())
     }
 
@@ -101,7 +101,7 @@ impl RequestContext {
     }
 
     /// Creates a request to another node on behalf of this call.
-    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+    pub(crate) fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request.set_timeout(self.time_left());
         mark_forwarded(&mut request, self.trace);
@@ -129,7 +129,7 @@ impl CallSource {
     pub const LOCAL_ONLY: Self = Self { may_forward: false, ..Self::INTERNAL };
 
     /// Reads a call's header.
-    pub fn of(header: &HeaderMap) -> Self {
+    pub(crate) fn of(header: &HeaderMap) -> Self {
         let accepted =
             header.get(ACCEPTED_BYTES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let accepted_bytes = accepted.unwrap_or(MESSAGE_BYTES_MAX);
@@ -137,7 +137,7 @@ impl CallSource {
     }
 
     /// Creates the request of a stream to another node on behalf of this call.
-    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+    pub(crate) fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         mark_forwarded(&mut request, self.trace);
         mark_accepted(&mut request, self.accepted_bytes);

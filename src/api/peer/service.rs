@@ -11,14 +11,15 @@ use quipu_engine::cluster::command::{Command, CommandKind, Id, RegisterNode};
 use quipu_engine::cluster::{
     self, Identity, MetadataReport, Node, Outdated, ReplicaReport, ReplicaSlots,
 };
-use quipu_engine::partition::{CopiedRecords, Handle, compacted_before};
+use quipu_engine::partition::{Handle, TransferredRecords, compacted_before};
 use quipu_engine::raft::{Frame, ReplicaView, Role, recorded_membership};
 use quipu_protocol::proto::error::to_status;
 use quipu_protocol::proto::internal::{
-    BootstrapClusterRequest, BootstrapClusterResponse, ClusterBootstrap, CopyRecordsRequest,
-    CopyRecordsResponse, DescribeReplicaRequest, DescribeReplicaResponse, GetIdentityRequest,
-    GetIdentityResponse, HeartbeatRequest, HeartbeatResponse, InitialNode, PeerAddress,
-    ProposeRequest, ProposeResponse, TransferLeadershipRequest, TransferLeadershipResponse,
+    BootstrapClusterRequest, BootstrapClusterResponse, ClusterBootstrap, DescribeReplicaRequest,
+    DescribeReplicaResponse, GetIdentityRequest, GetIdentityResponse, HeartbeatRequest,
+    HeartbeatResponse, InitialNode, PeerAddress, ProposeRequest, ProposeResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse, TransferRecordsRequest,
+    TransferRecordsResponse,
 };
 use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
 use quipu_protocol::proto::stream::{self, BytesList, EncodeMessage};
@@ -34,7 +35,7 @@ use uuid::Uuid;
 
 use super::Unencrypted;
 use super::bootstrap::Bootstrap;
-use super::client::copied_entry;
+use super::client::transferred_entry;
 use super::error::OTHER_CLUSTER;
 use super::propose::{ProposeError, Proposer, response, unless_read};
 use super::transport::{
@@ -47,10 +48,10 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Time without heartbeats after which another directory may replace that of a node.
 const SILENT: Duration = Duration::from_secs(10);
 const HOPS_MAX: u32 = 3;
-/// Length of the records that one call copies.
-const COPY_BYTES: usize = 1 << 20;
-/// Pause of a copy that exceeds the rate for new replicas.
-const COPY_PAUSE: Duration = Duration::from_millis(50);
+/// Length of the records that one call transfers.
+const TRANSFER_BYTES: usize = 1 << 20;
+/// Pause of a transfer that exceeds the catch-up rate.
+const TRANSFER_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the requests of other nodes.
 #[derive(Debug, Clone)]
@@ -111,7 +112,9 @@ impl PeerServer {
             DescribeReplicaRequest::PATH => {
                 encode(self.describe_replica(message.await?.decode()?).await?)
             }
-            CopyRecordsRequest::PATH => encode(self.copy_records(message.await?.decode()?).await?),
+            TransferRecordsRequest::PATH => {
+                encode(self.transfer_records(message.await?.decode()?).await?)
+            }
             TransferLeadershipRequest::PATH => {
                 encode(self.transfer_leadership(message.await?.decode()?).await?)
             }
@@ -510,32 +513,32 @@ impl PeerServer {
         })
     }
 
-    /// Returns committed records of this node's replica, about `COPY_BYTES` at a time. Another
+    /// Returns committed records of this node's replica, about `TRANSFER_BYTES` at a time. Another
     /// replica needs them for the compacted part of its log, and continues at `next_offset`.
-    async fn copy_records(
+    async fn transfer_records(
         &self,
-        request: CopyRecordsRequest,
-    ) -> Result<CopyRecordsResponse, Status> {
+        request: TransferRecordsRequest,
+    ) -> Result<TransferRecordsResponse, Status> {
         let node = self.node(request.cluster_id)?;
         let log = LogId::of(request.log_id);
         let handle = node
             .replica(log)
             .ok_or_else(|| Status::not_found("the node has no replica of the log"))?;
-        // The copy counts towards the rate limit on the data for new replicas.
-        let rate = &node.partition_shards().counters().copy_rate;
+        // The transfer counts towards the catch-up rate.
+        let rate = &node.partition_shards().counters().catch_up_rate;
         while rate.is_exceeded(Instant::now().into_std()) {
-            tokio::time::sleep(COPY_PAUSE).await;
+            tokio::time::sleep(TRANSFER_PAUSE).await;
         }
         let offsets = request.offset..request.end_offset;
-        let read = move || CopiedRecords::read(handle.committed(), offsets, COPY_BYTES);
+        let read = move || TransferredRecords::read(handle.committed(), offsets, TRANSFER_BYTES);
         let read =
             spawn_blocking(read).await.map_err(|error| Status::internal(error.to_string()))?;
-        let CopiedRecords { entries, next_offset, state } =
+        let TransferredRecords { entries, next_offset, state } =
             read.map_err(|error| Status::unavailable(error.to_string()))?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
         rate.count(bytes, Instant::now().into_std());
-        Ok(CopyRecordsResponse {
-            entries: entries.into_iter().map(copied_entry).collect(),
+        Ok(TransferRecordsResponse {
+            entries: entries.into_iter().map(transferred_entry).collect(),
             next_offset,
             compared_before: state.compared_before,
             replaced_before: state.replaced_before,

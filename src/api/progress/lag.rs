@@ -13,12 +13,11 @@ use quipu_protocol::proto::internal::{
 use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId};
 
-use crate::{Context, Error};
 use crate::commands::{decode_error, encode_error};
-use crate::context::scanned::Scanned;
 use crate::leaders::{self, Kind};
 use crate::peer::RequestContext;
 use crate::read::fetch::{read, waits_for_bucket};
+use crate::{Context, Error};
 
 /// The replicas that confirm the state of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +30,7 @@ enum Confirmation {
 
 /// Reads a group's offsets in partitions, each given with the group's start offset. Returns the
 /// results in the order of the partitions.
-pub async fn inspect(
+pub(crate) async fn inspect(
     context: &Context,
     group: GroupId,
     logs: Vec<(LogId, u64)>,
@@ -147,13 +146,15 @@ async fn inspect_local(
 const BUCKET_WAIT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Returns the time at which the record at `offset` was appended.
-pub async fn oldest_ms(
+pub(crate) async fn oldest_ms(
     context: &Context,
     handle: &Handle,
     offset: u64,
 ) -> Result<Option<i64>, Error> {
     match read(context, handle, offset..offset + 1, 1, BUCKET_WAIT).await {
-        Err(error) if waits_for_bucket(&error) => Ok(context.bucket().archived_time_near(handle, offset)),
+        Err(error) if waits_for_bucket(&error) => {
+            Ok(context.bucket().archived_time_near(handle, offset))
+        }
         Ok(found) => Ok(found.batches.first().map(|batch| batch.header.append_time_ms)),
         // Retention deleted the record in the meantime.
         Err(error) if error.log_start().is_some() => Ok(None),

@@ -21,4 +21,3 @@ pub fn buffered<F: Future<Output: Send> + Send>(
 ) -> impl Future<Output = Vec<F::Output>> + Send {
     join_limited(AT_ONCE_MAX, futures)
 }
-

@@ -15,13 +15,13 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{Id, LogId};
 use tokio::time::Instant;
 
-use crate::{Context, Error};
+use super::lag;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{self, OffsetSpec};
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::peer::RequestContext;
 use crate::read::offsets::{look_up, wait_for_transactions};
-use super::lag;
+use crate::{Context, Error};
 
 /// A partition that a group reads.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ pub fn target(topic: &Topic, partition: u32) -> PartitionRef {
 }
 
 /// Returns all partitions that a group reads, by topic and number.
-pub fn all(state: &State, group: &Group) -> Vec<GroupPartition> {
+pub(crate) fn all(state: &State, group: &Group) -> Vec<GroupPartition> {
     let mut topics: Vec<&Topic> = subscription::topics(state, group).collect();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     topics.into_iter().flat_map(partitions_of).collect()
@@ -59,7 +59,7 @@ pub fn all(state: &State, group: &Group) -> Vec<GroupPartition> {
 ///
 /// # Errors
 /// A partition does not exist, or the group does not read it.
-pub fn named(
+pub(crate) fn named(
     state: &State,
     group: &Group,
     requested: &[api::TopicPartitions],
@@ -158,7 +158,7 @@ pub async fn offsets(
 
 /// Returns the offset after the acknowledged records of each partition, as soon as no transaction
 /// is open before that offset. A partition fails if that takes half of the call's time.
-pub async fn acknowledged_ends(
+pub(crate) async fn acknowledged_ends(
     context: &Context,
     partitions: &[GroupPartition],
     call: RequestContext,
@@ -203,7 +203,7 @@ async fn positions(
 }
 
 /// Returns the log of each partition with the group's start offset.
-pub fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId, u64)> {
+pub(crate) fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId, u64)> {
     let mut starts = Vec::with_capacity(partitions.len());
     for found in partitions {
         let PartitionRef { partition, log, .. } = found.target;

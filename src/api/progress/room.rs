@@ -55,7 +55,7 @@ pub(crate) fn is_limited_here(context: &Context, target: &PartitionRef) -> bool 
 }
 
 /// Fails if the queue of a partition that this node leads is full, unless it has the batch already.
-pub async fn check(
+pub(crate) async fn check(
     context: &Context,
     target: &PartitionRef,
     batch: &Entry,
@@ -69,4 +69,3 @@ pub async fn check(
         context.node().replica(target.log).ok_or_else(|| context.not_leader(target.log))?;
     if handle.is_duplicate(batch).await? { Ok(()) } else { Err(Error::QueueTooLong) }
 }
-

@@ -19,7 +19,6 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
-use crate::{Context, Error};
 use crate::commands::execute;
 use crate::context::lookup::PartitionRef;
 use crate::limits::read_buffer::Disconnect;
@@ -27,6 +26,7 @@ use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::GroupPartition;
 use crate::read::fetch::fetch;
 use crate::read::records::select;
+use crate::{Context, Error};
 
 /// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
 /// delete their files at different times.
@@ -93,7 +93,7 @@ pub async fn read_from(
 }
 
 /// Reads a single record from the log. Returns `None` if there is none at this offset.
-pub async fn read(
+pub(crate) async fn read(
     context: &Context,
     GroupPartition { topic, target }: &GroupPartition,
     offset: u64,

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Id};
-use quipu_engine::group::{AlterGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Member, Session};
+use quipu_engine::group::{
+    AlterGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Member, Session,
+};
 use quipu_engine::partition::Settlement;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::types::now_ms;
@@ -35,12 +37,8 @@ pub struct Membership {
     _session: Session,
 }
 
-
-
-
-
 /// Postpones the expiry of a queue that a client uses without being its consumer.
-pub async fn renew(context: &Context, queue: &Group) -> Result<(), Error> {
+pub(crate) async fn renew(context: &Context, queue: &Group) -> Result<(), Error> {
     let now_ms = now_ms();
     if queue.expire_after_idle_ms == 0 || queue.has_consumers() || queue.idle_since_ms >= now_ms {
         return Ok(());
@@ -81,7 +79,7 @@ pub(super) fn renewal_interval_ms(queue: &Group) -> Option<u64> {
 ///
 /// # Errors
 /// `Rejection::GroupNotEmpty` if the consumer or another consumer is exclusive.
-pub async fn join(
+pub(crate) async fn join(
     context: &Context,
     queue: Id,
     member: Member,
@@ -100,7 +98,7 @@ pub async fn join(
 }
 
 /// Returns true if no worker has a record of the queue. Returns false if that is unknown.
-pub async fn has_no_leases(context: &Context, queue: &Group, call: RequestContext) -> bool {
+pub(crate) async fn has_no_leases(context: &Context, queue: &Group, call: RequestContext) -> bool {
     let partitions = partitions::all(&context.node().state(), queue);
     let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
     let mut commands = Vec::new();
@@ -119,7 +117,7 @@ pub async fn has_no_leases(context: &Context, queue: &Group, call: RequestContex
 ///
 /// # Errors
 /// The metadata has no leader. The node then removes the members later.
-pub async fn leave(
+pub(crate) async fn leave(
     context: &Context,
     members: Vec<Membership>,
     call: RequestContext,
@@ -143,7 +141,11 @@ pub async fn leave(
 ///
 /// DURABILITY: a consumer can reject a message and end its queue at once, but the leader of the
 /// partition publishes the message a moment later.
-pub async fn wait_for_dead_letters(context: &Context, queues: Vec<Id>, call: RequestContext) {
+pub(crate) async fn wait_for_dead_letters(
+    context: &Context,
+    queues: Vec<Id>,
+    call: RequestContext,
+) {
     let deadline = call.deadline.min(Instant::now() + LAST_LETTERS_TIME);
     let call = RequestContext { deadline, ..call };
     let start_ms = now_ms();
@@ -208,4 +210,3 @@ pub fn check_not_exclusive(queue: &Group) -> Result<(), Error> {
     }
     Ok(())
 }
-

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use prost::Message as _;
 use quipu_engine::cluster::Node;
@@ -20,16 +19,16 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
 
-use crate::{Context, Error, counters};
+use super::upcoming::{self, Listing, Times};
+use super::{open, settle};
 use crate::clock::{self, ReliableTime};
 use crate::commands::{execute, execute_one};
 use crate::context::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::lag;
 use crate::progress::partitions::{self, GroupPartition};
-use super::{open, settle};
-use super::upcoming::{self, Listing, Times};
 use crate::progress::room::GRACE;
+use crate::{Context, Error, counters};
 
 /// The shortest life of a record that arrives while a consumer is ready for it. With slow disks or
 /// an election, the cluster itself needs longer than [`GRACE`] to deliver the record.
@@ -53,7 +52,7 @@ pub(super) struct Expiry {
 
 /// The result of a search for expired records.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Dropped {
+pub(crate) struct Dropped {
     /// True if the queue has changed, so that further records may have expired.
     pub(crate) has_changed: bool,
     /// The earliest time at which one of the other records expires, in milliseconds since 1970.
@@ -147,7 +146,7 @@ impl Expiry {
 }
 
 /// Returns the earlier one of two times, of which each can be missing.
-pub fn earlier<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
+pub(crate) fn earlier<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
     first.into_iter().chain(second).min()
 }
 

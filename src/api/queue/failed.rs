@@ -10,16 +10,16 @@ use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
-use crate::{Context, Error};
-use crate::commands::{execute, execute_one};
-use crate::peer::RequestContext;
-use crate::progress::partitions::{self, GroupPartition};
-use crate::receipt::Receipt;
-use super::{content, length, settle};
 use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::queue_named;
+use super::{content, length, settle};
+use crate::commands::{execute, execute_one};
+use crate::peer::RequestContext;
+use crate::progress::partitions::{self, GroupPartition};
+use crate::receipt::Receipt;
+use crate::{Context, Error};
 
 /// Size of the records in a page, in bytes. The last one can be larger.
 const PAGE_BYTES: usize = 2 << 20;
@@ -338,7 +338,7 @@ pub(super) async fn lease(
 
 /// Returns the oldest dead letters from an offset on that no worker has, each with its content. The
 /// content is missing if the offset has no record any more. Leaves out damaged records.
-pub async fn oldest(
+pub(crate) async fn oldest(
     context: &Context,
     queue: &Group,
     partition: &GroupPartition,
@@ -379,7 +379,7 @@ pub async fn oldest(
 }
 
 /// Finishes dead letters of a partition, unless they have changed since they were read.
-pub async fn finish(
+pub(crate) async fn finish(
     context: &Context,
     queue: &Group,
     partition: &GroupPartition,

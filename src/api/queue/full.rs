@@ -10,11 +10,11 @@ use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1::ErrorDetail;
 use tokio::time::timeout;
 
-use crate::{Context, Error};
+use super::receive::queue_named;
 use crate::peer::RequestContext;
 use crate::progress::lag;
 use crate::progress::partitions::{self, GroupPartition};
-use super::receive::queue_named;
+use crate::{Context, Error};
 
 /// Shortest wait of a worker after which the leaders are asked. Otherwise, frequent calls would
 /// cost too much.

@@ -15,7 +15,7 @@
 //! it only makes later records wait longer. The exception is a reset of the queue.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
@@ -26,11 +26,11 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::Id;
 use tokio::time::Instant;
 
+use super::open::{self, COUNT_MAX};
 use crate::Context;
+use crate::context::key_orders::{Earlier, KeyOrder, KeyOrders, Unfinished};
 use crate::peer::RequestContext;
 use crate::progress::buffered;
-use super::open::{self, COUNT_MAX};
-use crate::context::key_orders::{Earlier, KeyOrder, KeyOrders, Unfinished};
 
 /// Time after which the leaders are queried again for the earlier records.
 pub(crate) const POLL: Duration = Duration::from_secs(1);
@@ -41,14 +41,11 @@ const ANSWER_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of earlier records of a queue and a topic whose keys are kept.
 const UNFINISHED_MAX: usize = 100_000;
 
-
-
 impl Earlier {
     fn is_over(&self, end: u64) -> bool {
         self.read_end >= end && self.unfinished.is_empty()
     }
 }
-
 
 impl KeyOrder {
     /// Returns true if no record has to wait for one in another partition.
@@ -109,8 +106,6 @@ impl KeyOrder {
 
 /// The state of a queue, by topic.
 pub(super) type KeyOrdersByTopic = HashMap<Id, Arc<KeyOrder>>;
-
-
 
 /// Returns the topics of a queue in which records may have to wait for others in another partition.
 pub(crate) async fn of_topics(

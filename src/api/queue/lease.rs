@@ -23,20 +23,20 @@ use quipu_protocol::types::now_ms;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::{Context, Error};
+use super::content::REPLICA_IS_BEHIND;
+use super::content::fetch_from;
+use super::expiry::{self, Expiry};
+use super::upcoming::{self, Listing, Times};
+use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
+use super::{open, settle};
 use crate::commands::{execute, execute_one};
+use crate::context::key_orders::KeyOrder;
 use crate::counters::add;
 use crate::peer::RequestContext;
 use crate::progress::partitions::GroupPartition;
 use crate::read::records::select;
 use crate::receipt::Receipt;
-use super::content::fetch_from;
-use super::expiry::{self, Expiry};
-use super::{open, settle};
-use super::upcoming::{self, Listing, Times};
-use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
-use crate::context::key_orders::KeyOrder;
-use super::content::REPLICA_IS_BEHIND;
+use crate::{Context, Error};
 
 /// Maximum time that a call spends skipping records that are not due. There can be a million
 /// delayed ones, and the worker expects an answer at the end of its wait.

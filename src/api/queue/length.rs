@@ -5,26 +5,20 @@
 //! leader [checks](crate::progress::room) the length before it appends a batch.
 
 use std::ops::Range;
-use std::sync::Arc;
 
-use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::log_of;
 use quipu_engine::group::{Group, MaxLength};
 use quipu_engine::partition::{Command, QueueCounts, TrimQueue};
-use quipu_engine::storage::Entry;
-use quipu_protocol::proto::internal::GroupOffset;
-use quipu_protocol::types::Id;
 
-use crate::{Context, Error};
+use super::newest::Newest;
 use crate::commands::execute_one;
 use crate::context::lookup::PartitionRef;
 use crate::convert::OffsetSpec;
 use crate::counters::add;
-use crate::peer::{CallSource, RequestContext};
+use crate::peer::RequestContext;
+use crate::progress::room::waiting_in;
 use crate::progress::{lag, partitions};
 use crate::read::offsets::look_up;
-use super::newest::Newest;
-use crate::progress::room::waiting_in;
+use crate::{Context, Error};
 
 /// The records of a queue in all its partitions.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,7 +33,7 @@ pub struct Length {
 
 /// Counts the records of a queue, including the effect of all confirmed commands. Trims the queue
 /// first if it is too long and has no consumer that could take the excess.
-pub async fn measure(
+pub(crate) async fn measure(
     context: &Context,
     queue: &Group,
     call: RequestContext,
@@ -76,10 +70,9 @@ pub async fn measure(
     Ok(length)
 }
 
-
 /// Drops some of the oldest records of a partition, if more than the maximum length wait. `new` is
 /// the result of [`Newest::countable`]. Returns the number of dropped offsets.
-pub async fn trim(
+pub(crate) async fn trim(
     context: &Context,
     queue: &Group,
     target: &PartitionRef,
@@ -129,12 +122,9 @@ pub(super) async fn check_redrive(
     if letters > room {
         return Err(Error::Precondition(format!(
             "the queue would drop redriven records: its maximum length leaves room for {room} of \
-             {letters} in {topic}/{partition}; redrive fewer with --max, or raise --max-length"
+             {letters} in {topic}/{partition}; redrive fewer with --max-records, or raise \
+             --max-length"
         )));
     }
     Ok(())
 }
-
-
-
-

@@ -10,11 +10,11 @@ use std::ops::Range;
 
 use quipu_engine::partition::QueueCounts;
 
-use crate::{Context, Error};
+use super::content::fetch_from;
 use crate::peer::RequestContext;
 use crate::progress::partitions::GroupPartition;
 use crate::read::records::select;
-use super::content::fetch_from;
+use crate::{Context, Error};
 
 /// Maximum number of fetches in one [`Newest::read`].
 const FETCHES_MAX: usize = 8;
@@ -24,7 +24,7 @@ const OPEN_OFFSETS_MAX: u64 = 10_000;
 
 /// The newest records that reads have found in a partition, from the cursor of a queue on.
 #[derive(Debug, Default)]
-pub struct Newest {
+pub(crate) struct Newest {
     /// The offsets of the records, in ascending order.
     ranges: VecDeque<Range<u64>>,
     /// The number of these records. After a read, it is at most the maximum length.
@@ -39,7 +39,7 @@ pub struct Newest {
 
 impl Newest {
     /// Continues to read towards the offset `end`. Returns true if it has arrived there.
-    pub async fn read(
+    pub(crate) async fn read(
         &mut self,
         context: &Context,
         partition: &GroupPartition,

@@ -75,13 +75,13 @@ async fn list_here(
     let mut records = handle.open_records(queue, ListOpenRequest { count_max, ..request }).await?;
     let log_start = handle.log_start();
     for record in &mut records {
-        // The log no longer has the record, and the queue has not kept a copy of it.
+        // The log no longer has the record, and the queue has not kept it.
         record.is_deleted = record.offset < log_start && record.record.is_none();
     }
     Ok(ListOpenResponse { records, cursor })
 }
 
-/// Returns true if a queue holds the only copy of a record before `end` that was stored at
+/// Returns true if a queue has kept a deleted record before `end` that was stored at
 /// `since_ms` or later.
 pub(crate) async fn keeps_any(
     context: &Context,
@@ -108,8 +108,8 @@ pub(crate) async fn keeps_any(
 
 /// Discards the records before `end` that the queues of a topic have copied out of the log.
 ///
-/// DURABILITY: these are the only copies, so only an explicit deletion may call this. Retention
-/// must leave them alone.
+/// DURABILITY: kept records exist nowhere else, so only an explicit deletion may call this.
+/// Retention must leave them alone.
 pub(crate) async fn discard_kept(
     context: &Context,
     topic: &str,

@@ -19,18 +19,18 @@ use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::{Context, Error};
-use crate::context::lookup::find_group;
-use crate::counters::add;
-use crate::peer::{Backoff, CallSource, RequestContext};
-use crate::progress::partitions::{self, GroupPartition};
 use super::declared::{self, check_not_exclusive};
-use super::{failed, full};
 use super::key_order::{self, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
 use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
+use super::{failed, full};
 use crate::context::key_orders::KeyOrder;
+use crate::context::lookup::find_group;
+use crate::counters::add;
+use crate::peer::{Backoff, CallSource, RequestContext};
+use crate::progress::partitions::{self, GroupPartition};
+use crate::{Context, Error};
 
 /// Longest lease and delay: twelve hours.
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
@@ -137,7 +137,7 @@ impl Found {
     /// is unknown.
     ///
     /// Cancel safe: changes nothing.
-    pub async fn find(
+    pub(crate) async fn find(
         context: &Context,
         queue: &Arc<Group>,
         wait: Duration,
@@ -167,7 +167,7 @@ impl Found {
     ///
     /// After an error whose effect is unknown, it repeats the lease for a while. Otherwise, the
     /// records would come only after the end of their lease, behind later records.
-    pub async fn lease(
+    pub(crate) async fn lease(
         &self,
         context: &Context,
         count_max: u32,

@@ -11,10 +11,9 @@ use quipu_protocol::proto::internal::{FindRecordsRequest, FindRecordsResponse, G
 use quipu_protocol::types::{Id, LogId, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::{Context, Error};
 use crate::context::Route;
-use crate::context::scanned::Scanned;
 use crate::peer::{RequestContext, forward};
+use crate::{Context, Error};
 
 /// Time after which the leaders are looked up again.
 const ROUND: Duration = Duration::from_secs(5);
@@ -203,8 +202,7 @@ impl Search<'_> {
             if has_enough {
                 return;
             }
-            let without_match =
-                self.context.scanned().after(handle.log(), self.queue, cursor);
+            let without_match = self.context.scanned().after(handle.log(), self.queue, cursor);
             if cursor + without_match >= high_watermark {
                 return;
             }

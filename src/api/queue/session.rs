@@ -41,7 +41,7 @@ pub(super) struct Turn {
 }
 
 impl Session {
-    pub fn until(ending: CancellationToken) -> Self {
+    pub(crate) fn until(ending: CancellationToken) -> Self {
         Self { ending, ..Self::default() }
     }
 

@@ -198,7 +198,7 @@ async fn locate(
             }
             // The topic is read-only here. Its queue may still arrive from the other cluster, so
             // the receipt does not count as lost.
-            None if is_copied(context, &receipt.topic) => {
+            None if is_mirrored(context, &receipt.topic) => {
                 return Err(context.read_only_error(&receipt.topic));
             }
             None => lost.push(text),
@@ -211,7 +211,7 @@ async fn locate(
 ///
 /// # Errors
 /// [`Rejection::LeaseLost`] if a queue or a topic was deleted, or those of [`ack`].
-pub async fn finishing(
+pub(crate) async fn finishing(
     context: &Context,
     receipts: Vec<String>,
 ) -> Result<Vec<(LogId, SettleRecords)>, Error> {
@@ -230,7 +230,7 @@ pub async fn finishing(
 }
 
 /// Returns true if this cluster has a topic but does not accept its records.
-fn is_copied(context: &Context, topic: &str) -> bool {
+fn is_mirrored(context: &Context, topic: &str) -> bool {
     let state = context.node().state();
     state.topic_named(topic).is_some_and(|topic| !topic.accepts_records())
 }

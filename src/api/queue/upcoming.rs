@@ -12,14 +12,14 @@ use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
 
-use crate::{Context, Error};
+use super::content::fetch_from;
+use super::expiry::{Expiry, earlier};
 use crate::convert::parse_filter;
 use crate::counters::{Counters, add};
 use crate::peer::RequestContext;
 use crate::progress::partitions::GroupPartition;
 use crate::read::records::records_at;
-use super::content::fetch_from;
-use super::expiry::{Expiry, earlier};
+use crate::{Context, Error};
 
 /// Time after which a read ends early, so that a slow filter does not keep its thread from other
 /// queues.

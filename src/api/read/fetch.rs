@@ -23,7 +23,7 @@ use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use crate::{Context, Error};
+use super::fit::{fit, to_records};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{encoded_bytes, stored_batch};
@@ -32,7 +32,7 @@ use crate::error::BucketError;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::limits::read_buffer::{Disconnect, Space};
 use crate::peer::RequestContext;
-use super::fit::{fit, to_records};
+use crate::{Context, Error};
 
 const BYTES_DEFAULT: u32 = 1 << 20;
 const BYTES_MAX: u32 = 3 << 20;
@@ -400,7 +400,7 @@ fn respond(
 }
 
 /// Counts the batches that a client reads.
-pub fn count_read(context: &Context, topic: Uuid, batches: u64, bytes: u64, records: u64) {
+pub(crate) fn count_read(context: &Context, topic: Uuid, batches: u64, bytes: u64, records: u64) {
     let counters = context.counters();
     add(&counters.batches_out, batches);
     add(&counters.bytes_out, bytes);

@@ -7,12 +7,12 @@ use quipu_protocol::batch::plain_bytes;
 use quipu_protocol::proto::v1::{FetchResponse, StoredBatch};
 use tokio::time::timeout_at;
 
-use crate::{Context, Error};
+use super::records::{Form, HEAD_BYTES, Records, is_to_convert, to_plain};
 use crate::convert::encoded_bytes;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
-use super::records::{Form, HEAD_BYTES, Records, is_to_convert, to_plain};
+use crate::{Context, Error};
 
 /// Replaces the batches of a response by their records at `offsets`, up to about `bytes_max` bytes.
 ///

@@ -18,7 +18,7 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{NodeId, now_ms};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{Context, Error};
+use super::fetch;
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{self, OffsetSpec};
@@ -26,7 +26,7 @@ use crate::leaders::{Kind, send_to_leader};
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
-use super::fetch;
+use crate::{Context, Error};
 
 /// Maximum number of partitions that are looked up concurrently.
 const AT_ONCE_MAX: usize = 32;
@@ -78,7 +78,7 @@ pub async fn look_up(
 ///
 /// # Errors
 /// A transaction is still open at `deadline`. Also those of [`look_up`].
-pub async fn wait_for_transactions(
+pub(crate) async fn wait_for_transactions(
     context: &Context,
     topic: &str,
     targets: Vec<PartitionRef>,
@@ -250,7 +250,11 @@ async fn look_up_local(
             let local_start = handle.committed().local_start();
             // If the first record on the disk is late enough, the bucket may have an earlier match.
             if log_start < local_start && found.unwrap_or(acknowledged_end) <= local_start {
-                found = context.bucket().archived_offset_for_time(handle, time_ms, is_end).await?.or(found);
+                found = context
+                    .bucket()
+                    .archived_offset_for_time(handle, time_ms, is_end)
+                    .await?
+                    .or(found);
             }
             if is_end && found.is_some() {
                 let handle = handle.clone();

@@ -17,8 +17,8 @@ use quipu_protocol::batch::{
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1::{Header, LogRecord, StoredBatch, StoredRecord};
 
-use crate::{Context, Error};
 use crate::convert::encoded_bytes;
+use crate::{Context, Error};
 
 /// The maximum length of a message with several converted records, in bytes.
 pub(crate) const PLAIN_BYTES: usize = 256 << 10;
@@ -29,7 +29,7 @@ pub(crate) const MESSAGE_RECORDS_MAX: usize = 500;
 /// The maximum size of the single records in a message of a stream, in bytes.
 pub(crate) const MESSAGE_BYTES: usize = 1 << 20;
 /// Space for the fields of a message besides its records, in bytes.
-pub const HEAD_BYTES: usize = 1 << 10;
+pub(crate) const HEAD_BYTES: usize = 1 << 10;
 /// The number of the field `RecordBatch.records`.
 pub const RECORDS_FIELD: u32 = 2;
 
@@ -46,7 +46,7 @@ pub(crate) enum Form {
 
 /// Collects the single records of one message.
 #[derive(Debug)]
-pub struct Records {
+pub(crate) struct Records {
     pub taken: Vec<StoredRecord>,
     /// The size of `taken` in the message.
     pub(crate) encoded_bytes: usize,
@@ -60,7 +60,7 @@ pub struct Records {
 
 impl Records {
     /// Begins a message. It gets at least one record, and otherwise stays within both limits.
-    pub fn new(records_max: usize, bytes_max: usize, accepted_bytes: usize) -> Self {
+    pub(crate) fn new(records_max: usize, bytes_max: usize, accepted_bytes: usize) -> Self {
         Self {
             taken: Vec::new(),
             encoded_bytes: 0,
@@ -166,7 +166,7 @@ pub(crate) async fn to_plain(
 ///
 /// # Errors
 /// [`Error::Batch`] if the stored batch is corrupt.
-pub async fn select(
+pub(crate) async fn select(
     context: &Context,
     stored: StoredBatch,
     offsets: Range<u64>,

@@ -15,21 +15,16 @@ use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 use tokio::time::Instant;
 
-use crate::{Context, Error, PartitionRef};
-use crate::limits::read_buffer::Disconnect;
-use crate::peer::RequestContext;
 use super::fetch::serve;
 use crate::context::time_index::LogKey;
+use crate::limits::read_buffer::Disconnect;
+use crate::peer::RequestContext;
+use crate::{Context, Error, PartitionRef};
 
 /// Size of one read, in bytes.
 const READ_BYTES: u32 = 1 << 20;
 /// Time before the deadline of a request at which its search ends.
 const RESPONSE_TIME: Duration = Duration::from_secs(3);
-
-
-
-
-
 
 /// A search in some offsets of a partition.
 pub struct Search<'a> {

@@ -133,7 +133,7 @@ impl Runner {
     }
 
     /// Returns the failures that have lasted for at least `age`.
-    pub fn failures(&self, age: Duration) -> Vec<Failure> {
+    pub(crate) fn failures(&self, age: Duration) -> Vec<Failure> {
         self.statuses().iter().flat_map(|status| status.failures(age)).collect()
     }
 

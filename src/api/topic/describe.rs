@@ -10,14 +10,14 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::{Context, Error};
+use super::BEFORE_OFFSET;
 use crate::context::Route;
 use crate::peer::{self, ReplicaStatus, RequestContext};
 use crate::queue::open::discard_kept;
 use crate::read::offsets::wait_for_transactions;
 use crate::tasks::join_limited;
 use crate::topic_settings::Settings;
-use super::BEFORE_OFFSET;
+use crate::{Context, Error};
 
 /// Maximum number of leaders that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 64;
@@ -154,7 +154,7 @@ pub async fn delete_all_records(
     Ok(api::DeleteAllRecordsResponse { records: deleted.iter().sum() })
 }
 
-/// Deletes the records of a partition below an offset, including the copies that queues keep.
+/// Deletes the records of a partition below an offset, including those that queues have kept.
 ///
 /// # Errors
 /// The topic is read-only, the offset is after the high watermark, or the partition has no leader.

@@ -37,4 +37,3 @@ pub(crate) async fn flush_all(context: &Context, call: RequestContext) {
     let flushes: Vec<_> = flushes.collect();
     wait::at_most(WAIT_MAX.min(call.time_left() / 4), join_all(flushes)).await;
 }
-

@@ -1,8 +1,8 @@
 //! Creates, describes, alters and deletes topics.
 
 pub mod describe;
-pub mod recover;
 pub mod flush;
+pub mod recover;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,21 +19,20 @@ use quipu_engine::cluster::{
 use quipu_engine::wait;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, now_ms};
-use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use self::describe::describe_topic;
-use crate::topic_settings::Settings;
-use crate::{Context, Error, Freshness, convert, group};
 use crate::access::View;
 use crate::context::freshness::METADATA_LEASE;
 use crate::context::measurements::{self, Size};
 use crate::page::page_size;
 use crate::peer::RequestContext;
+use crate::progress::partitions;
 use crate::read::offsets::look_up;
 use crate::topic::flush::flush_all;
-use crate::progress::partitions;
+use crate::topic_settings::Settings;
+use crate::{Context, Error, Freshness, convert};
 
 /// The remedy for a Kafka client that expects its topic to be created on first use.
 pub const MISSING_TOPIC_REMEDY: &str = "create it with `quipu topic create`, or set \
@@ -509,5 +508,3 @@ pub fn replicas_of(requested: u32, state: &State) -> Result<usize, Error> {
         _ => Err(Error::field(REPLICAS, format!("1 to {REPLICAS_MAX}"))),
     }
 }
-
-

@@ -28,30 +28,30 @@ const RESTART_TIME: Duration = Duration::from_secs(10);
 /// below Raft's `term_jump_max`, above which a new replica ignores the heartbeats of its leader.
 const LEADER_EPOCHS_SKIPPED: u64 = 10_000;
 
-/// Describes the copy of a partition on this node. The search for missing records ends after half
-/// of the call's time.
+/// Describes the files of a partition's replica on this node. The search for missing records ends
+/// after half of the call's time.
 ///
 /// # Errors
 /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::Storage`].
-pub async fn describe_copy(
+pub async fn describe_replica_files(
     context: &Context,
-    request: api::DescribeCopyRequest,
+    request: api::DescribeReplicaFilesRequest,
     call: RequestContext,
-) -> Result<api::DescribeCopyResponse, Error> {
+) -> Result<api::DescribeReplicaFilesResponse, Error> {
     let log = context.any_target(&request.topic, request.partition).await?.log;
     let dir = context.node().dir().clone();
     let until = Instant::now() + call.time_left() / 2;
     let read = move || -> storage::Result<_> {
-        let Some(copy) = dir.find_copy(log, BOOTSTRAP_INDEX)? else { return Ok(None) };
-        let report = dir.inspect_copy(&copy, &mut || Instant::now() < until)?;
+        let Some(files) = dir.find_replica_files(log, BOOTSTRAP_INDEX)? else { return Ok(None) };
+        let report = dir.inspect_replica_files(&files, &mut || Instant::now() < until)?;
         let mut lost_tail = recorded_lost_tail(&dir, log);
-        if copy.is_quarantined {
+        if files.is_quarantined {
             lost_tail = None;
         }
-        Ok(Some((copy, report, lost_tail)))
+        Ok(Some((files, report, lost_tail)))
     };
-    let Some((copy, report, lost_tail)) = context.check_copy(read).await?? else {
-        return Ok(api::DescribeCopyResponse::default());
+    let Some((files, report, lost_tail)) = context.check_files(read).await?? else {
+        return Ok(api::DescribeReplicaFilesResponse::default());
     };
     let has_diverged = lost_tail.is_some_and(LostTailVote::is_diverged);
     let lost_index = match lost_tail {
@@ -60,10 +60,10 @@ pub async fn describe_copy(
     };
     let view = context.node().inspect_replica(log).await.unwrap_or(ReplicaView::Nothing);
     let state = match &view {
-        _ if copy.is_quarantined => api::CopyState::Quarantined,
-        _ if has_diverged => api::CopyState::Diverged,
-        ReplicaView::Runs(_) => api::CopyState::Running,
-        ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => api::CopyState::Stopped,
+        _ if files.is_quarantined => api::ReplicaFilesState::Quarantined,
+        _ if has_diverged => api::ReplicaFilesState::Diverged,
+        ReplicaView::Runs(_) => api::ReplicaFilesState::Running,
+        ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => api::ReplicaFilesState::Stopped,
     };
     let replica = match &view {
         ReplicaView::Runs(replica) => Some(replica),
@@ -76,8 +76,8 @@ pub async fn describe_copy(
         _ => None,
     };
     let missing = report.missing.into_iter();
-    let copy = api::PartitionCopy {
-        node: context.node().id().0,
+    let files = api::ReplicaFiles {
+        node_id: context.node().id().0,
         state: state.into(),
         is_leader: replica.is_some_and(|replica| replica.role == Role::Leader),
         leader_epoch: replica.map_or(0, |replica| replica.term),
@@ -89,17 +89,17 @@ pub async fn describe_copy(
         lost_entries: report.lost_entries.max(lost_index.saturating_sub(report.last_index)),
         end_leader_epoch: report.last_term,
         end_index: report.last_index,
-        leader_node: leader.map_or(0, |leader| leader.node().0),
+        leader_id: leader.map_or(0, |leader| leader.node().0),
     };
-    Ok(api::DescribeCopyResponse { copy: Some(copy) })
+    Ok(api::DescribeReplicaFilesResponse { files: Some(files) })
 }
 
-/// Makes the copy on one node the only replica of a partition that has no leader. If no copy is
+/// Makes the files on one node the only replica of a partition that has no leader. If no replica is
 /// left, the request can allow an empty log instead.
 ///
 /// # Errors
 /// [`Error::Precondition`] if the partition has a leader, or if the node does not answer or has no
-/// copy. Also the errors of [`Context::propose`].
+/// replica. Also the errors of [`Context::propose`].
 pub async fn recover(
     context: &Context,
     mut request: api::RecoverPartitionRequest,
@@ -108,42 +108,47 @@ pub async fn recover(
     context.state(Freshness::Linearizable).await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
-    if request.node != 0 && state.node(NodeId(request.node)).is_none() {
-        return Err(Error::UnknownNode(request.node));
+    if request.node_id != 0 && state.node(NodeId(request.node_id)).is_none() {
+        return Err(Error::UnknownNode(request.node_id));
     }
     let partition = state
         .topic(target.topic())
         .and_then(|topic| topic.partitions.get(target.partition as usize))
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
-    let (copies, silent_nodes) = copies(context, &request, call).await?;
+    let (candidates, silent_nodes) = candidates(context, &request, call).await?;
     let preferred_leader = ReplicaId(partition.desired_replicas()[0]).node().0;
-    let is_empty = copies.is_empty();
+    let is_empty = candidates.is_empty();
     let log_end_offset = if is_empty {
         check_empty(&request, &silent_nodes)?;
-        if request.node == 0 {
-            request.node = preferred_leader;
+        if request.node_id == 0 {
+            request.node_id = preferred_leader;
         }
         0
     } else {
-        if request.node == 0 {
-            request.node = newest(&request, &copies, &silent_nodes)?;
+        if request.node_id == 0 {
+            request.node_id = newest(&request, &candidates, &silent_nodes)?;
         }
-        check(&request, &copies, &silent_nodes)?
+        check(&request, &candidates, &silent_nodes)?
     };
     check_tls_settings(context, partition.all_replicas().map(ReplicaId::node))?;
     let slots = context.node().all_replica_slots();
     let replicas =
-        placement::after_recovery(&state, &slots, partition, request.node, &silent_nodes);
-    let mut response =
-        api::RecoverPartitionResponse { copies, silent_nodes, replicas, leader_epoch: 0 };
+        placement::after_recovery(&state, &slots, partition, request.node_id, &silent_nodes);
+    let mut response = api::RecoverPartitionResponse {
+        candidates,
+        silent_node_ids: silent_nodes,
+        replicas,
+        leader_epoch: 0,
+    };
     if request.validate_only {
         return Ok(response);
     }
     let current = context.node().leader_of(target.log).map_or(0, |leader| leader.term);
     let former = partition.recovery.map_or(0, |recovery| recovery.leader_epoch);
-    let epochs = response.copies.iter().map(|copy| copy.leader_epoch.max(copy.end_leader_epoch));
+    let epochs =
+        response.candidates.iter().map(|files| files.leader_epoch.max(files.end_leader_epoch));
     let leader_epoch = epochs.chain([current, former]).max().unwrap_or(0) + LEADER_EPOCHS_SKIPPED;
-    let longest = response.copies.iter().map(|copy| copy.log_end_offset).max().unwrap_or(0);
+    let longest = response.candidates.iter().map(|files| files.log_end_offset).max().unwrap_or(0);
     let recover = RecoverPartition {
         id: target.topic(),
         partition: target.partition,
@@ -160,151 +165,152 @@ pub async fn recover(
     Ok(response)
 }
 
-/// Returns the node with the newest copy, preferably one that lacks nothing.
+/// Returns the node with the newest replica, preferably one that lacks nothing.
 ///
-/// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the
-/// same term and a higher index. This is the rule by which Raft elects leaders. After a restore,
-/// two histories can have the same term. Then a copy that has not diverged from the leader wins,
-/// because clients rely on the leader's latest records.
+/// DURABILITY: an acknowledged record is in every replica whose last entry has a higher term, or
+/// the same term and a higher index. This is the rule by which Raft elects leaders. After a
+/// restore, two histories can have the same term. Then a replica that has not diverged from the
+/// leader wins, because clients rely on the leader's latest records.
 fn newest(
     request: &api::RecoverPartitionRequest,
-    copies: &[api::PartitionCopy],
+    candidates: &[api::ReplicaFiles],
     silent_nodes: &[u64],
 ) -> Result<u64, Error> {
-    if let ([only], []) = (copies, silent_nodes) {
-        // There is nothing to choose from, whatever the copy lacks.
-        return Ok(only.node);
+    if let ([only], []) = (candidates, silent_nodes) {
+        // There is nothing to choose from, whatever the replica lacks.
+        return Ok(only.node_id);
     }
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
-    let newest = copies.iter().max_by_key(|copy| {
-        (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
+    let newest = candidates.iter().max_by_key(|files| {
+        (files.end_leader_epoch, !has_diverged(files), files.end_index, is_whole(files))
     });
-    let newest = newest.expect("the caller has found a copy");
-    // If the newest copy has a defect, each choice can lose records, so the operator must choose.
+    let newest = newest.expect("the caller has found a replica");
+    // If the newest replica has a defect, each choice can lose records, so the operator must
+    // choose.
     if has_diverged(newest) {
         return Err(Error::Precondition(format!(
-            "the newest copy of {topic}/{partition}, on node {}, has diverged; select a node",
-            newest.node
+            "the newest replica of {topic}/{partition}, on node {}, has diverged; select a node",
+            newest.node_id
         )));
     }
     if !is_whole(newest) {
         return Err(Error::Precondition(format!(
-            "the newest copy of {topic}/{partition}, on node {0}, lacks records; select a node, \
+            "the newest replica of {topic}/{partition}, on node {0}, lacks records; select a node, \
              for example with `quipu recover {topic} --partition {partition} --node {0}`",
-            newest.node
+            newest.node_id
         )));
     }
-    Ok(newest.node)
+    Ok(newest.node_id)
 }
 
-/// Checks that a partition of which no copy was found may continue with an empty log.
+/// Checks that a partition of which no replica was found may continue with an empty log.
 fn check_empty(request: &api::RecoverPartitionRequest, silent_nodes: &[u64]) -> Result<(), Error> {
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
     // DURABILITY: a silent node can have all records, and can even lead the partition.
     if let Some(node) = silent_nodes.first() {
         return Err(Error::Precondition(format!(
-            "no node that answers has a copy of {topic}/{partition}; start node {node}, with an \
+            "no node that answers has a replica of {topic}/{partition}; start node {node}, with an \
              empty data directory only if its disk is lost"
         )));
     }
     if !request.allow_empty {
         return Err(Error::Precondition(format!(
-            "no node has a copy of {topic}/{partition}; if no disk and no backup can bring the \
+            "no node has a replica of {topic}/{partition}; if no disk and no backup can bring the \
              records back, continue without them: add --allow-empty"
         )));
     }
     Ok(())
 }
 
-/// Returns true if a copy has no known gaps, and has lost no entries at its end.
-fn is_whole(copy: &api::PartitionCopy) -> bool {
-    copy.missing.is_empty() && copy.lost_entries == 0
+/// Returns true if a replica has no known gaps, and has lost no entries at its end.
+fn is_whole(files: &api::ReplicaFiles) -> bool {
+    files.missing.is_empty() && files.lost_entries == 0
 }
 
-fn has_diverged(copy: &api::PartitionCopy) -> bool {
-    copy.state() == api::CopyState::Diverged
+fn has_diverged(files: &api::ReplicaFiles) -> bool {
+    files.state() == api::ReplicaFilesState::Diverged
 }
 
-/// Checks that the partition may continue from the copy on the requested node. Returns the offset
-/// at which this copy ends.
+/// Checks that the partition may continue from the replica on the requested node. Returns the
+/// offset at which this replica ends.
 fn check(
     request: &api::RecoverPartitionRequest,
-    copies: &[api::PartitionCopy],
+    candidates: &[api::ReplicaFiles],
     silent_nodes: &[u64],
 ) -> Result<u64, Error> {
-    let api::RecoverPartitionRequest { topic, partition, node, .. } = request;
+    let api::RecoverPartitionRequest { topic, partition, node_id: node, .. } = request;
     // DURABILITY: a leader that any replica knows forbids the recovery. The node that serves this
     // call may be the only one that cannot reach the leader.
-    if let Some(copy) = copies.iter().find(|copy| copy.leader_node != 0) {
+    if let Some(files) = candidates.iter().find(|files| files.leader_id != 0) {
         return Err(Error::Precondition(format!(
             "{topic}/{partition} has a leader on node {} and needs no recovery",
-            copy.leader_node
+            files.leader_id
         )));
     }
     if silent_nodes.contains(node) {
         let text =
-            format!("node {node} does not answer; start it, or use the copy of another node");
+            format!("node {node} does not answer; start it, or use the replica of another node");
         return Err(Error::Precondition(text));
     }
-    let Some(copy) = copies.iter().find(|copy| copy.node == *node) else {
-        let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
+    let Some(files) = candidates.iter().find(|files| files.node_id == *node) else {
+        let nodes: Vec<String> = candidates.iter().map(|files| files.node_id.to_string()).collect();
         let others = format!("use one of the nodes that have one: {}", nodes.join(", "));
-        let text = format!("node {node} has no copy of {topic}/{partition}; {others}");
+        let text = format!("node {node} has no replica of {topic}/{partition}; {others}");
         return Err(Error::Precondition(text));
     };
-    Ok(copy.log_end_offset)
+    Ok(files.log_end_offset)
 }
 
-/// Collects the copies of all nodes. Returns the copies, and the nodes that did not answer.
+/// Collects the replicas of all nodes. Returns the replicas, and the nodes that did not answer.
 ///
 /// # Errors
-/// [`Error::Precondition`] if a node is still starting. Its copy may be the newest one.
-async fn copies(
+/// [`Error::Precondition`] if a node is still starting. Its replica may be the newest one.
+async fn candidates(
     context: &Context,
     request: &api::RecoverPartitionRequest,
     call: RequestContext,
-) -> Result<(Vec<api::PartitionCopy>, Vec<u64>), Error> {
+) -> Result<(Vec<api::ReplicaFiles>, Vec<u64>), Error> {
     let state = context.node().state();
     let nodes: Vec<u64> = state.nodes().map(|node| node.id).collect();
     let requests = nodes.into_iter().map(|node| async move {
         // The rest of the time is reserved for the recovery itself.
         let until = Instant::now() + call.time_left() * 3 / 4;
-        (node, copy_on(context, NodeId(node), request, until, call).await)
+        (node, files_on(context, NodeId(node), request, until, call).await)
     });
     let responses = join_limited(CONCURRENT_REQUESTS, requests).await;
-    let mut copies = Vec::new();
+    let mut candidates = Vec::new();
     let mut silent_nodes = Vec::new();
     for (node, found) in responses {
         match found {
-            Ok(found) => copies.extend(found.copy),
+            Ok(found) => candidates.extend(found.files),
             Err(error) if error.reason() == Some(ErrorReason::NodeStarting) => {
                 let text = format!("node {node} is starting; try again when it runs, or stop it");
                 return Err(Error::Precondition(text));
             }
             Err(error) => {
-                tracing::info!(node, %error, "cannot get a node's copy of a partition");
+                tracing::info!(node, %error, "cannot get a node's replica of a partition");
                 silent_nodes.push(node);
             }
         }
     }
-    Ok((copies, silent_nodes))
+    Ok((candidates, silent_nodes))
 }
 
-/// Asks a node for its copy. If the node is restarting, tries again until `until`.
+/// Asks a node for its replica. If the node is restarting, tries again until `until`.
 ///
-/// DURABILITY: the recovery leaves out the copy of a node that does not answer, although it can be
-/// the newest one.
-async fn copy_on(
+/// DURABILITY: the recovery leaves out the replica of a node that does not answer, although it can
+/// be the newest one.
+async fn files_on(
     context: &Context,
     node: NodeId,
     request: &api::RecoverPartitionRequest,
     until: Instant,
     call: RequestContext,
-) -> Result<api::DescribeCopyResponse, Error> {
+) -> Result<api::DescribeReplicaFilesResponse, Error> {
     let topic = request.topic.clone();
-    let describe = api::DescribeCopyRequest { topic, partition: request.partition };
+    let describe = api::DescribeReplicaFilesRequest { topic, partition: request.partition };
     if node == context.node().id() {
-        return describe_copy(context, describe, call).await;
+        return describe_replica_files(context, describe, call).await;
     }
     let mut last_error = Error::OutcomeUnknown;
     while let Ok(response) = timeout_at(until, context.forward(node, describe.clone(), call)).await
@@ -349,42 +355,50 @@ async fn wait_for_leader(
 mod tests {
     use super::*;
 
-    fn copy(node: u64, end_leader_epoch: u64, end_index: u64) -> api::PartitionCopy {
-        api::PartitionCopy { node, end_leader_epoch, end_index, ..Default::default() }
+    fn files(node: u64, end_leader_epoch: u64, end_index: u64) -> api::ReplicaFiles {
+        api::ReplicaFiles { node, end_leader_epoch, end_index, ..Default::default() }
     }
 
     #[test]
     fn the_newest_copy_is_preferably_a_whole_one() {
         let request = api::RecoverPartitionRequest::default();
-        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies, &[]).ok();
-        assert_eq!(newest(&[copy(1, 2, 9), copy(2, 3, 5), copy(3, 3, 4)]), Some(2));
-        let damaged = |of: api::PartitionCopy| api::PartitionCopy {
+        let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
+        assert_eq!(newest(&[files(1, 2, 9), files(2, 3, 5), files(3, 3, 4)]), Some(2));
+        let damaged = |of: api::ReplicaFiles| api::ReplicaFiles {
             missing: vec![api::OffsetRange { start: 0, end: 1 }],
             ..of
         };
-        assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 5))]), Some(1));
-        assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 6))]), None, "the operator decides");
-        assert_eq!(newest(&[damaged(copy(2, 3, 6))]), Some(2), "there is no choice");
+        assert_eq!(newest(&[files(1, 3, 5), damaged(files(2, 3, 5))]), Some(1));
+        assert_eq!(
+            newest(&[files(1, 3, 5), damaged(files(2, 3, 6))]),
+            None,
+            "the operator decides"
+        );
+        assert_eq!(newest(&[damaged(files(2, 3, 6))]), Some(2), "there is no choice");
     }
 
     #[test]
     fn a_diverged_copy_is_never_chosen() {
         let request = api::RecoverPartitionRequest::default();
-        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies, &[]).ok();
+        let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
         let diverged =
-            api::PartitionCopy { state: api::CopyState::Diverged.into(), ..copy(1, 3, 9) };
-        assert_eq!(newest(&[diverged.clone(), copy(2, 3, 5)]), Some(2));
-        assert_eq!(newest(&[diverged, copy(2, 2, 5)]), None, "the copy of the leader is missing");
+            api::ReplicaFiles { state: api::ReplicaFilesState::Diverged.into(), ..files(1, 3, 9) };
+        assert_eq!(newest(&[diverged.clone(), files(2, 3, 5)]), Some(2));
+        assert_eq!(
+            newest(&[diverged, files(2, 2, 5)]),
+            None,
+            "the replica of the leader is missing"
+        );
     }
 
     /// Only the node that serves the call may have lost its connection to the leader.
     #[test]
     fn a_partition_whose_leader_a_replica_knows_is_not_recovered() {
         let request = api::RecoverPartitionRequest { node: 3, ..Default::default() };
-        let mut copies = [copy(2, 1, 1), copy(3, 1, 1)];
-        assert!(check(&request, &copies, &[1]).is_ok());
-        copies[0].leader_node = 1;
-        assert!(matches!(check(&request, &copies, &[1]), Err(Error::Precondition(_))));
+        let mut candidates = [files(2, 1, 1), files(3, 1, 1)];
+        assert!(check(&request, &candidates, &[1]).is_ok());
+        candidates[0].leader_id = 1;
+        assert!(matches!(check(&request, &candidates, &[1]), Err(Error::Precondition(_))));
     }
 
     #[test]

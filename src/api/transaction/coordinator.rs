@@ -45,7 +45,8 @@ pub(crate) async fn coordinator_of(
         return Ok(log);
     }
     topic::create_internal(context, TRANSACTIONS_TOPIC, COORDINATORS, call).await?;
-    find_coordinator(context, id).ok_or(Error::NotReady("the topic for transactions is being created"))
+    find_coordinator(context, id)
+        .ok_or(Error::NotReady("the topic for transactions is being created"))
 }
 
 /// Returns the log of the coordinator of a transactional id, or `None` if this node does not know
@@ -67,7 +68,7 @@ pub fn coordinators(context: &Context) -> Vec<LogId> {
 ///
 /// # Errors
 /// The reason why the coordinator rejected the step, or [`Error::OutcomeUnknown`].
-pub async fn coordinate(
+pub(crate) async fn coordinate(
     context: &Context,
     coordinator: LogId,
     step: Step,
@@ -80,7 +81,7 @@ pub async fn coordinate(
 
 /// Sends the outcome of a transaction to the partitions that have not confirmed it. Returns true
 /// if all partitions have the outcome now, and the coordinator has recorded that.
-pub async fn deliver(
+pub(crate) async fn deliver(
     context: &Context,
     coordinator: LogId,
     end: TransactionEnd,
@@ -156,7 +157,7 @@ fn command_of(end: &TransactionEnd) -> Command {
 
 /// Runs the steps of [`deliver`] in the background. Waits until each partition has the outcome or
 /// has failed, but at most for a second. Does not wait for the confirmation at the coordinator.
-pub async fn deliver_soon(context: &Context, coordinator: LogId, end: TransactionEnd) {
+pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: TransactionEnd) {
     if end.log_ids.is_empty() {
         return;
     }

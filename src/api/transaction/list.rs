@@ -40,7 +40,7 @@ pub async fn list(
 
 /// Returns the transactions of all coordinators that are open, or whose outcome not all partitions
 /// have confirmed. Fails if a coordinator does not answer.
-pub async fn unfinished(
+pub(crate) async fn unfinished(
     context: &Context,
     call: RequestContext,
 ) -> Result<Vec<TransactionalId>, Error> {
@@ -86,7 +86,7 @@ pub async fn serve(
 }
 
 /// Returns the partitions that have not confirmed the end of a transaction, by topic.
-pub fn partitions_of(context: &Context, id: &TransactionalId) -> Vec<TopicPartitions> {
+pub(crate) fn partitions_of(context: &Context, id: &TransactionalId) -> Vec<TopicPartitions> {
     let state = context.node().state();
     let mut topics: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for log in &id.log_ids {

@@ -10,7 +10,6 @@
 //! 4. It sends the outcome to the partitions.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use quipu_engine::partition::{
@@ -22,12 +21,12 @@ use quipu_protocol::proto::v1::{
     ErrorReason, ProduceRequest, WriteRequest, WriteResponse, WrittenBatch,
 };
 use quipu_protocol::types::{Id, LogId, sequence_after};
-use uuid::Uuid;
 
-use crate::{Context, Error};
+use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
 use crate::access::user::unique_name;
 use crate::commands::execute_in_generation;
 use crate::context::lookup::PartitionRef;
+use crate::context::writers::{POOL_PREFIX, Writer};
 use crate::convert::check_name;
 use crate::counters::add;
 use crate::group::offsets::{CheckedCommits, check_commits};
@@ -37,15 +36,10 @@ use crate::queue::settle::finishing;
 use crate::write::by_key::requests_of;
 use crate::write::conditional;
 use crate::write::produce::{ValidatedRequest, check_for, no_partition, store};
-use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
-use crate::context::writers::{POOL_PREFIX, Writer};
+use crate::{Context, Error};
 
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;
-
-
-
-
 
 /// The changes of a transaction, after all checks that need no log.
 #[derive(Debug, Default)]

@@ -10,10 +10,10 @@ use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plai
 use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
 use uuid::Uuid;
 
-use crate::{Context, Error, Freshness};
+use super::produce;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
-use super::produce;
+use crate::{Context, Error, Freshness};
 
 /// Maximum number of partitions that are written concurrently.
 const PARTITIONS_AT_ONCE: usize = 32;

@@ -11,19 +11,18 @@ use bytes::Bytes;
 use quipu_engine::partition::{Condition, Conflict, Handle, Rejection, RequestError};
 use quipu_engine::storage::Access;
 use quipu_protocol::batch::{self, Limits, Scratch, key, plain_bytes};
-use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{
     Acks, ErrorReason, FetchRequest, Position, ProduceRequest, ProduceResponse, RecordPosition,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Context, Error, Freshness};
+use super::produce::{ValidatedRequest, produce_to_partition};
 use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
-use crate::read::{fetch, position};
 use crate::read::records::records_at;
-use super::produce::{ValidatedRequest, produce_to_partition};
+use crate::read::{fetch, position};
+use crate::{Context, Error, Freshness};
 
 /// The bytes that the shard examines in successive attempts. Later attempts get more, because the
 /// uncommitted records of a busy partition can exceed the first budget all the time.

@@ -8,11 +8,11 @@ use quipu_protocol::proto::v1::{InitProducerRequest, InitProducerResponse};
 use quipu_protocol::types::NodeId;
 use tokio::time::timeout_at;
 
-use crate::{Context, Error};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::leaders::{Kind, send_to_leader};
 use crate::peer::RequestContext;
+use crate::{Context, Error};
 
 /// Serves an InitProducer request.
 pub async fn init_producer(

@@ -6,9 +6,9 @@ use std::collections::hash_map::Entry;
 use quipu_protocol::proto::Method;
 use quipu_protocol::types::{LogId, NodeId, TraceContext};
 
-use crate::{Context, Error};
 use crate::context::Route;
 use crate::peer::ForwardStream;
+use crate::{Context, Error};
 
 /// The streams of a connection to the leaders on other nodes. The batches for one node keep their
 /// order.

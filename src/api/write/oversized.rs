@@ -4,8 +4,8 @@ use prost::bytes::Buf as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use quipu_protocol::batch::{self, Measure};
 
-use crate::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 use super::produce_stream::StreamRequest;
+use crate::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 
 /// Field numbers of the protocol.
 mod field {

@@ -29,17 +29,17 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout_at};
 
-use crate::{Context, Error, convert};
+use super::by_key::produce_by_key;
+use super::{conditional, retry};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::counters::{Counters, add};
 use crate::leaders::{Kind, send_to_leader};
-use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::limits::compute::Computation;
+use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::room;
-use super::by_key::produce_by_key;
-use super::{conditional, retry};
+use crate::{Context, Error, convert};
 
 /// Maximum length of the id of a message.
 const MESSAGE_ID_BYTES_MAX: usize = 1_024;
@@ -71,7 +71,7 @@ pub(super) async fn produce_to_partition(
 }
 
 /// Sends a batch to the leader of its partition until it is stored, rejected, or out of time.
-pub async fn store(
+pub(crate) async fn store(
     context: &Context,
     checked: &ValidatedRequest,
     call: RequestContext,
@@ -332,7 +332,7 @@ pub(super) fn converted_limits(config: &TopicConfig, is_compressed: bool) -> bat
 
 /// A request whose fields and batch are valid.
 #[derive(Debug, Clone)]
-pub struct ValidatedRequest {
+pub(crate) struct ValidatedRequest {
     pub target: PartitionRef,
     pub batch: storage::Entry,
     pub(super) acks: Acks,

@@ -34,16 +34,16 @@ use quipu_protocol::types::LogId;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::timeout_at;
 
-use crate::{Context, Error};
+use super::leader_streams::LeaderStreams;
+use super::produce::{ValidatedRequest, check, check_for, no_partition};
+use super::{conditional, oversized};
 use crate::context::Route;
 use crate::context::lookup::is_missing;
 use crate::error::AccessError;
 use crate::lifetime::{Messages, StreamContext};
 use crate::limits::quota::Throttle;
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
-use super::{conditional, oversized};
-use super::leader_streams::LeaderStreams;
-use super::produce::{ValidatedRequest, check, check_for, no_partition};
+use crate::{Context, Error};
 
 /// The longest wait of a request for the quota. Clients give up a stream that has not responded for
 /// 15 seconds.
@@ -60,9 +60,7 @@ pub async fn produce_stream(
     let mut lifetime = stream.lifetime(&context).map(Error::from).boxed();
     let StreamContext { source, share, throttle, _counted, .. } = stream;
     if let Some(logged_out) = logged_out {
-        lifetime = select(lifetime, logged_out)
-            .map(|first| first.factor_first().0)
-            .boxed();
+        lifetime = select(lifetime, logged_out).map(|first| first.factor_first().0).boxed();
         requests = throttled(requests, throttle.clone());
     }
     let pipeline = ProduceStream::new(context, requests, source, share, lifetime);

@@ -14,13 +14,13 @@ use quipu_protocol::batch::{Scratch, kafka, plain_bytes};
 use quipu_protocol::proto::v1::{FetchRequest, StoredBatch};
 use quipu_protocol::types::LogId;
 
-use crate::{Context, Error};
+use super::produce::ValidatedRequest;
 use crate::context::Route;
 use crate::convert::stored_batch;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 use crate::read::fetch::fetch;
-use super::produce::ValidatedRequest;
+use crate::{Context, Error};
 
 /// Fails unless the local batch at `base_offset` is an earlier attempt of this request.
 pub(super) async fn check_local(

@@ -22,15 +22,15 @@ use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, timeout_at};
 
-use crate::{Context, Error};
-use crate::context::Route;
-use crate::context::lookup::PartitionRef;
-use crate::peer::{Backoff, RequestContext, ResponseReceiver};
-use crate::progress::room;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
 use super::produce_stream::{Produced, of_remote};
 use super::retry;
+use crate::context::Route;
+use crate::context::lookup::PartitionRef;
+use crate::peer::{Backoff, RequestContext, ResponseReceiver};
+use crate::progress::room;
+use crate::{Context, Error};
 
 /// The time for which a forwarded request of a Kafka client waits for the next leader of its
 /// partition. The other partitions of the connection wait with it.
@@ -50,7 +50,7 @@ impl ConvertedBatch {
 }
 
 /// Checks and converts a batch: at once, or on another thread if it is large.
-pub async fn convert(
+pub(crate) async fn convert(
     context: &Context,
     topic: &str,
     target: PartitionRef,
@@ -224,7 +224,10 @@ async fn outcome_of(
 /// Returns true if a batch was not stored, only because it did not reach a leader that was ready.
 fn has_missed_leader(error: &Error) -> bool {
     use ErrorReason::{LeaderNotAvailable, NodeDraining, NodeStarting, NotLeader, NotReady};
-    matches!(error.reason(), Some(NotLeader | LeaderNotAvailable | NodeDraining | NodeStarting | NotReady))
+    matches!(
+        error.reason(),
+        Some(NotLeader | LeaderNotAvailable | NodeDraining | NodeStarting | NotReady)
+    )
 }
 
 impl Submitted {

@@ -63,12 +63,12 @@ impl Reader {
     }
 
     /// Returns the unread bytes, for a field that is not a bit.
-    pub fn bytes(&mut self) -> &mut Bytes {
+    pub(crate) fn bytes(&mut self) -> &mut Bytes {
         self.bits = (0, 0);
         &mut self.rest
     }
 
-    pub fn take(&mut self, len: usize) -> Result<Bytes, Malformed> {
+    pub(crate) fn take(&mut self, len: usize) -> Result<Bytes, Malformed> {
         let rest = self.bytes();
         if rest.len() < len {
             return Err(TryGetError { requested: len, available: rest.len() }.into());
@@ -83,7 +83,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the buffer, for a field that is not a bit.
-    pub fn bytes(&mut self) -> &mut BytesMut {
+    pub(crate) fn bytes(&mut self) -> &mut BytesMut {
         self.bit_count = 0;
         self.buffer
     }

@@ -41,7 +41,7 @@ impl Table {
     }
 
     /// Removes all values with this name, and returns the first of them.
-    pub fn remove(&mut self, name: &str) -> Option<Value> {
+    pub(crate) fn remove(&mut self, name: &str) -> Option<Value> {
         let removed: Vec<_> = self.0.extract_if(.., |(known, _)| known == name).collect();
         removed.into_iter().next().map(|(_, value)| value)
     }
@@ -100,21 +100,21 @@ impl Value {
     pub const VOID: Self = Self { kind: VOID, bytes: Bytes::new() };
 
     /// Creates a string. It need not be UTF-8.
-    pub fn string(bytes: Bytes) -> Self {
+    pub(crate) fn string(bytes: Bytes) -> Self {
         Self { kind: TEXT, bytes }
     }
 
     /// Creates a time in seconds since 1970.
-    pub fn timestamp(seconds: u64) -> Self {
+    pub(crate) fn timestamp(seconds: u64) -> Self {
         Self { kind: TIMESTAMP, bytes: Bytes::copy_from_slice(&seconds.to_be_bytes()) }
     }
 
     /// Returns the letter of the type, and the encoded value.
-    pub fn encoded(&self) -> (char, &[u8]) {
+    pub(crate) fn encoded(&self) -> (char, &[u8]) {
         (self.kind.into(), &self.bytes)
     }
 
-    pub fn as_string(&self) -> Option<&Bytes> {
+    pub(crate) fn as_string(&self) -> Option<&Bytes> {
         if self.kind == TEXT { Some(&self.bytes) } else { None }
     }
 
@@ -138,7 +138,7 @@ impl Value {
     }
 
     /// Returns a floating-point or decimal number.
-    pub fn as_fraction(&self) -> Option<f64> {
+    pub(crate) fn as_fraction(&self) -> Option<f64> {
         let mut bytes = &self.bytes[..];
         match self.kind {
             b'f' => Some(bytes.get_f32().into()),

@@ -64,7 +64,7 @@ impl History {
         self.next_index = self.next_index.max(log.first_index());
         let page_last = last_index.min(self.next_index.saturating_add(ENTRIES_MAX));
         let may_be_command =
-            |header: &EntryHeader| matches!(header.kind, Kind::Control | Kind::Copied);
+            |header: &EntryHeader| matches!(header.kind, Kind::Control | Kind::Mirrored);
         let mut events = Events::new();
         while events.len() < EVENTS_MAX {
             let Some(first) =

@@ -19,12 +19,12 @@ use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKin
 use quipu_protocol::proto::v1::{self as api, RecordState, TraceKind};
 
 use self::history::History;
-use crate::{Context, Error, Route};
 use crate::convert::parse_filter;
 use crate::leaders::{Kind, send_to_leader};
 use crate::peer::RequestContext;
 use crate::progress::partitions::GroupPartition;
 use crate::queue::content;
+use crate::{Context, Error, Route};
 
 /// Serves a TraceRecord request: returns one page of the trace of a record. The leader of the
 /// partition builds the page, so another node forwards the request.
@@ -89,9 +89,9 @@ impl Trace<'_> {
         let log = self.handle.reader().clone();
         // Only committed entries count, and only those that this replica has stored.
         let last_index = self.handle.status().committed_index.min(log.last_index());
-        // The search waits for the disk, so `check_copy` runs it on another thread.
+        // The search waits for the disk, so `check_files` runs it on another thread.
         let (events, rest) =
-            context.check_copy(move || history.read(&log, offset, last_index)).await??;
+            context.check_files(move || history.read(&log, offset, last_index)).await??;
         context.try_catch_up().await;
         let state = context.node().state();
         response.events.extend(events.into_iter().map(|(id, event)| {

@@ -16,15 +16,18 @@ use quipu_engine::partition::{Content, EXPIRED, TOO_LONG};
 use quipu_protocol::proto::internal::OpenRecord;
 use quipu_protocol::proto::v1::{Header, LogRecord};
 
-use crate::{Context, Error, Freshness};
 use crate::counters::add;
-use crate::exchange::message::{BCC, CC, Message, PASSED, REJECTED, Table, Value, bcc_header, bcc_of, comparable, omitted_headers, signature_of};
+use crate::exchange::message::{
+    BCC, CC, Message, PASSED, REJECTED, Table, Value, bcc_header, bcc_of, comparable,
+    omitted_headers, signature_of,
+};
 use crate::exchange::publish::{Address, delivery_time, route, target};
 use crate::exchange::publisher::{Publisher, Target};
 use crate::names::{RESERVED_PREFIX, name_of};
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::GroupPartition;
 use crate::queue::failed;
+use crate::{Context, Error, Freshness};
 
 const DELIVERY_LIMIT: &str = "delivery_limit";
 const DEATHS: &str = "x-death";

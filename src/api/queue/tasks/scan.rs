@@ -25,9 +25,7 @@ use quipu_protocol::types::{Id, LogId, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Context, Error, Freshness};
 use crate::commands::execute_one;
-use crate::context::scanned::Scanned;
 use crate::convert::parse_filter;
 use crate::counters::add;
 use crate::peer::{CallSource, RequestContext};
@@ -36,6 +34,7 @@ use crate::queue::key_order;
 use crate::queue::receive::served_partitions;
 use crate::queue::upcoming::{self, Listing};
 use crate::tasks::{Failures, Task, TasksByKey};
+use crate::{Context, Error, Freshness};
 
 /// Time after which progress without a match is stored. The next leader repeats at most this much.
 const STORE_INTERVAL: Duration = Duration::from_secs(10);

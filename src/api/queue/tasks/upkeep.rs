@@ -20,7 +20,7 @@ use quipu_protocol::types::{Id, NodeId, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::{Context, Error};
+use super::dead_letters::DeadLetterRouter;
 use crate::exchange::publisher::Publisher;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::{GroupPartition, target};
@@ -30,7 +30,7 @@ use crate::queue::length;
 use crate::queue::newest::Newest;
 use crate::queue::receive::served_partitions;
 use crate::tasks::{Failures, Task, TasksByKey};
-use super::dead_letters::DeadLetterRouter;
+use crate::{Context, Error};
 
 /// Minimum time between two steps that a change of the partition or of the metadata causes. A busy
 /// partition changes thousands of times in a second.

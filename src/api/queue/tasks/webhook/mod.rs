@@ -53,7 +53,6 @@ struct Assignment {
 /// The right to one of the concurrent requests of a queue.
 type Slot = Arc<Mutex<()>>;
 
-
 /// Waits until a draining node has received and stored the responses to all its webhook requests.
 pub async fn wait_for_webhooks(context: &Context) {
     drop(context.webhook_senders().write().await);
