@@ -103,13 +103,13 @@ struct RestoreArgs {
     /// Restore from another cluster's bucket without writing to it, for a drill. Webhook URLs are
     /// not restored
     #[arg(long, requires = "url")]
-    copy: bool,
+    drill: bool,
     /// Accept data loss: restore what the bucket contains and report what is missing. Transactions
     /// may be incomplete
     #[arg(long)]
     partial: bool,
     /// Take over the bucket even if its last write is dated in the future
-    #[arg(long, requires = "url", conflicts_with = "copy")]
+    #[arg(long, requires = "url", conflicts_with = "drill")]
     force: bool,
     /// Only show what would be restored
     #[arg(long)]
@@ -162,7 +162,7 @@ Examples:
   quipu backup restore s3://acme/prod                      everything, into a new cluster
   quipu backup restore --topics orders --time 2h           a topic that was deleted since
   quipu backup restore --topics orders --time 2h --rename 'old.*'
-  quipu backup restore s3://acme/prod --copy               a drill: only reads the bucket
+  quipu backup restore s3://acme/prod --drill              only reads the bucket
 
 JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running, losses, notes} for --wait;
 {was_running} for --cancel";
@@ -302,7 +302,7 @@ fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
             "restoring to {}: {} of {} partitions",
             time(restore.time_ms),
             restore.complete_partitions,
-            restore.partitions
+            restore.partition_count
         ));
     }
     if !described.excluded_topics.is_empty() {
@@ -335,7 +335,7 @@ async fn run_restore(
         topics: args.topics.clone(),
         time_ms: args.time.unwrap_or(0),
         rename: args.rename.clone().unwrap_or_default(),
-        is_copy: args.copy,
+        is_drill: args.drill,
         is_partial: args.partial,
         validate_only: true,
         excluded_topics: args.exclude.clone(),
@@ -458,7 +458,7 @@ async fn follow(client: &Client) -> anyhow::Result<Option<RestoreReport>> {
                 differences(&restore.losses, &[])
             );
         }
-        bar.set_length(restore.partitions.into());
+        bar.set_length(restore.partition_count.into());
         bar.set_position(restore.complete_partitions.into());
         if restore.error != error && !restore.error.is_empty() {
             let hint = "the cluster keeps trying; `quipu backup restore --cancel` gives up";

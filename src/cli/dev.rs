@@ -200,7 +200,7 @@ async fn serve(
                 Client::new(ClientConfig::new([servers[0].addresses().clients.to_string()]))?;
             let restored = backup::restore(
                 &client,
-                RestoreRequest { url, is_copy: true, ..RestoreRequest::default() },
+                RestoreRequest { url, is_drill: true, ..RestoreRequest::default() },
             )
             .await?;
             eprintln!("restored {}", backup::summary(&restored));

@@ -72,8 +72,8 @@ struct Create {
     topics: Vec<String>,
     /// Topics to exclude
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
-    except: Vec<String>,
-    /// Rename the copies: 'east.*' turns orders into east.orders.
+    exclude: Vec<String>,
+    /// Rename the mirrors: 'east.*' turns orders into east.orders.
     #[arg(long, value_name = "NAME")]
     rename: Option<String>,
     /// Maximum data per second for the whole cluster, like 20MiB
@@ -116,7 +116,7 @@ struct Selection {
     topics: Vec<String>,
     /// New list of topics to exclude; '' for an empty list
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
-    except: Vec<String>,
+    exclude: Vec<String>,
     /// New maximum data per second, like 20MiB; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -131,23 +131,23 @@ struct Selection {
 }
 
 const AFTER_HELP: &str = "\
-Run all commands against the cluster that receives the copies. The other cluster needs no
+Run all commands against the cluster that holds the mirrors. The other cluster needs no
 configuration. These mirror topics have the same offsets, timestamps and settings, and are
 read-only. To copy a topic again, delete its mirror. To stop copying it, exclude it. To survive
 the loss of a whole cluster, see `quipu standby --help` instead.
 
 Examples:
-  quipu link create hq --from hq-1:7401,hq-2:7401 --topics 'orders*' --except '*.tmp'
+  quipu link create hq --from hq-1:7401,hq-2:7401 --topics 'orders*' --exclude '*.tmp'
   quipu link create hq --from hq-1:7401 --from-ca hq.crt --from-token hq.token --topics '*'
   quipu link status hq
   quipu consume orders-eu --from earliest
   quipu link create oslo --from oslo-1:7401 --topics orders --rename 'oslo.*'
-  quipu link alter hq --except orders-eu
+  quipu link alter hq --exclude orders-eu
   quipu link delete hq --detach
 
 States:
   LIVE          up to date
-  COPYING       catching up
+  BEHIND        catching up
   CONNECTING    connecting to the other cluster
   PAUSED        stopped by `quipu link alter --pause`
   STALLED       the other cluster has not answered for 30 s
@@ -181,12 +181,12 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
                 servers: selection.from.clone(),
                 topics: selection.topics.clone(),
                 excluded_topics: selection
-                    .except
+                    .exclude
                     .iter()
                     .filter(|t| !t.is_empty())
                     .cloned()
                     .collect(),
-                clear_excluded_topics: selection.except.iter().any(String::is_empty),
+                clear_excluded_topics: selection.exclude.iter().any(String::is_empty),
                 paused: (selection.pause || selection.resume).then_some(selection.pause),
                 rate_bytes: selection.rate,
                 access: selection.access.read()?,
@@ -224,7 +224,7 @@ impl Create {
             name: self.name.clone(),
             servers: self.from.clone(),
             topics: self.topics.clone(),
-            excluded_topics: self.except.clone(),
+            excluded_topics: self.exclude.clone(),
             validate_only: self.dry_run,
             rename: self.rename.clone().unwrap_or_default(),
             rate_bytes: self.rate.unwrap_or(0),
@@ -368,7 +368,7 @@ mod tests {
         let changes = [
             "--from=hq-1:7401",
             "--topics=orders",
-            "--except=",
+            "--exclude=",
             "--rate=0",
             "--from-ca=ca.crt --from-token=hq.token",
         ];

@@ -29,7 +29,7 @@ pub(super) struct Args {
     /// The node with the data to use [default for a partition: the node with the newest replica]
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
-    /// Recover a partition as empty if no copy remains
+    /// Recover a partition as empty if no replica remains
     #[arg(long, conflicts_with = "metadata")]
     allow_empty: bool,
     #[command(flatten)]
@@ -53,7 +53,7 @@ their nodes. Damaged records remain unreadable and block replication until
   quipu recover --all
   quipu recover orders --partition 3 --node 2
 
-A partition has lost all of its copies, and you have no backup. It continues without records.
+A partition has lost all of its replicas, and you have no backup. It continues without records.
   quipu recover --all --allow-empty
 
 A whole cluster is lost, and it has a standby.

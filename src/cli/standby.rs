@@ -99,7 +99,7 @@ pub(super) async fn run(
         Subcommand::Status => return status(client, output).await,
         Subcommand::Switchover => switch_over(client, output).await?,
         Subcommand::Failover { partial, dry_run, confirmation } => {
-            let request = FailoverRequest { partial: *partial, validate_only: *dry_run };
+            let request = FailoverRequest { is_partial: *partial, validate_only: *dry_run };
             fail_over(client, request, *confirmation, output).await?;
         }
         Subcommand::Diverged(command) => {
@@ -323,8 +323,8 @@ fn missing(failover: &FailoverResponse) -> String {
         ),
         None => "It is unknown how many records and other changes are missing.".to_owned(),
     };
-    if !pair.copying_topics.is_empty() {
-        text += &format!("\nThese topics are incomplete: {}.", some_of(&pair.copying_topics));
+    if !pair.incomplete_topics.is_empty() {
+        text += &format!("\nThese topics are incomplete: {}.", some_of(&pair.incomplete_topics));
     }
     if !failover.aborted_partitions.is_empty() {
         text += &format!(

@@ -81,7 +81,7 @@ pub(super) async fn follow(
     let mut last = plan;
     while last.running {
         progress.set_position(total.saturating_sub(left(&last)) as u64);
-        progress.set_message(match last.silent_nodes.as_slice() {
+        progress.set_message(match last.silent_node_ids.as_slice() {
             [] => "moving replicas".to_owned(),
             silent => format!("waiting for {}", node_names(silent)),
         });

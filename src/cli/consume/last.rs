@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
-use quipu_protocol::proto::v1::PartitionOffset;
 use quipu_protocol::newest::{Newest, Rank, WIDENING, first_offset};
+use quipu_protocol::proto::v1::PartitionOffset;
 
 use super::{Args, Filter, Printer, Reader, announce_held_back};
 use crate::connection::with_topic_hint;
@@ -37,7 +37,6 @@ pub(super) async fn print(
     newest.into_records().try_for_each(|record| printer.print(&record, output))
 }
 
-
 /// Reads the last `span` offsets of partitions. Returns the number of records in each.
 async fn read(
     client: &Client,
@@ -47,7 +46,8 @@ async fn read(
     newest: &mut Newest<Record>,
     output: &mut Output,
 ) -> anyhow::Result<BTreeMap<u32, u64>> {
-    let start = |end: &PartitionOffset| (end.partition, OffsetSpec::Offset(first_offset(end, span)));
+    let start =
+        |end: &PartitionOffset| (end.partition, OffsetSpec::Offset(first_offset(end, span)));
     let partitions = ends.iter().map(start).collect();
     let config = ConsumerConfig { partitions, ..ConsumerConfig::new(topic, OffsetSpec::Earliest) };
     let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();

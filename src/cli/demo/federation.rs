@@ -159,7 +159,7 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     east.nodes.wait_until_whole(&east.client).await?;
     west.nodes.wait_until_whole(&west.client).await?;
     // Both clusters are new, so neither is the primary yet.
-    east.client.call(FailoverRequest { partial: true, validate_only: false }).await?;
+    east.client.call(FailoverRequest { is_partial: true, validate_only: false }).await?;
     announce("east is the primary; both clusters have three nodes");
 
     // The applications know the addresses of both clusters.

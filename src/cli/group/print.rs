@@ -153,7 +153,7 @@ pub(super) fn described(
     if offsets.iter().any(|offset| offset.lag.is_none() && offset.error.is_none()) {
         output.line("the lag of a partition is unknown until a Kafka client commits there")?;
     }
-    if offsets.iter().any(|offset| offset.skipped_records > 0) {
+    if offsets.iter().any(|offset| offset.missed_records > 0) {
         output.line("MISSED counts the records that were deleted before they were consumed")?;
     }
     Ok(status)
@@ -294,7 +294,7 @@ fn offset_table(offsets: &[GroupOffset], partitions: &[GroupPartition]) -> Table
             optional(offset.lag.and(Some(offset.next_offset))),
             optional(offset.lag),
             optional(offset.lag_ms.map(duration)),
-            optional(known(offset, offset.skipped_records)),
+            optional(known(offset, offset.missed_records)),
             member,
         ]);
     }
@@ -315,7 +315,7 @@ fn queue_table(offsets: &[GroupOffset]) -> Table {
             optional(offset.delayed),
             optional(offset.dead_letters),
             optional(offset.lag_ms.map(duration)),
-            optional(known(offset, offset.skipped_records)),
+            optional(known(offset, offset.missed_records)),
         ]);
     }
     table

@@ -255,7 +255,7 @@ fn kind_word(kind: Kind) -> &'static str {
         Kind::Control => "control",
         Kind::Skip => "skip",
         Kind::LogStart => "log-start",
-        Kind::Copied => "copied",
+        Kind::Mirrored => "mirrored",
         Kind::ClockCorrected => "clock-corrected",
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Change {
     filter: Filter,
     /// At most N records [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    max: Option<u64>,
+    max_records: Option<u64>,
     /// Count the records only
     #[arg(long)]
     dry_run: bool,
@@ -87,10 +87,10 @@ pub(super) async fn redrive(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Change { filter, max, dry_run } = change;
+    let Change { filter, max_records, dry_run } = change;
     let call = client.call(RedriveRecordsRequest {
         filter: Some(filter.message()),
-        max_records: max.unwrap_or(0),
+        max_records: max_records.unwrap_or(0),
         validate_only: *dry_run,
     });
     let redriven = with_queue_hint(client, &filter.queue, call).await?;
@@ -99,10 +99,10 @@ pub(super) async fn redrive(
 
 impl Discard {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Change { filter, max, dry_run } = &self.change;
+        let Change { filter, max_records, dry_run } = &self.change;
         let mut request = DropRecordsRequest {
             filter: Some(filter.message()),
-            max_records: max.unwrap_or(0),
+            max_records: max_records.unwrap_or(0),
             validate_only: true,
         };
         if !dry_run {

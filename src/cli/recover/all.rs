@@ -9,7 +9,7 @@ use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
 use super::Args;
-use super::partition::{NO_COPY, missing_in, print_silent_nodes};
+use super::partition::{NO_REPLICA, missing_in, print_silent_nodes};
 use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// The number of partitions that are inspected or recovered concurrently.
@@ -22,11 +22,11 @@ struct Partition {
     partition: u32,
     /// Node on which the partition continues. `None` if it cannot continue.
     node: Option<u64>,
-    /// End of the copy on that node. `None` without a copy.
+    /// End of the replica on that node. `None` without a replica.
     log_end_offset: Option<u64>,
-    /// The records that the copy lacks. Empty if it is complete.
+    /// The records that the replica lacks. Empty if it is complete.
     missing: String,
-    /// Nodes that did not answer. They can have a newer copy.
+    /// Nodes that did not answer. They can have a newer replica.
     silent_nodes: Vec<u64>,
     recovered: bool,
     /// Reason why the partition cannot be recovered.
@@ -73,14 +73,14 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
     Ok(())
 }
 
-/// Chooses the copy from which a partition continues.
+/// Chooses the replica from which a partition continues.
 async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Partition {
     let name = topic.to_owned();
     let node = args.node.unwrap_or(0);
     let request = RecoverPartitionRequest {
         topic: name.clone(),
         partition,
-        node,
+        node_id: node,
         validate_only: true,
         allow_empty: args.allow_empty,
     };
@@ -97,10 +97,10 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
     match client.call(request).await {
         Ok(plan) => {
             found.node = plan.replicas.first().copied();
-            let copy = plan.copies.iter().find(|copy| Some(copy.node) == found.node);
-            found.log_end_offset = copy.map(|copy| copy.log_end_offset);
-            found.missing = copy.map(missing_in).unwrap_or_default();
-            found.silent_nodes = plan.silent_nodes;
+            let files = plan.candidates.iter().find(|files| Some(files.node_id) == found.node);
+            found.log_end_offset = files.map(|files| files.log_end_offset);
+            found.missing = files.map(missing_in).unwrap_or_default();
+            found.silent_nodes = plan.silent_node_ids;
         }
         Err(error) => found.error = Some(error.to_string()),
     }
@@ -113,7 +113,7 @@ async fn recover(client: &Client, partition: &mut Partition) {
     let request = RecoverPartitionRequest {
         topic,
         partition: partition.partition,
-        node,
+        node_id: node,
         validate_only: false,
         // The consent covers only the losses that the plan has shown.
         allow_empty: partition.log_end_offset.is_none(),
@@ -128,10 +128,9 @@ fn print_plan(partitions: &[Partition], output: &mut Output) -> anyhow::Result<(
     if partitions.is_empty() {
         return output.line("all partitions have a leader");
     }
-    let mut table =
-        Table::new(&["TOPIC", "PARTITION", "COPY ON NODE", "END", "MISSING", "PROBLEM"]);
+    let mut table = Table::new(&["TOPIC", "PARTITION", "NODE", "END", "MISSING", "PROBLEM"]);
     for found in partitions {
-        let loss = if found.log_end_offset.is_none() { NO_COPY } else { "" };
+        let loss = if found.log_end_offset.is_none() { NO_REPLICA } else { "" };
         table.push(vec![
             found.name.clone(),
             found.partition.to_string(),

@@ -49,13 +49,13 @@ fn print_plan(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let mut table = Table::new(&["NODE", "STATE", "LAST CHANGE"]);
-    for copy in &plan.copies {
-        let state = if copy.alive { "alive" } else { "DOWN" };
-        let index = match copy.applied_index {
+    for replica in &plan.candidates {
+        let state = if replica.alive { "alive" } else { "DOWN" };
+        let index = match replica.applied_index {
             0 => "-".to_owned(),
             index => index.to_string(),
         };
-        table.push(vec![copy.node_id.to_string(), state.to_owned(), index]);
+        table.push(vec![replica.node_id.to_string(), state.to_owned(), index]);
     }
     table.print(output, 0)?;
     output.line(&format!(

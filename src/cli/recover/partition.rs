@@ -1,8 +1,8 @@
-//! Continues a partition from one copy after the loss of its majority.
+//! Continues a partition from one replica after the loss of its majority.
 
 use quipu_client::Client;
 use quipu_protocol::proto::v1::{
-    CopyState, PartitionCopy, RecoverPartitionRequest, RecoverPartitionResponse,
+    RecoverPartitionRequest, RecoverPartitionResponse, ReplicaFiles, ReplicaFilesState,
 };
 use serde::Serialize;
 
@@ -13,7 +13,7 @@ use crate::output::{Format, Output, Table, or_dash, time};
 use crate::topic::node_list;
 
 /// The plan for a partition that continues with an empty log.
-pub(super) const NO_COPY: &str = "no copy is left; continues without its records";
+pub(super) const NO_REPLICA: &str = "no replica is left; continues without its records";
 
 pub(super) async fn run(
     args: &Args,
@@ -27,15 +27,15 @@ pub(super) async fn run(
     let mut request = RecoverPartitionRequest {
         topic,
         partition,
-        node,
+        node_id: node,
         validate_only: true,
         allow_empty: args.allow_empty,
     };
     let call = client.call(request.clone());
     let plan = with_topic_hint(client, &request.topic, call).await?;
-    // The copy must be the one in the plan.
-    request.node = plan.replicas.first().copied().unwrap_or(node);
-    request.allow_empty = plan.copies.is_empty();
+    // The replica must be the one in the plan.
+    request.node_id = plan.replicas.first().copied().unwrap_or(node);
+    request.allow_empty = plan.candidates.is_empty();
     request.validate_only = false;
     if output.format == Format::Table {
         print_plan(&request, &plan, output)?;
@@ -47,7 +47,7 @@ pub(super) async fn run(
         Format::Json => output.json(&Recovered {
             name: &request.topic,
             partition,
-            node: request.node,
+            node: request.node_id,
             recovered: is_wanted,
             response: ApiMessage::of(&done),
         }),
@@ -55,7 +55,7 @@ pub(super) async fn run(
         Format::Table if done.leader_epoch == 0 => output
             .line("recovered; the partition has no leader yet: see `quipu doctor` if that lasts"),
         Format::Table => {
-            output.line(&format!("recovered; node {} leads the partition", request.node))
+            output.line(&format!("recovered; node {} leads the partition", request.node_id))
         }
     }
 }
@@ -65,27 +65,27 @@ fn print_plan(
     plan: &RecoverPartitionResponse,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let RecoverPartitionRequest { topic: name, partition, node, .. } = request;
-    if plan.copies.is_empty() {
-        return output.line(&format!("{name}/{partition}: {NO_COPY}"));
+    let RecoverPartitionRequest { topic: name, partition, node_id: node, .. } = request;
+    if plan.candidates.is_empty() {
+        return output.line(&format!("{name}/{partition}: {NO_REPLICA}"));
     }
-    let mut table = Table::new(&["NODE", "COPY", "START", "END", "LAST ENTRY", "MISSING"]);
-    for copy in &plan.copies {
+    let mut table = Table::new(&["NODE", "STATE", "START", "END", "LAST ENTRY", "MISSING"]);
+    for files in &plan.candidates {
         table.push(vec![
-            copy.node.to_string(),
-            state_of(copy).to_owned(),
-            copy.log_start_offset.to_string(),
-            copy.log_end_offset.to_string(),
-            copy.end_time_ms.map_or_else(|| "-".to_owned(), time),
-            or_dash(missing_in(copy)),
+            files.node_id.to_string(),
+            state_of(files).to_owned(),
+            files.log_start_offset.to_string(),
+            files.log_end_offset.to_string(),
+            files.end_time_ms.map_or_else(|| "-".to_owned(), time),
+            or_dash(missing_in(files)),
         ]);
     }
     table.print(output, 0)?;
-    print_silent_nodes(&plan.silent_nodes, output)?;
-    let chosen = plan.copies.iter().find(|copy| copy.node == *node);
-    let end = chosen.map_or(0, |copy| copy.log_end_offset);
+    print_silent_nodes(&plan.silent_node_ids, output)?;
+    let chosen = plan.candidates.iter().find(|files| files.node_id == *node);
+    let end = chosen.map_or(0, |files| files.log_end_offset);
     output.line(&format!(
-        "{name}/{partition} continues from the copy on node {node}, which ends at offset {end}; \
+        "{name}/{partition} continues from the replica on node {node}, which ends at offset {end}; \
          it skips the offsets that lost records may have had, and gets replicas on nodes {}",
         node_list(&plan.replicas)
     ))
@@ -96,30 +96,30 @@ pub(super) fn print_silent_nodes(nodes: &[u64], output: &mut Output) -> anyhow::
         return Ok(());
     }
     output.line(&format!(
-        "nodes that do not answer: {}; their copies are left out, also if they come back",
+        "nodes that do not answer: {}; their replicas are left out, also if they come back",
         node_list(nodes)
     ))
 }
 
-fn state_of(copy: &PartitionCopy) -> &'static str {
-    match copy.state() {
-        CopyState::Unspecified => "unknown",
-        CopyState::Running => "running",
-        CopyState::Stopped => "stopped",
-        CopyState::Quarantined => "quarantined",
-        CopyState::Diverged => "diverged",
+fn state_of(files: &ReplicaFiles) -> &'static str {
+    match files.state() {
+        ReplicaFilesState::Unspecified => "unknown",
+        ReplicaFilesState::Running => "running",
+        ReplicaFilesState::Stopped => "stopped",
+        ReplicaFilesState::Quarantined => "quarantined",
+        ReplicaFilesState::Diverged => "diverged",
     }
 }
 
-/// Describes the records that a copy lacks.
-pub(super) fn missing_in(copy: &PartitionCopy) -> String {
-    let ranges = copy.missing.iter().map(|range| format!("{}-{}", range.start, range.end - 1));
+/// Describes the records that a replica lacks.
+pub(super) fn missing_in(files: &ReplicaFiles) -> String {
+    let ranges = files.missing.iter().map(|range| format!("{}-{}", range.start, range.end - 1));
     let mut parts: Vec<String> = ranges.collect();
-    if copy.lost_entries > 0 {
-        parts.push(format!("{} entries at the end", copy.lost_entries));
+    if files.lost_entries > 0 {
+        parts.push(format!("{} entries at the end", files.lost_entries));
     }
-    if copy.checked_offset < copy.log_end_offset {
-        parts.push(format!("not checked from {}", copy.checked_offset));
+    if files.checked_offset < files.log_end_offset {
+        parts.push(format!("not checked from {}", files.checked_offset));
     }
     parts.join(", ")
 }

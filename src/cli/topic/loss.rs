@@ -38,19 +38,19 @@ pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Opti
 }
 
 /// Returns the partitions of a topic as its link sees them. Empty unless a link copies the topic.
-async fn copies_of(client: &Client, name: &str) -> Result<Vec<MirroredPartition>, Error> {
+async fn mirrors_of(client: &Client, name: &str) -> Result<Vec<MirroredPartition>, Error> {
     let link = client.describe_topic(name).await?.link;
     if link.is_empty() {
         return Ok(Vec::new());
     }
-    let mut copies = client.describe_link(&link).await?.partitions;
-    copies.retain(|copy| copy.topic == name);
-    Ok(copies)
+    let mut mirrors = client.describe_link(&link).await?.partitions;
+    mirrors.retain(|mirror| mirror.topic == name);
+    Ok(mirrors)
 }
 
-/// Describes the records of a copy that its origin lacks, if its link knows of any.
+/// Describes the records of a mirror that its origin lacks, if its link knows of any.
 pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
-    let copies = match copies_of(client, name).await {
+    let mirrors = match mirrors_of(client, name).await {
         // The deletion reports a wrong name, and not every manager of a topic may see links.
         Err(error)
             if matches!(
@@ -60,12 +60,12 @@ pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Op
         {
             return Ok(None);
         }
-        copies => copies?,
+        mirrors => mirrors?,
     };
-    let is_unsaved = |copy: &MirroredPartition| {
-        copy.state() == MirrorState::OriginDeleted || copy.diverged_offset.is_some()
+    let is_unsaved = |mirror: &MirroredPartition| {
+        mirror.state() == MirrorState::OriginDeleted || mirror.diverged_offset.is_some()
     };
-    if !copies.iter().any(is_unsaved) {
+    if !mirrors.iter().any(is_unsaved) {
         return Ok(None);
     }
     Ok(Some(format!(

@@ -42,7 +42,7 @@ Examples:
   quipu topic import orders-copy orders.jsonl";
 
 #[derive(Serialize)]
-struct Copied<'a> {
+struct Summary<'a> {
     topic: &'a str,
     file: &'a Path,
     records: u64,
@@ -146,7 +146,7 @@ pub(super) async fn import(
 
 fn print(done: &str, args: &Args, records: u64, output: &mut Output) -> anyhow::Result<()> {
     match output.format {
-        Format::Json => output.json(&Copied { topic: &args.name, file: &args.file, records }),
+        Format::Json => output.json(&Summary { topic: &args.name, file: &args.file, records }),
         Format::Table => {
             let records = count(records, "record");
             output.line(&format!("{done} {records} of {}: {}", args.name, args.file.display()))
