@@ -229,15 +229,15 @@ groups:
         annotations:
           summary: "Readers on {{ $labels.instance }} have waited for a transaction for {{ $value | humanizeDuration }}."
           runbook_url: runbooks/QuipuTransactionOpen.md
-      - alert: QuipuGroupRecordsSkipped
+      - alert: QuipuGroupRecordsMissed
         expr: >-
-          increase(quipu_group_records_skipped_total[10m]) > 0
+          increase(quipu_group_records_missed_total[10m]) > 0
         for: 0m
         labels:
           severity: warning
         annotations:
           summary: "Retention deleted records on {{ $labels.instance }} before a consumer group read them."
-          runbook_url: runbooks/QuipuGroupRecordsSkipped.md
+          runbook_url: runbooks/QuipuGroupRecordsMissed.md
       - alert: QuipuDeadLetters
         expr: >-
           sum by (group) (quipu_queue_dead_letters) > 0
@@ -350,15 +350,15 @@ groups:
         annotations:
           summary: "Link {{ $labels.link }} could not copy records, because the other cluster deleted them first."
           runbook_url: runbooks/QuipuLinkRecordsMissed.md
-      - alert: QuipuLinkTopicsNotCopied
+      - alert: QuipuLinkTopicsNotMirrored
         expr: >-
-          max by (link) (quipu_link_topics_not_copied) > 0
+          max by (link) (quipu_link_topics_not_mirrored) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "Link {{ $labels.link }} does not copy {{ $value }} topics: this cluster has others of that name."
-          runbook_url: runbooks/QuipuLinkTopicsNotCopied.md
+          summary: "Link {{ $labels.link }} does not mirror {{ $value }} topics: this cluster has others of that name."
+          runbook_url: runbooks/QuipuLinkTopicsNotMirrored.md
       - alert: QuipuCertificateExpires
         expr: >-
           quipu_tls_certificate_validity_seconds < 14 * 86400
