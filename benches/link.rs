@@ -1,5 +1,5 @@
 //! Copies between two clusters: their speed compared with a local produce of the same records, the
-//! lag of new records, the pause of a switchover, and the cost of idle copies.
+//! lag of new records, the pause of a switchover, and the cost of idle mirrors.
 //!
 //! `cargo bench -p quipu-benches --bench link` starts all nodes that it needs and ends with a table
 //! of figures. `-- speed`, `lag`, `switchover` and `idle` select parts.
@@ -77,7 +77,7 @@ fn main() {
     board.print();
 }
 
-/// Two clusters. The second one copies the topics of the first one.
+/// Two clusters. The second one mirrors the topics of the first one.
 struct Clusters {
     nodes: [Nodes; 2],
     clients: [Client; 2],
@@ -104,9 +104,9 @@ impl Clusters {
     /// Returns the number of copied records of a topic, and the number of partitions without lag.
     async fn copied(&self, topic: &str) -> (u64, usize) {
         let link = self.clients[1].describe_link(LINK).await.unwrap();
-        let copies = link.partitions.iter().filter(|copy| copy.topic == topic);
-        let live = copies.clone().filter(|copy| copy.state() == MirrorState::Live).count();
-        (copies.map(|copy| copy.end_offset).sum(), live)
+        let mirrors = link.partitions.iter().filter(|copy| copy.topic == topic);
+        let live = mirrors.clone().filter(|copy| copy.state() == MirrorState::Live).count();
+        (mirrors.map(|copy| copy.end_offset).sum(), live)
     }
 
     async fn pause(&self, paused: bool) {
@@ -188,11 +188,11 @@ impl Clusters {
         }
         let [local, copied] = lags;
         board.note_figure("lag/origin, p99", "ms", local[local.len() * 99 / 100], 50.0);
-        board.note_figure("lag/copies, median", "ms", copied[copied.len() / 2], 50.0);
-        board.note_figure("lag/copies, p99", "ms", copied[copied.len() * 99 / 100], 50.0);
+        board.note_figure("lag/mirrors, median", "ms", copied[copied.len() / 2], 50.0);
+        board.note_figure("lag/mirrors, p99", "ms", copied[copied.len() * 99 / 100], 50.0);
     }
 
-    /// Measures the processor time of idle copies. The same partitions without copies are the
+    /// Measures the processor time of idle mirrors. The same partitions without mirrors are the
     /// baseline.
     async fn measure_idle(&self, board: &mut Scoreboard) {
         self.pause(true).await;
@@ -200,10 +200,10 @@ impl Clusters {
         let [baseline, _] = self.idle_percent().await;
         self.pause(false).await;
         self.wait_until_live("idle", IDLE_PARTITIONS).await;
-        let [origin, copies] = self.idle_percent().await;
-        println!("idle: {baseline:.1} % without copies, then {origin:.1} % and {copies:.1} %");
+        let [origin, mirrors] = self.idle_percent().await;
+        println!("idle: {baseline:.1} % without mirrors, then {origin:.1} % and {mirrors:.1} %");
         board.note_figure("idle/8,000 partitions, origin", "%", origin - baseline, 2.4);
-        board.note_figure("idle/8,000 partitions, copies", "%", copies - baseline, 2.4);
+        board.note_figure("idle/8,000 partitions, mirrors", "%", mirrors - baseline, 2.4);
     }
 
     /// Returns the share of a core that each cluster uses while nothing is produced.
@@ -228,7 +228,7 @@ async fn measure_switchover(root: &Path, partitions: u32, nodes: u64) -> Duratio
     let [primary, standby] = servers.clone().map(|servers| {
         Client::new(ClientConfig { timeout: TIMEOUT, ..ClientConfig::new(servers) }).unwrap()
     });
-    primary.call(FailoverRequest { partial: true, validate_only: false }).await.unwrap();
+    primary.call(FailoverRequest { is_partial: true, validate_only: false }).await.unwrap();
     let replicas = if nodes == 3 { 3 } else { 1 };
     let topic = NewTopic::new("orders").partitions(partitions).replicas(replicas);
     primary.create_topic(topic).await.unwrap();

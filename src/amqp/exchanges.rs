@@ -3,10 +3,10 @@
 //! As for queues, a method that changes nothing only reads the metadata. It needs no permission to
 //! manage the exchange then, and the audit log does not show it.
 
-use quipu_api::{Error, exchange};
 use quipu_api::exchange::message::comparable;
 use quipu_api::gate::{Caller, to};
 use quipu_api::names::RESERVED_PREFIX;
+use quipu_api::{Error, exchange};
 use quipu_engine::cluster::Rejection;
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
 

@@ -7,9 +7,9 @@
 //! * The owner of an exclusive queue is a member of that queue, so that the queue does not outlive
 //!   a failed node.
 
-use quipu_api::{Error, Freshness};
 use quipu_api::gate::{Authorized, Caller, Spare, to};
 use quipu_api::names::RESERVED_PREFIX;
+use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX};
 

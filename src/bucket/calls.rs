@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::access::View;
 use quipu_api::bucket::store::Store;
 use quipu_api::cluster::{is_alive, node};
 use quipu_api::error::BucketError;
 use quipu_api::peer::RequestContext;
 use quipu_api::tasks::join_limited;
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease, Restore};
 use quipu_engine::cluster::command::Node;
@@ -332,7 +332,7 @@ fn progress(state: &State, restore: &Restore) -> api::RestoreProgress {
     if restore.is_planned {
         for topic in state.topics() {
             if let Some(hidden) = &topic.restore {
-                progress.partitions += topic.partitions.len() as u32;
+                progress.partition_count += topic.partitions.len() as u32;
                 // `cuts` has only the partitions that are not completely copied yet.
                 progress.complete_partitions += (topic.partitions.len() - hidden.cuts.len()) as u32;
             }

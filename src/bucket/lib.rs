@@ -62,8 +62,8 @@ pub mod verify;
 
 use std::sync::Arc;
 
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::topic_settings::REMOTE_STORAGE;
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{Bucket, BucketMode};
 use quipu_engine::cluster::command::{CommandKind, SetBucket, Topic};
 use quipu_engine::cluster::{Rejection, State};

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::bucket::store::{OWNER, Store, damaged};
 use quipu_api::error::BucketError;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease};
 use quipu_engine::partition::archive::CLOCK_JUMP_MS;
 use quipu_engine::wait;
@@ -327,7 +327,9 @@ impl OwnerCheck {
             return Ok(None);
         }
         // With a missing or another owner, the regular check fails anyway.
-        let Some(owner) = Owner::read(&self.context.bucket().store()?).await? else { return Ok(None) };
+        let Some(owner) = Owner::read(&self.context.bucket().store()?).await? else {
+            return Ok(None);
+        };
         if !owner.is(bucket) {
             return Ok(None);
         }

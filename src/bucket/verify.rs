@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::bucket::store::{Store, damaged, directory_path, parse_object_path};
 use quipu_api::error::BucketError;
 use quipu_api::peer::RequestContext;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{Bucket, CheckEpoch};
 use quipu_engine::partition::archive::Object;
 use quipu_engine::wait;

@@ -79,14 +79,14 @@ impl Client {
         self.call(request).await.map(drop)
     }
 
-    /// Reports the copies of another cluster. Returns what each of them lacks.
+    /// Reports the mirrors of another cluster. Returns what each of them lacks.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`], [`Error::Unavailable`].
-    pub async fn report_copies(
+    pub async fn report_mirrors(
         &self,
-        request: api::ReportCopiesRequest,
-    ) -> Result<Vec<api::CopyLag>, Error> {
+        request: api::ReportMirrorsRequest,
+    ) -> Result<Vec<api::MirrorLag>, Error> {
         Ok(self.call(request).await?.lags)
     }
 

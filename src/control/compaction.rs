@@ -12,12 +12,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::{Context, peer};
 use quipu_api::clock::{self, ReliableTime};
-use quipu_api::context::obstacle::{Cause, Obstacle, Obstacles};
+use quipu_api::context::obstacle::{Cause, Obstacle};
 use quipu_api::counters::add;
 use quipu_api::group::measure::group_offsets;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, peer};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::group::Mode;
@@ -278,7 +278,7 @@ impl Compaction {
         let wrong_clock =
             "the clock of its leader differs from those of the other nodes; correct it";
         let time = time.ok_or_else(|| Cause::Clock.with(wrong_clock))?;
-        let copied_before = copied_before(handle, metadata, topic).await;
+        let mirrored_before = mirrored_before(handle, metadata, topic).await;
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end_of_older = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
@@ -289,7 +289,7 @@ impl Compaction {
         // clients reach its end. So do the tombstones that a linked cluster has not copied.
         let Ok(skips) = handle.skips().await else { return Ok(()) };
         let mut last_record =
-            skips::rewind(&skips, handle.status().high_watermark, 1).min(copied_before);
+            skips::rewind(&skips, handle.status().high_watermark, 1).min(mirrored_before);
         if self.context.bucket().keeps_tombstones(handle.log()) {
             // An upload is running. If it missed a tombstone, a restore would bring the key back.
             last_record = 0;
@@ -316,8 +316,8 @@ impl Compaction {
                 state.finished_before
             );
             assert!(
-                next.deleted_before <= copied_before,
-                "tombstones before {} would go, but links have copied only up to {copied_before}",
+                next.deleted_before <= mirrored_before,
+                "tombstones before {} would go, but links have copied only up to {mirrored_before}",
                 next.deleted_before
             );
         }
@@ -333,7 +333,7 @@ impl Compaction {
             return Err(Cause::Replica
                 .with(format!("{stay} the replica on node {node} works again or is replaced")));
         }
-        if next.finished_ms <= facts.deletable_ms && copied_before < next.finished_before {
+        if next.finished_ms <= facts.deletable_ms && mirrored_before < next.finished_before {
             return Err(Cause::Link.with(format!(
                 "{stay} a linked cluster has copied them; see `quipu link status` there"
             )));
@@ -421,14 +421,14 @@ fn cause_of(error: &CompactError) -> Cause {
 
 /// Returns the offset before which all other clusters that copy a partition have its records. They
 /// need the records that delete a key, because they may have the key.
-async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
+async fn mirrored_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     let partition = topic_of(handle.log()).map_or(0, |(_, partition)| partition);
     let Some(offsets) = group_offsets(state, topic, partition, handle).await else {
         // The progress of the other clusters is unknown, so all tombstones stay.
         return 0;
     };
-    let copies = offsets.iter().filter(|found| found.group.mode() == Mode::Link);
-    copies.map(|found| found.offset).min().unwrap_or(u64::MAX)
+    let links = offsets.iter().filter(|found| found.group.mode() == Mode::Link);
+    links.map(|found| found.offset).min().unwrap_or(u64::MAX)
 }
 
 /// Returns the length of the compacted records, and of the later ones.

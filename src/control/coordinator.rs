@@ -26,8 +26,7 @@ use quipu_api::{Context, Error, clock};
 use quipu_engine::cluster::command::{self, CommandKind, Id};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
 use quipu_engine::group::{
-    DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, Sessions, disconnect_grace, plan,
-    subscription,
+    DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, disconnect_grace, plan, subscription,
 };
 use quipu_engine::wait;
 use quipu_protocol::types::NodeId;

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use quipu_api::{Context, Error};
 use quipu_api::commands::execute_one;
 use quipu_api::convert::OffsetSpec;
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::progress::partitions;
 use quipu_api::read::offsets::look_up;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error};
 use quipu_engine::cluster::Rounds;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::Group;
@@ -111,7 +111,7 @@ impl Task for StartCheck {
         let mut failures = Failures::default();
         for group in state.groups().iter() {
             for start in &group.starts {
-                // The copy of another cluster's topic can still get the missing records.
+                // The mirror of another cluster's topic can still get the missing records.
                 if let Some(topic) = state.topic(start.topic)
                     && topic.accepts_records()
                     && reads(group, topic)

@@ -17,7 +17,7 @@
 //! | `disk` | detects a disk that hangs |
 //! | `retention` | deletes expired records |
 //! | `compaction` | removes records that a later one with the same key has replaced |
-//! | `records` | copies compacted records that a replica lacks |
+//! | `records` | transfers compacted records that a replica lacks |
 //! | `clock` | records the time, so that all nodes notice a jump of the clocks |
 //! | `scrub` | reads all segments regularly to find corruption |
 //! | `transactions` | ends transactions that stay open |
@@ -116,7 +116,7 @@ pub fn start_tasks(
     // The logs.
     tasks.spawn(runner.run(retention::Retention::new(context, config.retention_interval)));
     tasks.spawn(runner.run(compaction::Compaction::new(context, config.compaction)));
-    tasks.spawn(runner.run(records::RecordCopies::new(context)));
+    tasks.spawn(runner.run(records::RecordTransfers::new(context)));
     tasks.spawn(runner.run(scrub::Scrubber::new(context, config.scrub_interval)));
     tasks.spawn(runner.run(transactions::OpenTransactions::new(context)));
     tasks.spawn(runner.run(transactions::UnfinishedTransactions::new(context)));

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_api::Context;
-use quipu_api::context::measurements::Measured;
-use quipu_api::group::measure::{self, Progress};
+use quipu_api::group::measure::{Progress, measure};
 use quipu_api::limits::quota::find_full_topics;
 use quipu_api::tasks::{Failures, Task};
 use quipu_engine::cluster::{Rounds, tick};
@@ -61,7 +60,7 @@ impl Task for Measurer {
         let full = find_full_topics(&context.node().state(), &replicas);
         let has_full_topics = !full.is_empty();
         context.clients().full_topics.store(Arc::new(full));
-        let measured = progress::measure(context, &mut self.progress).await;
+        let measured = measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become
         // due.
         let is_done = |lag: &GroupLag| {

@@ -234,7 +234,7 @@ fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {
 
 /// Returns the next command of the current rebalance. It ends when all moves are done.
 ///
-/// While a node is down, no move begins: its partitions have one copy fewer, and it may return.
+/// While a node is down, no move begins: its partitions have one replica fewer, and it may return.
 fn next_of_rebalance(node: &Node, state: &State, slots: &Slots) -> Option<CommandKind> {
     let rebalance = state.rebalance()?;
     let moving = state.moving_partitions();

@@ -146,7 +146,7 @@ impl ReassignmentTask {
     ) {
         let state = &self.node.state();
         let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
-        self.node.partition_shards().counters().copy_rate.set(rate_bytes);
+        self.node.partition_shards().counters().catch_up_rate.set(rate_bytes);
         let mut balanced = 0;
         let mut needs_metadata = false;
         let earlier = match logs {
@@ -233,7 +233,7 @@ impl ReassignmentTask {
                 partition.target_replicas.iter().copied().map(ReplicaId).collect();
             let is_alive = |id: ReplicaId| self.node.liveness().is_alive(id.node(), SILENT);
             match next_step(&group, ongoing.leaderships[&log], &target, is_alive) {
-                Step::Change(operations) if loses_copies(&group, &operations) => {
+                Step::Change(operations) if loses_replicas(&group, &operations) => {
                     // The removed voters may have the only intact copy of an entry. So a replica
                     // that stays must verify its log first, and only the leader knows whether a log
                     // is complete.
@@ -435,7 +435,7 @@ fn next_step(
 }
 
 /// Returns true if a change removes voters and adds none.
-fn loses_copies(group: &ReplicaStats, operations: &[Operation]) -> bool {
+fn loses_replicas(group: &ReplicaStats, operations: &[Operation]) -> bool {
     if operations.iter().any(|operation| matches!(operation, Operation::Voter(_))) {
         return false;
     }

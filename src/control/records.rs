@@ -1,4 +1,4 @@
-//! Copies compacted records that a replica of this node lacks from other replicas: before it can
+//! Transfers compacted records that a replica of this node lacks from other replicas: before it can
 //! take a snapshot, or because a file is lost or damaged.
 
 use std::collections::{HashMap, HashSet};
@@ -9,52 +9,52 @@ use std::time::Duration;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, peer};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Rounds};
-use quipu_engine::partition::{CompactError, CopiedRecords, Handle, RecordCopy};
+use quipu_engine::partition::{CompactError, Handle, RecordTransfer, TransferredRecords};
 use quipu_protocol::types::LogId;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Pause after a failed copy.
+/// Pause after a failed transfer.
 const RETRY: Duration = Duration::from_secs(5);
 /// Number of partitions whose records are copied at the same time.
-const COPIED_TOGETHER: usize = 4;
+const CONCURRENT_TRANSFERS: usize = 4;
 
-/// Copies missing records.
-pub(crate) struct RecordCopies {
+/// Transfers missing records.
+pub(crate) struct RecordTransfers {
     context: Context,
     rounds: Rounds,
     permits: Arc<Semaphore>,
-    copies: JoinSet<(LogId, Option<String>)>,
+    transfers: JoinSet<(LogId, Option<String>)>,
     running: HashSet<LogId>,
-    /// The partitions that lack records, each with the error of its last copy.
+    /// The partitions that lack records, each with the error of its last transfer.
     lacking: HashMap<LogId, Option<String>>,
 }
 
-impl RecordCopies {
+impl RecordTransfers {
     pub(crate) fn new(context: &Context) -> Self {
         Self {
             context: context.clone(),
             rounds: Rounds::new(context.node(), INTERVAL),
-            permits: Arc::new(Semaphore::new(COPIED_TOGETHER)),
-            copies: JoinSet::new(),
+            permits: Arc::new(Semaphore::new(CONCURRENT_TRANSFERS)),
+            transfers: JoinSet::new(),
             running: HashSet::new(),
             lacking: HashMap::new(),
         }
     }
 }
 
-impl Task for RecordCopies {
-    const NAME: &'static str = "record_copies";
+impl Task for RecordTransfers {
+    const NAME: &'static str = "record_transfers";
     const EFFECT: &'static str = "the replica on this node lacks compacted records";
 
-    /// Starts a copy for each replica that lacks records and has no running copy. Does not wait for
-    /// the copies. Returns the last error of each replica that still lacks records.
+    /// Starts a transfer for each replica that lacks records and has no running transfer. Does not
+    /// wait for the transfers. Returns the last error of each replica that still lacks records.
     async fn step(&mut self) -> Result<(), Failures> {
         let mut earlier = std::mem::take(&mut self.lacking);
-        while let Some(copied) = self.copies.try_join_next() {
-            let (log, error) = copied.expect("a copy does not panic");
+        while let Some(ended) = self.transfers.try_join_next() {
+            let (log, error) = ended.expect("a transfer does not panic");
             self.running.remove(&log);
             earlier.insert(log, error);
         }
@@ -70,8 +70,8 @@ impl Task for RecordCopies {
             if self.running.insert(log) {
                 let context = self.context.clone();
                 let permits = self.permits.clone();
-                self.copies
-                    .spawn(async move { (log, copy_all(&context, &handle, &permits).await) });
+                self.transfers
+                    .spawn(async move { (log, transfer_all(&context, &handle, &permits).await) });
             }
         }
         failures.into_result()
@@ -83,12 +83,12 @@ impl Task for RecordCopies {
     }
 }
 
-/// Copies the missing records of a partition. Returns the error if that fails, after a pause.
-async fn copy_all(context: &Context, handle: &Handle, permits: &Semaphore) -> Option<String> {
+/// Transfers the missing records of a partition. Returns the error if that fails, after a pause.
+async fn transfer_all(context: &Context, handle: &Handle, permits: &Semaphore) -> Option<String> {
     let permit = permits.acquire().await;
     for range in handle.reader().missing_records() {
         let log = handle.log();
-        match (Copy { context, handle }).run(range.clone()).await {
+        match (Transfer { context, handle }).run(range.clone()).await {
             Ok(()) => tracing::info!(%log, ?range, "copied compacted records"),
             // The other ranges may be outdated, too.
             Err(CompactError::Changed) => break,
@@ -102,19 +102,19 @@ async fn copy_all(context: &Context, handle: &Handle, permits: &Semaphore) -> Op
     None
 }
 
-struct Copy<'a> {
+struct Transfer<'a> {
     context: &'a Context,
     handle: &'a Handle,
 }
 
-impl Copy<'_> {
-    /// Copies the records of a range. Long ranges take several files, which stay if the copy is
-    /// interrupted.
+impl Transfer<'_> {
+    /// Transfers the records of a range. Long ranges take several files, which stay if the transfer
+    /// is interrupted.
     async fn run(&self, range: Range<u64>) -> Result<(), CompactError> {
         let mut next = range.start;
         while next < range.end {
             let reader = self.handle.reader().clone();
-            let mut file = on_disk(move || RecordCopy::new(&reader, next..range.end)).await?;
+            let mut file = on_disk(move || RecordTransfer::new(&reader, next..range.end)).await?;
             while let Some(offsets) = file.wanted() {
                 let found = self.fetch(offsets).await?;
                 file = on_disk(move || file.add(&found).map(|()| file)).await?;
@@ -125,7 +125,7 @@ impl Copy<'_> {
     }
 
     /// Reads records from any other replica that has them, the leader first.
-    async fn fetch(&self, offsets: Range<u64>) -> Result<CopiedRecords, CompactError> {
+    async fn fetch(&self, offsets: Range<u64>) -> Result<TransferredRecords, CompactError> {
         let node = self.context.node();
         let log = self.handle.log();
         let leader = node.leader_of(log).map(|leader| leader.node);
@@ -133,7 +133,7 @@ impl Copy<'_> {
         let mut reason = "no other replica has them".to_owned();
         for other in leader.into_iter().chain(others).filter(|other| *other != node.id()) {
             let Ok(channel) = self.context.channel(other) else { continue };
-            match peer::copy_records(channel, node.cluster(), log, offsets.clone()).await {
+            match peer::transfer_records(channel, node.cluster(), log, offsets.clone()).await {
                 Ok(found) if found.next_offset > offsets.start => return Ok(found),
                 Ok(_) => {}
                 Err(error) => reason = format!("node {other}: {error}"),
@@ -145,5 +145,5 @@ impl Copy<'_> {
 
 /// Runs work that blocks on the disk.
 async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    spawn_blocking(work).await.expect("a copy does not panic")
+    spawn_blocking(work).await.expect("a transfer does not panic")
 }

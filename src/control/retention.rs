@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::bucket::Catalog;
 use quipu_api::clock::{self, ClockError, ReliableTime};
 use quipu_api::error::BucketError;
@@ -20,6 +19,7 @@ use quipu_api::group::measure::{GroupOffset, offsets_at};
 use quipu_api::progress::partitions::{GroupPartition, target};
 use quipu_api::queue::content;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::cluster::{Rounds, State};
 use quipu_engine::group::Mode;
@@ -127,7 +127,7 @@ impl Retention {
             return Ok(());
         }
         if !topic.accepts_records() {
-            // The topic is sealed, has moved, or is a copy. A copy deletes the records that its
+            // The topic is sealed, has moved, or is a mirror. A mirror deletes the records that its
             // origin deletes.
             return Ok(());
         }
@@ -197,7 +197,8 @@ impl Retention {
             return Ok(None);
         }
         // After the deadline, the listing continues in the background for the next step.
-        let listed = timeout_at(self.bucket_deadline, self.context.bucket().catalog(handle, u64::MAX)).await;
+        let listed =
+            timeout_at(self.bucket_deadline, self.context.bucket().catalog(handle, u64::MAX)).await;
         listed.unwrap_or(Err(BucketError::Loading)).map(Some)
     }
 

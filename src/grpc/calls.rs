@@ -32,15 +32,14 @@ use futures_util::future::{BoxFuture, FutureExt as _, select};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
-use quipu_api::{Context, Counters, Error, cluster, commands, consume, exchange, group, queue, topic, transaction};
 use quipu_api::access::{Credential, Principal, user};
 use quipu_api::clients::audit::Change;
 use quipu_api::connection::{Connection, Listener};
 use quipu_api::context::measurements;
 use quipu_api::context::primary::Availability;
 use quipu_api::exchange::publisher::Publisher;
-use quipu_api::gate::{self, Caller, Gate, Origin};
 use quipu_api::gate::work::WorkStream;
+use quipu_api::gate::{self, Caller, Gate, Origin};
 use quipu_api::lifetime::{Messages, StreamContext};
 use quipu_api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use quipu_api::limits::calls::{CallPermit, Holder};
@@ -50,6 +49,10 @@ use quipu_api::queue::session::Session;
 use quipu_api::read::{fetch, offsets};
 use quipu_api::shared::Shared;
 use quipu_api::write::{conditional, init_producer, produce, produce_stream};
+use quipu_api::{
+    Context, Counters, Error, cluster, commands, consume, exchange, group, progress, queue, topic,
+    transaction,
+};
 use quipu_control::problems;
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_link::standby;
@@ -258,7 +261,7 @@ fn dispatch(call: Call) -> Answering {
         Method::Restore => unary!(call, quipu_bucket::restore::calls::start),
         Method::CancelRestore => unary!(call, quipu_bucket::restore::calls::cancel),
         Method::CheckBucket => unary!(call, quipu_bucket::calls::check),
-        Method::UploadTail => unary!(call, quipu_api::topic::flush::serve),
+        Method::UploadTail => unary!(call, topic::flush::serve),
         Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
         Method::CreateTopic => unary!(call, topic::create),
         Method::DescribeTopic => unary!(call, topic::describe),
@@ -268,13 +271,14 @@ fn dispatch(call: Call) -> Answering {
         Method::DeleteTopic => unary!(call, topic::delete),
         Method::DeleteRecords => unary!(call, topic::describe::delete_records),
         Method::DeleteAllRecords => unary!(call, topic::describe::delete_all_records),
-        Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
+        Method::DescribeReplicaFiles => unary!(call, topic::recover::describe_replica_files),
         Method::RecoverPartition => unary!(call, topic::recover::recover),
         Method::Produce => call.unary(async |call, request: ProduceRequest| {
             if !conditional::has_condition(&request) {
                 return produce::produce(&call.state, request, call.context).await;
             }
-            Box::pin(gate::produce_conditionally(&call.state, &call.caller, request, call.context)).await
+            Box::pin(gate::produce_conditionally(&call.state, &call.caller, request, call.context))
+                .await
         }),
         Method::ProduceStream => call.stream(async |state, caller, request, stream| {
             // A client may send to several topics, and lack the permission for one of them. So a
@@ -347,7 +351,7 @@ fn dispatch(call: Call) -> Answering {
         Method::ListOpen => unary!(call, queue::open::serve),
         Method::FindRecords => unary!(call, queue::search::serve),
         Method::ApplyCommands => unary!(call, commands::serve),
-        Method::GetGroupOffsets => unary!(call, group::lag::serve),
+        Method::GetGroupOffsets => unary!(call, progress::lag::serve),
         Method::GetMeasurements => unary!(call, measurements::serve),
         Method::ServeKafka => call.unary(async |call, request| match call.features.kafka.clone() {
             Some(kafka) => (kafka.0)(request).await,
@@ -378,7 +382,7 @@ fn dispatch(call: Call) -> Answering {
         }),
         Method::DescribeOrigin => unary!(call, quipu_link::origin::describe),
         Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),
-        Method::ReportCopies => unary!(call, quipu_link::progress::report),
+        Method::ReportMirrors => unary!(call, quipu_link::progress::report),
         Method::Pull => call.stream(async |state, caller, request, stream| {
             connection(&request).inspect(|connection| connection.set_long_distance());
             let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;

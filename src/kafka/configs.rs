@@ -6,7 +6,10 @@ use std::collections::HashMap;
 use quipu_api::Error;
 use quipu_api::gate::{Gate, to};
 use quipu_api::limits::BATCH_BYTES;
-use quipu_api::topic_settings::{COMPRESSION_TYPE, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, TIMESTAMP_TYPE, UNLIMITED, canonical_name};
+use quipu_api::topic_settings::{
+    COMPRESSION_TYPE, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, TIMESTAMP_TYPE,
+    UNLIMITED, canonical_name,
+};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, TopicConfig};
 use quipu_protocol::batch::kafka::{Format, GZIP, LZ4, SNAPPY, Times, ZSTD};

@@ -2,9 +2,9 @@
 //!
 //! `code_of` has no wildcard arm, so a new reason needs a code of its own.
 
-use quipu_api::{Error, topic};
 use quipu_api::error::AccessError;
 use quipu_api::gate::Gate;
+use quipu_api::{Error, topic};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::ErrorReason as Reason;
 

@@ -1,4 +1,4 @@
-//! Describes a link. Each node describes the copies that it runs.
+//! Describes a link. Each node describes the mirrors that it runs.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use quipu_api::page::{Page, parse_partition_token, partition_token};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Link, topic_of};
-use quipu_engine::cluster::{Copies, Rejection, State};
+use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
 use tokio::time::timeout;
@@ -20,7 +20,7 @@ use super::source::{Origin, PRIMARY, RESPONSE_TIMEOUT, is_primary, is_source_of,
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the response of an origin that is probably down.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Describes a link with the copies of all nodes. Returns one page, or everything to another node.
+/// Describes a link with the mirrors of all nodes. Returns one page, or everything to another node.
 pub async fn describe(
     context: &Context,
     request: api::DescribeLinkRequest,
@@ -46,7 +46,7 @@ fn page(
     Ok(all)
 }
 
-/// Describes a link with the copies of all nodes, on one page.
+/// Describes a link with the mirrors of all nodes, on one page.
 pub(super) async fn describe_all(
     context: &Context,
     request: api::DescribeLinkRequest,
@@ -54,7 +54,7 @@ pub(super) async fn describe_all(
 ) -> Result<api::DescribeLinkResponse, Error> {
     let find = |state: &State| {
         let found = sources(context, state).into_iter().find(|link| link.name == request.name);
-        // Only the nodes of a standby ask each other about the copies from its primary.
+        // Only the nodes of a standby ask each other about the mirrors from its primary.
         found.filter(|link| !is_primary(link) || !call.may_forward)
     };
     if find(&*context.state(Freshness::SinceStart).await?).is_none() {
@@ -83,8 +83,8 @@ pub(super) async fn describe_all(
     Ok(response)
 }
 
-/// Returns the copies of a standby, from all nodes that answer.
-pub(crate) async fn copies_of_standby(context: &Context) -> Vec<api::MirroredPartition> {
+/// Returns the mirrors of a standby, from all nodes that answer.
+pub(crate) async fn mirrors_of_standby(context: &Context) -> Vec<api::MirroredPartition> {
     let state = context.node().state();
     let Some(link) = sources(context, &state).into_iter().find(is_primary) else {
         return Vec::new();
@@ -115,8 +115,8 @@ async fn describe_origin(
     link: &Link,
     own: &api::DescribeLinkResponse,
 ) -> Result<Origin, Error> {
-    let is_silent = |copy: &api::MirroredPartition| {
-        copy.last_contact_ms.is_some_and(|ms| u128::from(ms) > SILENT_TIMEOUT.as_millis())
+    let is_silent = |mirror: &api::MirroredPartition| {
+        mirror.last_contact_ms.is_some_and(|ms| u128::from(ms) > SILENT_TIMEOUT.as_millis())
     };
     let timeout = if !own.partitions.is_empty() && own.partitions.iter().all(is_silent) {
         SILENT_TIMEOUT
@@ -126,15 +126,15 @@ async fn describe_origin(
     Origin::describe_within(context, timeout, &link.servers, link.access.as_ref()).await
 }
 
-/// Sorts the copies that the nodes report. During a change of the leader, two nodes can report the
+/// Sorts the mirrors that the nodes report. During a change of the leader, two nodes can report the
 /// same partition. Only the report with more records stays, because a second report could otherwise
 /// stand in for a missing partition.
-fn each_once(mut copies: Vec<api::MirroredPartition>) -> Vec<api::MirroredPartition> {
-    copies.sort_by(|a, b| {
+fn each_once(mut mirrors: Vec<api::MirroredPartition>) -> Vec<api::MirroredPartition> {
+    mirrors.sort_by(|a, b| {
         (&a.topic, a.partition, b.end_offset).cmp(&(&b.topic, b.partition, a.end_offset))
     });
-    copies.dedup_by(|a, b| (&a.topic, a.partition) == (&b.topic, b.partition));
-    copies
+    mirrors.dedup_by(|a, b| (&a.topic, a.partition) == (&b.topic, b.partition));
+    mirrors
 }
 
 /// Returns the descriptions of the other nodes that answer.
@@ -152,7 +152,7 @@ async fn others(
     join_all(described).await.into_iter().flatten().collect()
 }
 
-/// Returns the error of a copy that is damaged in this cluster.
+/// Returns the error of a mirror that is damaged in this cluster.
 fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     let command = if is_primary(link) {
         "quipu standby resync".to_owned()
@@ -171,7 +171,7 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     }
 }
 
-/// Describes the copies of a link whose partitions this node leads. Asks no other node.
+/// Describes the mirrors of a link whose partitions this node leads. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
     for (log, status) in context.mirrors().all() {
@@ -185,9 +185,9 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
         };
         let mut seal = None;
         if state.pair().switchover.is_some() {
-            // The seal shows that the copy has all records of the primary. Without an answer, the
+            // The seal shows that the mirror has all records of the primary. Without an answer, the
             // switchover asks again.
-            seal = handle.role().await.ok().and_then(|role| role.copied_seal);
+            seal = handle.role().await.ok().and_then(|role| role.mirrored_seal);
         }
         let is_damaged = !handle.reader().is_whole();
         // These are records that the origin has deleted before they were copied.
@@ -228,13 +228,13 @@ mod tests {
 
     #[test]
     fn a_partition_that_two_nodes_report_counts_once() {
-        let copy = |(partition, end_offset)| api::MirroredPartition {
+        let mirror = |(partition, end_offset)| api::MirroredPartition {
             partition,
             end_offset,
             ..Default::default()
         };
-        let reported = [(1, 4), (0, 7), (1, 9)].map(copy);
-        assert_eq!(each_once(reported.into()), [(0, 7), (1, 9)].map(copy));
+        let reported = [(1, 4), (0, 7), (1, 9)].map(mirror);
+        assert_eq!(each_once(reported.into()), [(0, 7), (1, 9)].map(mirror));
     }
 
     #[test]

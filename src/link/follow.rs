@@ -4,15 +4,15 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use quipu_api::{Context, Error, convert, topic};
 use quipu_api::tasks::{Failures, Task, TasksByKey};
 use quipu_api::topic_settings::Settings;
+use quipu_api::{Context, Error, convert, topic};
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, CommandKind, CreateMirror, CreateTopic, Id, Link,
     OriginTopic, PartitionAddition, Topic,
 };
-use quipu_engine::cluster::{Copies, State, placement, tick};
+use quipu_engine::cluster::{State, placement, tick};
 use quipu_protocol::proto::v1 as api;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -34,7 +34,7 @@ pub(crate) async fn follow_links(context: Context) {
             let state = context.node().state();
             current.extend(state.links().map(|link| (link.name.clone(), Source::of(link))));
         } else {
-            context.mirrors().forget_not_copied();
+            context.mirrors().forget_not_mirrored();
         }
         // An origin that does not answer must not delay the others.
         tasks.update(current, |(link, source), stop| {
@@ -110,7 +110,7 @@ pub(super) fn selected<'a>(link: &Link, origin: &'a Origin) -> Vec<&'a api::Orig
 
 /// Returns true if the name of a topic's mirror belongs to another local topic.
 fn is_name_taken(state: &State, link: &Link, topic: &api::OriginTopic) -> bool {
-    let Some(local) = state.topic_named(&link.copy_name(&topic.name)) else { return false };
+    let Some(local) = state.topic_named(&link.mirror_name(&topic.name)) else { return false };
     let Some(origin) = local.origin() else { return true };
     !link.fills(origin) || origin.root.uuid().to_string() != topic.root_id
 }
@@ -142,8 +142,8 @@ async fn follow(
 ) -> Result<(), Error> {
     origin.check(link)?;
     let state = context.local_state()?;
-    let not_copied = existing_topics(&state, link, origin).len();
-    context.mirrors().note_not_copied(&link.name, not_copied as u64);
+    let not_mirrored = existing_topics(&state, link, origin).len();
+    context.mirrors().note_not_mirrored(&link.name, not_mirrored as u64);
     keep_records(context, client, link, origin).await?;
     let mut result = follow_addresses(context, link, origin).await;
     if link.is_paused {
@@ -180,7 +180,7 @@ async fn follow_topic(
         return Ok(());
     }
     let settings = Settings::default().with(&topic.config)?;
-    match state.topic_named(&link.copy_name(&topic.name)) {
+    match state.topic_named(&link.mirror_name(&topic.name)) {
         Some(known) => adapt(context, &state, known, topic, settings).await,
         None => create(context, &state, link, topic, settings).await,
     }
@@ -230,7 +230,7 @@ async fn create(
     let count = topic.partition_count as usize;
     let partitions = placement::place(state, &slots, &[], count, replicas)?;
     let id = state.next_topic_id(Uuid::new_v4());
-    let name = link.copy_name(&topic.name);
+    let name = link.mirror_name(&topic.name);
     convert::check_name(&name)?;
     tracing::info!(link = link.name, topic = topic.name, "copying a topic of another cluster");
     let origin = OriginTopic {

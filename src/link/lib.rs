@@ -6,9 +6,9 @@
 //! | file | purpose |
 //! |---|---|
 //! | `source` | the addresses of other clusters, and the credentials for them |
-//! | `copy` | copies the partitions that this node leads |
-//! | `reports` | reports the copies to their origins, and measures what they lack |
-//! | `describe` | the state of the copies, collected from all nodes |
+//! | `mirror` | copies the partitions that this node leads |
+//! | `reports` | reports the mirrors to their origins, and measures what they lack |
+//! | `describe` | the state of the mirrors, collected from all nodes |
 //! | `roles` | writes the roles of topics to the logs of their partitions |
 //! | `origin` | the other side: sends topics and logs to other clusters |
 //! | `progress` | the other side: knows what other clusters have copied and still need |
@@ -23,9 +23,9 @@
 // Nothing fails in silence: a result is handled, or ignored with a stated reason.
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
-pub mod copy;
 pub mod describe;
 pub(crate) mod follow;
+pub mod mirror;
 pub mod origin;
 pub mod progress;
 pub mod reports;
@@ -259,10 +259,10 @@ async fn check_user(
 ) -> Result<(), Error> {
     let refused = |error| unreachable(servers, &error);
     let client = Client::new(client_config(servers, access)).map_err(refused)?;
-    // Without copies, the report has no effect.
+    // Without mirrors, the report has no effect.
     let cluster_id = context.node().cluster().0.to_string();
-    let report = api::ReportCopiesRequest { cluster_id, ..Default::default() };
-    match client.report_copies(report).await {
+    let report = api::ReportMirrorsRequest { cluster_id, ..Default::default() };
+    match client.report_mirrors(report).await {
         Err(error) if error.reason() == ErrorReason::PermissionDenied => Err(refused(error)),
         _ => Ok(()),
     }
@@ -357,7 +357,7 @@ fn shares_topics(state: &State) -> bool {
 pub fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
     let runner = context.runner();
     tasks.spawn(runner.guard("link_followers", follow::follow_links(context.clone())));
-    tasks.spawn(runner.run(copy::CopyTasks::new(context)));
+    tasks.spawn(runner.run(mirror::MirrorTasks::new(context)));
     tasks.spawn(runner.run(reports::Reporters::new(context)));
     standby::start_tasks(context, tasks);
     tasks.spawn(runner.run(roles::Roles::new(context)));

@@ -1,20 +1,20 @@
 //! The origin's side of links: lists its topics, and sends the logs of its partitions.
 //!
 //! # Invariants
-//! * Only committed entries are sent, so that a copy never keeps records that the origin loses.
+//! * Only committed entries are sent, so that a mirror never keeps records that the origin loses.
 
 use std::collections::VecDeque;
 
 use futures_util::stream::{StreamExt as _, unfold};
-use quipu_api::{Context, Error, Freshness, Route};
 use quipu_api::lifetime::{Lifetime, Messages, StreamContext};
 use quipu_api::page::Page;
 use quipu_api::peer::{self, RequestContext};
 use quipu_api::topic_settings::Settings;
+use quipu_api::{Context, Error, Freshness, Route};
 use quipu_engine::cluster::command::{Id, PartitionAddition, Topic, topic_of};
 use quipu_engine::partition::{
-    CompactError, CopyStart, Handle, LogEnd, NextPart, OriginPosition, copy_start_at,
-    encode_header, has_position, next_part, select_records,
+    CompactError, Handle, LogEnd, MirrorStart, NextPart, OriginPosition, encode_header,
+    has_position, mirror_start_at, next_part, select_records,
 };
 use quipu_engine::raft::ReplicaStatus;
 use quipu_engine::storage::{self, Access, Entry, LogReader, Tip};
@@ -231,8 +231,11 @@ impl PullStream {
         let part = if end.max(log_start) < local_start {
             // The next records are only in the bucket.
             let offsets = end.max(log_start)..local_start;
-            let fetched =
-                self.context.bucket().read_archived(&handle, offsets.clone(), ENTRIES_BYTES).await?;
+            let fetched = self
+                .context
+                .bucket()
+                .read_archived(&handle, offsets.clone(), ENTRIES_BYTES)
+                .await?;
             let offsets = offsets.start..fetched.next_offset.min(offsets.end);
             let select = move || {
                 select_records(fetched.batches, &offsets)
@@ -277,7 +280,7 @@ impl PullStream {
             NextPart::Start(_) | NextPart::Records(..) => {
                 self.phase = Phase::Records;
                 self.deleted_before = deleted_before;
-                let start = CopyStart::before_records(log, end.max(log_start), deleted_before);
+                let start = MirrorStart::before_records(log, end.max(log_start), deleted_before);
                 self.start_with(&start);
             }
         }
@@ -306,7 +309,7 @@ impl PullStream {
         let handle = self.handle.clone();
         let last_index = self.status.borrow().committed_index;
         let read =
-            move || copy_start_at(handle.reader(), handle.log(), &end, last_index, has_continued);
+            move || mirror_start_at(handle.reader(), handle.log(), &end, last_index, has_continued);
         let start = self.context.read_cold(read).await??;
         if let Some(start) = &start {
             self.start_with(start);
@@ -316,8 +319,8 @@ impl PullStream {
     }
 
     /// Splits a start into the pieces that the next responses send.
-    fn start_with(&mut self, start: &CopyStart) {
-        let CopyStart { position, state, .. } = start;
+    fn start_with(&mut self, start: &MirrorStart) {
+        let MirrorStart { position, state, .. } = start;
         self.position = *position;
         let count = state.len().div_ceil(STATE_BYTES).max(1);
         let piece = |n: usize| api::PullStart {
@@ -382,7 +385,8 @@ impl PullStream {
             // No record of the partition is in the bucket.
             return Ok(None);
         }
-        let Some(mut entries) = self.context.bucket().archived_entries(&self.handle, self.position).await?
+        let Some(mut entries) =
+            self.context.bucket().archived_entries(&self.handle, self.position).await?
         else {
             return Ok(None);
         };

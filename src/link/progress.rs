@@ -7,12 +7,12 @@
 //! * The first offset that another cluster needs is stored in the log, so that the origin still
 //!   keeps those records after a restart.
 
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::commands::execute;
 use quipu_api::group::admin::hold_records;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::peer::RequestContext;
 use quipu_api::progress::lag;
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::group::subscription::may_need;
@@ -91,53 +91,53 @@ fn parse_cluster(id: &str) -> Result<Uuid, Error> {
 /// Stores the progress of another cluster, and returns what it lacks.
 pub async fn report(
     context: &Context,
-    request: api::ReportCopiesRequest,
+    request: api::ReportMirrorsRequest,
     call: RequestContext,
-) -> Result<api::ReportCopiesResponse, Error> {
-    if request.copies.len() > NAMED_PARTITIONS_MAX {
-        return Err(Error::field("copies", format!("at most {NAMED_PARTITIONS_MAX} partitions")));
+) -> Result<api::ReportMirrorsResponse, Error> {
+    if request.mirrors.len() > NAMED_PARTITIONS_MAX {
+        return Err(Error::field("mirrors", format!("at most {NAMED_PARTITIONS_MAX} partitions")));
     }
     let name = link_group_name(parse_cluster(&request.cluster_id)?, request.renamed);
     let state = context.state(Freshness::SinceStart).await?;
-    let copies: Vec<_> = request.copies.iter().map(|copy| find(&state, copy)).collect();
-    let logs = copies
+    let mirrors: Vec<_> = request.mirrors.iter().map(|mirror| find(&state, mirror)).collect();
+    let logs = mirrors
         .iter()
-        .zip(&request.copies)
-        .filter_map(|(found, copy)| Some((found.as_ref().ok()?.1, copy.end_offset)));
-    // No group has this id, so each partition is measured from the end of its copy.
+        .zip(&request.mirrors)
+        .filter_map(|(found, mirror)| Some((found.as_ref().ok()?.1, mirror.end_offset)));
+    // No group has this id, so each partition is measured from the end of its mirror.
     let no_group = GroupId::default();
     let mut measured = lag::measure(context, no_group, logs.collect(), call).await.into_iter();
-    let mut lags = Vec::with_capacity(copies.len());
-    for copy in &copies {
-        lags.push(match copy {
+    let mut lags = Vec::with_capacity(mirrors.len());
+    for mirror in &mirrors {
+        lags.push(match mirror {
             Ok(_) => lag_of(measured.next().expect("each log has a result")),
-            Err(error) => api::CopyLag { error: Some(error.detail()), ..Default::default() },
+            Err(error) => api::MirrorLag { error: Some(error.detail()), ..Default::default() },
         });
     }
     if let Some(group) = state.groups().named(&name) {
         let mut needed = Vec::new();
-        for (number, (found, copy)) in copies.iter().zip(&request.copies).enumerate() {
+        for (number, (found, mirror)) in mirrors.iter().zip(&request.mirrors).enumerate() {
             let Ok((topic, log)) = found else { continue };
             if !may_need(group, topic) {
                 // The topic keeps no records for the other cluster.
                 continue;
             }
-            let Some(offset) = copy.needed_offset else { continue };
-            let start = group.start_offset(topic.id, copy.partition).unwrap_or(0);
+            let Some(offset) = mirror.needed_offset else { continue };
+            let start = group.start_offset(topic.id, mirror.partition).unwrap_or(0);
             needed.push(NeededOffset { number, log: *log, start, offset });
         }
         for (n, error) in store_needed(context, group, needed, call).await {
             lags[n].error = Some(error.detail());
         }
     }
-    Ok(api::ReportCopiesResponse { lags })
+    Ok(api::ReportMirrorsResponse { lags })
 }
 
-fn find<'a>(state: &'a State, copy: &api::CopyProgress) -> Result<(&'a Topic, LogId), Error> {
-    let unknown = || Error::UnknownTopicId(copy.topic_id.clone());
-    let id = Uuid::try_parse(&copy.topic_id).map_err(|_| unknown())?;
+fn find<'a>(state: &'a State, mirror: &api::MirrorProgress) -> Result<(&'a Topic, LogId), Error> {
+    let unknown = || Error::UnknownTopicId(mirror.topic_id.clone());
+    let id = Uuid::try_parse(&mirror.topic_id).map_err(|_| unknown())?;
     let topic = state.topic(id.into()).ok_or_else(unknown)?;
-    let partition = copy.partition;
+    let partition = mirror.partition;
     let partitions = topic.partitions.len();
     if partition as usize >= partitions {
         return Err(Error::UnknownPartition { topic: topic.name.clone(), partition, partitions });
@@ -145,14 +145,14 @@ fn find<'a>(state: &'a State, copy: &api::CopyProgress) -> Result<(&'a Topic, Lo
     Ok((topic, topic.log_id(partition)))
 }
 
-fn lag_of(measured: Result<GroupOffset, Error>) -> api::CopyLag {
+fn lag_of(measured: Result<GroupOffset, Error>) -> api::MirrorLag {
     match measured {
         Ok(GroupOffset { high_watermark, oldest_unread_ms, .. }) => {
             let age_ms = oldest_unread_ms.map_or(0, |time_ms| now_ms().saturating_sub(time_ms));
             let lag_ms = u64::try_from(age_ms).unwrap_or(0);
-            api::CopyLag { high_watermark, lag_ms, error: None }
+            api::MirrorLag { high_watermark, lag_ms, error: None }
         }
-        Err(error) => api::CopyLag { error: Some(error.detail()), ..Default::default() },
+        Err(error) => api::MirrorLag { error: Some(error.detail()), ..Default::default() },
     }
 }
 

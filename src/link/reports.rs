@@ -1,7 +1,8 @@
-//! Reports the copies of this node to their origins, and measures what they lack.
+//! Reports the mirrors of this node to their origins, and measures what they lack.
 //!
-//! The streams that copy records do not show how far a copy is behind: they can be limited, paused
-//! or hung. So each node asks the leaders of the origin every second, over a connection of its own.
+//! The streams that copy records do not show how far a mirror is behind: they can be limited,
+//! paused or hung. So each node asks the leaders of the origin every second, over a connection of
+//! its own.
 //!
 //! A report also names the first record that this cluster still needs, because it is not copied or
 //! a group here has not read it. The origin keeps the records of topics with `retention=consumed`
@@ -15,20 +16,20 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::{Context, Freshness};
 use quipu_api::group::measure::group_offsets;
 use quipu_api::tasks::{Failures, Task};
+use quipu_api::{Context, Freshness};
 use quipu_client::{Client, ClientConfig};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
-use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::Handle;
-use quipu_protocol::proto::v1::{CopyLag, CopyProgress, ErrorReason, ReportCopiesRequest};
+use quipu_protocol::proto::v1::{ErrorReason, MirrorLag, MirrorProgress, ReportMirrorsRequest};
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use super::copy::append_time_at;
+use super::mirror::append_time_at;
 use super::source::{Source, is_primary, is_source_of, sources};
 use super::wait_for_change;
 
@@ -37,7 +38,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two reports.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of partitions in a report.
-const COPIES_MAX: usize = 1_000;
+const MIRRORS_MAX: usize = 1_000;
 /// Interval at which the first needed records are reported. Each change is an entry in the log of
 /// the origin. Lower offsets are reported at once.
 const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
@@ -110,7 +111,7 @@ impl Task for Reporters {
     }
 }
 
-/// Reports the copies of a link.
+/// Reports the mirrors of a link.
 struct Reporter {
     context: Context,
     link: String,
@@ -120,7 +121,7 @@ struct Reporter {
 }
 
 /// A copied partition that this node leads.
-struct Copy<'a> {
+struct Mirror<'a> {
     topic: &'a Topic,
     partition: u32,
     handle: Handle,
@@ -143,77 +144,77 @@ impl Reporter {
         }
     }
 
-    /// Tells the origin the progress of each copy of the link that this node leads, and notes the
+    /// Tells the origin the progress of each mirror of the link that this node leads, and notes the
     /// lags that the origin returns.
     async fn report(&mut self, state: &State, link: &Link) {
-        let copies = self.copies(state, link);
-        let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
+        let mirrors = self.mirrors(state, link);
+        let logs: HashSet<_> = mirrors.iter().map(|mirror| mirror.handle.log()).collect();
         // Forget the status of partitions that this node no longer leads.
         self.context.mirrors().set_all(&link.name, link.is_paused, &logs);
-        for copy in copies.iter().filter(|copy| link.excludes(link.original_name(&copy.topic.name)))
+        for mirror in
+            mirrors.iter().filter(|mirror| link.excludes(link.original_name(&mirror.topic.name)))
         {
-            self.context.mirrors().update(copy.handle.log(), |it| it.is_paused = true);
+            self.context.mirrors().update(mirror.handle.log(), |it| it.is_paused = true);
         }
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
-        let is_any_kept = copies.iter().any(|copy| copy.is_kept);
+        let is_any_kept = mirrors.iter().any(|mirror| mirror.is_kept);
         let mut groups = None;
         if is_any_kept && let Ok(state) = self.context.state(Freshness::Linearizable).await {
             groups = Some(state);
         }
-        for copies in copies.chunks(COPIES_MAX) {
-            let mut progress = Vec::with_capacity(copies.len());
-            for copy in copies {
-                progress.push(self.progress(copy, groups.as_deref()).await);
+        for mirrors in mirrors.chunks(MIRRORS_MAX) {
+            let mut progress = Vec::with_capacity(mirrors.len());
+            for mirror in mirrors {
+                progress.push(self.progress(mirror, groups.as_deref()).await);
             }
             let cluster_id = self.context.node().cluster().0.to_string();
             let renamed = !link.rename.is_empty();
-            let request = ReportCopiesRequest { cluster_id, copies: progress.clone(), renamed };
-            match self.client.report_copies(request).await {
+            let request = ReportMirrorsRequest { cluster_id, mirrors: progress.clone(), renamed };
+            match self.client.report_mirrors(request).await {
                 Ok(lags) => {
                     // The origin answers in the order of the request.
-                    for ((copy, sent), lag) in copies.iter().zip(&progress).zip(&lags) {
-                        self.note(copy, sent, lag);
+                    for ((mirror, sent), lag) in mirrors.iter().zip(&progress).zip(&lags) {
+                        self.note(mirror, sent, lag);
                     }
                 }
                 Err(error) => {
                     // Without answers, the lag of the link grows, and `quipu doctor` reports that.
-                    tracing::debug!(link = link.name, %error, "cannot measure what copies lack");
+                    tracing::debug!(link = link.name, %error, "cannot measure what mirrors lack");
                 }
             }
         }
     }
 
-    fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
-        let mut copies = Vec::new();
+    fn mirrors<'a>(&self, state: &'a State, link: &Link) -> Vec<Mirror<'a>> {
+        let mut mirrors = Vec::new();
         for handle in self.context.node().registry().select(Handle::is_leader) {
             let Some((topic_id, partition)) = topic_of(handle.log()) else { continue };
             let Some(topic) = state.topic(topic_id) else { continue };
             if is_source_of(link, topic) {
                 let is_kept = topic.config.is_kept_until_consumed && !is_primary(link);
-                copies.push(Copy { topic, partition, handle, is_kept });
+                mirrors.push(Mirror { topic, partition, handle, is_kept });
             }
         }
-        copies
+        mirrors
     }
 
-    /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
-    async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
-        let log = copy.handle.log();
-        let has_contact =
-            self.context.mirrors().get(log).is_some_and(|status| status.has_contact);
-        if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
-            let time_ms = append_time_at(&copy.handle, position);
+    /// Returns the progress of a mirror. `groups` is the newest metadata, if it is known.
+    async fn progress(&self, mirror: &Mirror<'_>, groups: Option<&State>) -> MirrorProgress {
+        let log = mirror.handle.log();
+        let has_contact = self.context.mirrors().get(log).is_some_and(|status| status.has_contact);
+        if !has_contact && let Ok(Some(position)) = mirror.handle.origin_position().await {
+            let time_ms = append_time_at(&mirror.handle, position);
             self.context.mirrors().note_stored(log, position.tip.end_offset, time_ms);
         }
-        let end_offset = copy.handle.status().high_watermark;
-        let mut needed = if copy.is_kept {
+        let end_offset = mirror.handle.status().high_watermark;
+        let mut needed = if mirror.is_kept {
             match groups {
-                Some(state) => needed_offset(state, copy, end_offset).await,
+                Some(state) => needed_offset(state, mirror, end_offset).await,
                 // An unknown group may need any record. The origin keeps its stored offset.
                 None => None,
             }
-        } else if copy.topic.is_compacted() {
+        } else if mirror.topic.is_compacted() {
             // Compaction has to keep the records that delete their keys until they are copied.
             Some(end_offset)
         } else {
@@ -227,21 +228,21 @@ impl Reporter {
             // Each change is an entry in the log of the origin. Only a lower offset is urgent.
             needed = None;
         }
-        CopyProgress {
-            topic_id: copy
+        MirrorProgress {
+            topic_id: mirror
                 .topic
                 .origin()
                 .and_then(|origin| origin.topic)
                 .map_or_else(String::new, |id| id.uuid().to_string()),
-            partition: copy.partition,
+            partition: mirror.partition,
             end_offset,
             needed_offset: needed,
         }
     }
 
-    /// Notes the answer of the origin to the progress that was `sent` for a copy.
-    fn note(&mut self, copy: &Copy<'_>, sent: &CopyProgress, lag: &CopyLag) {
-        let log = copy.handle.log();
+    /// Notes the answer of the origin to the progress that was `sent` for a mirror.
+    fn note(&mut self, mirror: &Mirror<'_>, sent: &MirrorProgress, lag: &MirrorLag) {
+        let log = mirror.handle.log();
         if let Some(error) = &lag.error {
             // The origin answers, but has deleted the topic. There will be no further records.
             if error.reason() == ErrorReason::UnknownTopicId {
@@ -262,8 +263,8 @@ impl Reporter {
 ///
 /// DURABILITY: returns `None` if the offsets of the groups are unknown. The origin then keeps what
 /// it keeps now.
-async fn needed_offset(state: &State, copy: &Copy<'_>, end_offset: u64) -> Option<u64> {
-    let offsets = group_offsets(state, copy.topic, copy.partition, &copy.handle).await?;
+async fn needed_offset(state: &State, mirror: &Mirror<'_>, end_offset: u64) -> Option<u64> {
+    let offsets = group_offsets(state, mirror.topic, mirror.partition, &mirror.handle).await?;
     let read = offsets.into_iter().map(|found| found.offset).min();
     Some(read.map_or(end_offset, |read| read.min(end_offset)))
 }

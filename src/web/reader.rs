@@ -28,12 +28,12 @@ use quipu_protocol::proto::v1::{
     ErrorReason, Position, StoredRecord, consume_request,
 };
 
+use quipu_protocol::newest::{Newest, Rank};
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
-use quipu_protocol::newest::{Newest, Rank};
 
 use super::call::{self, Port};
 use super::{TextThreads, connect};
@@ -485,8 +485,6 @@ impl Reader {
         }
     }
 }
-
-
 
 /// The newest records that were read, as text.
 #[derive(Debug)]

@@ -14,6 +14,8 @@ use quipu_api::convert::parse_filter;
 use quipu_api::limits::RECORD_BYTES_MAX;
 use quipu_api::{Error, convert};
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
+use quipu_protocol::newest::{WIDENING, first_offset};
+use quipu_protocol::proto;
 use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
@@ -21,12 +23,10 @@ use quipu_protocol::proto::v1::{
     Position, ProduceRequest, ProduceResponse,
 };
 use quipu_protocol::types::parse_time;
-use quipu_protocol::{proto, skips};
 use serde::Serialize;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
-use quipu_protocol::newest::{WIDENING, first_offset};
 
 use super::call::{self, Port};
 use super::query::Query;

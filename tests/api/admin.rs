@@ -182,7 +182,7 @@ async fn replicas_are_not_balanced_while_a_node_is_down() {
     assert_eq!(rejection(admin.nodes.rebalance(start).await), PRECONDITION);
     for action in [RebalanceAction::Stop, RebalanceAction::Describe] {
         let plan = admin.nodes.rebalance(request(action.into())).await.unwrap().into_inner();
-        assert_eq!((plan.running, plan.silent_nodes), (false, vec![2]));
+        assert_eq!((plan.running, plan.silent_node_ids), (false, vec![2]));
     }
 }
 

@@ -171,7 +171,7 @@ fn simulate(seed: u64, scenario: Scenario) {
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .with_timer(timer)
-        .with_writer(io::stdout.and(|| LogCopy));
+        .with_writer(io::stdout.and(|| ReplicaFiles));
     tracing_subscriber::registry().with(lines).with(selected).init();
 
     kernel::boot(mix(seed));
@@ -184,9 +184,9 @@ fn simulate(seed: u64, scenario: Scenario) {
 }
 
 /// Appends to [`LOG`].
-struct LogCopy;
+struct ReplicaFiles;
 
-impl io::Write for LogCopy {
+impl io::Write for ReplicaFiles {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         LOG.lock().unwrap().push_str(&String::from_utf8_lossy(line));
         Ok(line.len())

@@ -54,7 +54,7 @@ async fn an_operator_switches_over_and_fails_over_in_the_console() {
         clusters[side].start_all().await;
     }
     let client = clusters[0].client();
-    client.call(FailoverRequest { partial: true, validate_only: false }).await.unwrap();
+    client.call(FailoverRequest { is_partial: true, validate_only: false }).await.unwrap();
     clusters[0].create_topic(1, 1).await;
     create_group_of(&client, "billing", &["orders"]).await;
     client.call(records("orders", Some(0), &["copied-record".to_owned()])).await.unwrap();

@@ -137,8 +137,8 @@ fn takes_over(
     url: &str,
 ) -> Result<bool, Error> {
     let is_foreign = state.bucket().is_none_or(|bucket| bucket.mode() == BucketMode::ReadOnly);
-    // A cluster that has begun as a copy stays one, unless the request names the bucket again.
-    if !is_foreign || request.is_copy || request.url.is_empty() {
+    // A cluster that has begun as a drill stays one, unless the request names the bucket again.
+    if !is_foreign || request.is_drill || request.url.is_empty() {
         return Ok(false);
     }
     if !request.topics.is_empty() {
@@ -146,10 +146,10 @@ fn takes_over(
         // operator has not named.
         return Err(Error::Precondition(format!(
             "{url} belongs to another cluster; take it over with all topics, give up some topics \
-             with --exclude, or only read some topics with --copy"
+             with --exclude, or only read some topics with --drill"
         )));
     }
-    owner.check_is_gone(request.force, "; to only read the bucket, use --copy")?;
+    owner.check_is_gone(request.force, "; to only read the bucket, use --drill")?;
     Ok(true)
 }
 
@@ -295,7 +295,7 @@ fn select(request: &api::RestoreRequest, moment: &Moment) -> Result<Vec<Restored
 fn describe_topics(restore: &Restore, moment: &Moment) -> Vec<api::RestoredTopic> {
     let describe = |target: &RestoredName| api::RestoredTopic {
         name: target.name.clone(),
-        partitions: moment
+        partition_count: moment
             .metadata
             .topic(target.source)
             .map_or(0, |topic| topic.partitions.len() as u32),

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | 1. Check the request, and store it in the metadata | the node of the call | `calls` |
 //! | 2. Choose the cut of each log, and create the hidden topics | the metadata leader | `plan` |
-//! | 3. Copy each log up to its cut | the leader of each new partition | `copy` |
+//! | 3. Copy each log up to its cut | the leader of each new partition | `fill` |
 //! | 4. Give the topics their names, and create the groups | the metadata leader | `outcome` |
 //!
 //! `source` chooses the objects and tails of a log, and `read` reads them for steps 2 and 3.
@@ -18,7 +18,7 @@
 //!   reported after a failover.
 
 pub mod calls;
-mod copy;
+mod fill;
 mod outcome;
 mod plan;
 mod read;
@@ -27,10 +27,9 @@ mod source;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::error::BucketError;
 use quipu_api::tasks::{Failures, Task};
-use quipu_api::topic::lock_placement;
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{
     Bucket, Lease, Restore, RestoreOutcome, RestoreReport, RestoredName, TopicRestore,
 };
@@ -45,7 +44,7 @@ use quipu_protocol::types::{Id, LogId};
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
-use self::copy::Target;
+use self::fill::Target;
 use self::outcome::Outcome;
 use self::source::Loss;
 pub(super) use self::source::Sources;
@@ -293,7 +292,7 @@ impl Job {
         skips: Vec<DueSkips>,
     ) -> Result<(), Error> {
         // Without the lock, topics that are created at the same time would get the same nodes.
-        let _placing = lock_placement(&self.context).await;
+        let _placing = self.context.lock_placement().await;
         let state = self.context.state(Freshness::Linearizable).await?;
         let slots = self.context.node().all_replica_slots();
         let partitions = placement::place(
@@ -359,7 +358,7 @@ impl Job {
         }
         let mut commands: BTreeMap<Id, FinishPartitions> = BTreeMap::new();
         for ((topic, partition), end) in
-            partitions.into_iter().zip(copy::fill(self, &targets).await?)
+            partitions.into_iter().zip(fill::fill(self, &targets).await?)
         {
             let finish = commands
                 .entry(topic)

@@ -384,7 +384,7 @@ impl Outcome<'_> {
                 );
             }
             if former.settings().webhook.is_some() && self.is_drill() {
-                notes.add("a copy calls no webhook, so these queues wait", &former.name);
+                notes.add("a drill calls no webhook, so these queues wait", &former.name);
             }
             // After the restore of a whole cluster, the time in between does not count.
             if ttl_ms > 0 && !self.restore.is_whole {

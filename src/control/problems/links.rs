@@ -10,7 +10,7 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::{count, duration};
 
-/// Lag from which a copy is a problem.
+/// Lag from which a mirror is a problem.
 const LAG_MS_MAX: u64 = 60_000;
 /// Lag from which a cluster that copies this one is a problem.
 pub(super) const NEEDED_SECONDS_MAX: u64 = 600;
@@ -38,7 +38,7 @@ pub(super) fn of_pair(pair: DescribeStandbyResponse) -> Vec<Finding> {
 }
 
 /// Returns the findings of one link: an origin that does not answer, a pause or a long lag, and
-/// then missed records, topics without a copy, and partitions whose copy has failed.
+/// then missed records, topics without a mirror, and partitions whose mirror has failed.
 fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     let link = &status.link.clone().unwrap_or_default();
     let name = &link.name;
@@ -63,7 +63,7 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         findings.push(Finding::problem(&about, missing(status), remedy));
     }
     findings.extend(missed(&about, status));
-    findings.extend(not_copied(link, &about, status));
+    findings.extend(not_mirrored(link, &about, status));
     for partition in &status.partitions {
         use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
         let state = partition.state();
@@ -71,7 +71,7 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
             continue;
         }
         if status.existing_topics.contains(&partition.topic) {
-            // The origin has created the topic again, which `not_copied` has reported.
+            // The origin has created the topic again, which `not_mirrored` has reported.
             continue;
         }
         let message = partition.error.as_ref().map(|error| error.message.as_str());
@@ -93,7 +93,7 @@ fn lag_ms(status: &DescribeLinkResponse) -> u64 {
     status.partitions.iter().map(|partition| partition.lag_ms).max().unwrap_or(0)
 }
 
-/// Describes what the copies lack.
+/// Describes what the mirrors lack.
 fn missing(status: &DescribeLinkResponse) -> String {
     let lag = |p: &MirroredPartition| p.origin_high_watermark.saturating_sub(p.end_offset);
     let age = duration(lag_ms(status));
@@ -125,21 +125,21 @@ fn missed(about: &str, status: &DescribeLinkResponse) -> Option<Finding> {
     Some(Finding::problem(about, what, remedy))
 }
 
-/// Returns the topics of the other cluster that have no copy here.
-fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Finding> {
+/// Returns the topics of the other cluster that have no mirror here.
+fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Finding> {
     let name = &link.name;
-    let is_old_copy = |topic: &str| status.partitions.iter().any(|p| p.topic == topic);
+    let is_old_mirror = |topic: &str| status.partitions.iter().any(|p| p.topic == topic);
     let mut findings: Vec<Finding> = Vec::new();
     for topic in &status.existing_topics {
-        findings.push(if is_old_copy(topic) {
+        findings.push(if is_old_mirror(topic) {
             Finding::problem(
                 about,
                 format!(
                     "topic {topic} was deleted and created again there; only the old one is here"
                 ),
                 format!(
-                    "if nobody needs the old records, copy the new topic with `quipu topic delete \
-                     {topic}`"
+                    "if nobody needs the old records, mirror the new topic with `quipu topic \
+                     delete {topic}`"
                 ),
             )
         } else {
@@ -147,7 +147,7 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
                 about,
                 format!("topic {topic} is not copied: this cluster has its own topic of that name"),
                 format!(
-                    "accept this with `quipu link alter {name} --except {}`, or copy it under \
+                    "accept this with `quipu link alter {name} --exclude {}`, or mirror it under \
                      another name: see `quipu link create --help`",
                     quoted(&link.excluded_topics, std::slice::from_ref(topic))
                 ),
@@ -238,7 +238,7 @@ mod tests {
         let has = |remedy: &str| findings.iter().any(|finding| finding.remedy.contains(remedy));
         assert_eq!(findings.len(), 3, "{findings:?}");
         assert!(has("quipu topic delete orders`"), "{findings:?}");
-        assert!(has("--except '*.tmp,orders-2'"), "{findings:?}");
+        assert!(has("--exclude '*.tmp,orders-2'"), "{findings:?}");
         assert!(has("--topics 'orders*,payments'"), "{findings:?}");
         status = DescribeLinkResponse::default();
         assert!(of_link(&status).is_empty());

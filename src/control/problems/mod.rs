@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quipu_api::{Context, Error, transaction};
 use quipu_api::access::View;
 use quipu_api::cluster::{describe, is_alive, node, rebalance};
 use quipu_api::context::measurements;
@@ -27,6 +26,7 @@ use quipu_api::group::offsets;
 use quipu_api::peer::RequestContext;
 use quipu_api::shared::Shared;
 use quipu_api::topic::describe::describe_partition;
+use quipu_api::{Context, Error, transaction};
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_link::describe::describe_links;

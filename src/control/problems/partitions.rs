@@ -75,8 +75,8 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
         format!("let {} take part again: see its own findings", node_names(&running))
     } else if down.is_empty() && lost.len() == partition.replicas.len() {
         format!(
-            "check the data of {names}; if no copy is left, the records need a backup; to look for \
-             a copy, and for the next steps: quipu recover --all"
+            "check the data of {names}; if no replica is left, the records need a backup; to \
+             look for a replica, and for the next steps: quipu recover --all"
         )
     } else if down.is_empty() {
         format!("check the data of {names}; if it is lost or damaged for good: quipu recover --all")
@@ -146,7 +146,7 @@ mod tests {
             assert_eq!(found.len(), 1, "{found:?}");
             let remedy = &found[0].remedy;
             assert!(remedy.contains("quipu recover") && !remedy.contains("start"), "{remedy}");
-            assert!(remedy.contains("no copy is left"), "{remedy}");
+            assert!(remedy.contains("no replica is left"), "{remedy}");
         }
     }
 }

@@ -27,7 +27,7 @@ impl Health {
             let partitions = count(cluster.offline_partitions.into(), "partition");
             facts.push(format!("no records are accepted in {partitions}"));
         } else if has_majority && !down.is_empty() {
-            facts.extend(missing_copies(&down));
+            facts.extend(missing_replicas(&down));
             facts.push("nothing is lost".to_owned());
         } else if has_majority && cluster.under_replicated_partitions > 0 {
             let partitions = count(cluster.under_replicated_partitions.into(), "partition");
@@ -83,13 +83,13 @@ fn wrong_clock(node: &Node) -> String {
     format!("the clock of node {} is off by {seconds:+.1} s", node.id)
 }
 
-fn missing_copies(down: &[&Node]) -> Option<String> {
-    let copies: u64 = down.iter().map(|node| u64::from(node.replica_count)).sum();
-    match (copies, down.len()) {
+fn missing_replicas(down: &[&Node]) -> Option<String> {
+    let replicas: u64 = down.iter().map(|node| u64::from(node.replica_count)).sum();
+    match (replicas, down.len()) {
         (0, _) => None,
-        (1, _) => Some("1 partition has one copy fewer".to_owned()),
-        (copies, 1) => Some(format!("{copies} partitions have one copy fewer")),
-        (copies, _) => Some(format!("{copies} copies of partitions are missing")),
+        (1, _) => Some("1 partition has one replica fewer".to_owned()),
+        (replicas, 1) => Some(format!("{replicas} partitions have one replica fewer")),
+        (replicas, _) => Some(format!("{replicas} replicas of partitions are missing")),
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
 
         let down = Node { last_seen_ms: 1_734_609_780_000, ..node(2, false) };
         let one = cluster(vec![node(1, true), down, node(3, true)]);
-        let expected = "Node 2 is down since 2024-12-19 12:03 UTC; 6 partitions have one copy \
+        let expected = "Node 2 is down since 2024-12-19 12:03 UTC; 6 partitions have one replica \
                         fewer; nothing is lost.";
         expect(&one, false, expected);
 

@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Buf as _;
 use futures_util::future::join_all;
 use prost::Message as _;
-use quipu_api::{Context, Error, Freshness, Route};
 use quipu_api::page::Page;
 use quipu_api::peer::RequestContext;
 use quipu_api::progress::partitions::partitions_of;
 use quipu_api::queue::content::read_from;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::write::produce::produce;
+use quipu_api::{Context, Error, Freshness, Route};
 use quipu_engine::cluster::command::{
     CommandKind, DeleteTopic, Id, Node, NoteResent, SetAside, Topic, Unsent,
 };
@@ -193,9 +193,9 @@ impl<'a> Leader<'a> {
         let mut deletable = unsent.map_or(end, |unsent| unsent.offset.min(end));
         if !self.past.is_replaced {
             // DURABILITY: if the primary is lost now, the rest exists only here.
-            let copy = state.topic_with_root(self.past.root).filter(|it| it.origin().is_some());
+            let mirror = state.topic_with_root(self.past.root).filter(|it| it.origin().is_some());
             let replica =
-                copy.and_then(|it| self.context.node().replica(it.log_id(self.partition)));
+                mirror.and_then(|it| self.context.node().replica(it.log_id(self.partition)));
             deletable = deletable.min(replica.map_or(0, |replica| replica.status().high_watermark));
         }
         if deletable > self.handle.log_start() {

@@ -19,7 +19,6 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::{Context, Error, Freshness};
 use quipu_api::convert::OffsetSpec;
 use quipu_api::error::NotPrimary;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
@@ -27,6 +26,7 @@ use quipu_api::peer::RequestContext;
 use quipu_api::progress::buffered;
 use quipu_api::progress::partitions::{GroupPartition, partitions_of};
 use quipu_api::read::offsets::look_up;
+use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{
     ChangePair, CommandKind, Id, PairEvent, PairRole, Stage, Switchover, TakeOver,
 };
@@ -184,7 +184,7 @@ pub async fn fail_over(
         tokio::join!(describe(context, call), open_transactions(context, &state, call));
     let mut before = before?;
     // The peer may have failed too recently to count as silent.
-    let unheard_ms = watch::Contact::of(context).answered.elapsed().as_millis() as u64;
+    let unheard_ms = context.peer().contact().answered.elapsed().as_millis() as u64;
     before.lag_ms = before.lag_ms.map(|lag_ms| lag_ms.max(unheard_ms));
     if request.validate_only && before.silent_ms.is_none() {
         let asked = async { watch::ask(&watch::connect(context, &state)?, None).await };
@@ -200,7 +200,7 @@ pub async fn fail_over(
             peer.name
         )));
     }
-    if !request.partial {
+    if !request.is_partial {
         check_complete(&state, is_followed && peer.pair_id.is_empty())?;
     }
     if !request.validate_only {
@@ -221,7 +221,7 @@ pub async fn fail_over(
 fn check_complete(state: &State, is_peer_new: bool) -> Result<(), Error> {
     let pair = state.pair();
     let copying =
-        state.topics().filter(|it| it.origin().is_some_and(|it| it.stage() == Stage::Copying));
+        state.topics().filter(|it| it.origin().is_some_and(|it| it.stage() == Stage::Incomplete));
     let copying: Vec<_> = copying.map(|topic| &*topic.name).collect();
     let lack = if !copying.is_empty() {
         let named = &copying[..copying.len().min(20)];

@@ -1,20 +1,20 @@
 //! Describes this cluster for its peer, and the pair for the operator.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use prost::Message as _;
-use quipu_api::{Context, Error, Freshness};
+use quipu_api::context::pair::{Contact, Definitions};
 use quipu_api::lifetime::Messages;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::peer::RequestContext;
 use quipu_api::topic_settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
+use quipu_api::{Context, Error, Freshness};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Id, PairEvent, PairRole, Stage, Topic};
-use quipu_engine::cluster::{Copies, State};
 use quipu_engine::wait;
 use quipu_protocol::proto::v1::{
     self as api, ClusterRole, ClusterStatus, DescribeStandbyResponse, Finding, MirrorState,
@@ -22,12 +22,11 @@ use quipu_protocol::proto::v1::{
 };
 use quipu_protocol::types::text::count;
 use tokio::time::{Instant, sleep};
-use quipu_api::context::pair::{Contact, Definitions};
 
 use super::rules::{ABOUT, CHOOSE_HISTORY, Sides, id_of};
 use super::watch::{connect, delay, silence};
 use super::{change_pair, pair_id};
-use crate::describe::copies_of_standby;
+use crate::describe::mirrors_of_standby;
 use crate::source::PRIMARY;
 
 /// The time after which [`watch`] answers although nothing has changed.
@@ -37,7 +36,6 @@ const WATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The lag up to which a standby counts as in sync.
 const IN_SYNC_MS: u64 = 5_000;
 const PART_BYTES: usize = 1 << 20;
-
 
 fn encoded_definitions(context: &Context, state: &State) -> Definitions {
     let mut cached = context.peer().definitions();
@@ -137,7 +135,7 @@ pub async fn send_definitions(
     // DURABILITY: the count is stored first, so that any state without these definitions has a
     // lower one.
     let sync_count = change_pair(context, pair.version, PairEvent::CountSync(())).await?;
-    let Encoded { bytes, digest, .. } = encoded_definitions(context, &state);
+    let Definitions { bytes, digest, .. } = encoded_definitions(context, &state);
     let parts = (0..bytes.len().max(1)).step_by(PART_BYTES).map(move |start| {
         let part = bytes.slice(start..bytes.len().min(start + PART_BYTES));
         Ok(api::GetDefinitionsResponse { part, sync_count, digest: digest.clone() })
@@ -164,8 +162,8 @@ pub async fn describe(
     if request.is_brief || addresses.is_empty() {
         return Ok(response);
     }
-    let contact = Contact::of(context);
-    response.silent_ms = contact.silence().map(|silence| silence.as_millis() as u64);
+    let contact = context.peer().contact().clone();
+    response.silent_ms = silence(&contact).map(|silence| silence.as_millis() as u64);
     response.peer = contact.status.clone().or_else(|| {
         let peer = state.pair().peer.as_ref()?;
         let cluster_id = peer.cluster.uuid().to_string();
@@ -233,7 +231,7 @@ async fn ask_standby(context: &Context, state: &State, response: &mut DescribeSt
             response.obstacles = standby.obstacles;
             response.lag_ms = standby.lag_ms;
             response.lag_records = standby.lag_records;
-            response.copying_topics = standby.copying_topics;
+            response.incomplete_topics = standby.incomplete_topics;
         }
         Err(error) => {
             let what = format!("the standby does not describe itself: {error}");
@@ -248,44 +246,44 @@ async fn describe_standby(
     state: &State,
     response: &mut DescribeStandbyResponse,
 ) {
-    let copies = copies_of_standby(context).await;
+    let mirrored = mirrors_of_standby(context).await;
     let mirrors = || state.topics().filter_map(|topic| Some((topic, topic.origin()?)));
     let partitions: usize = mirrors().map(|(topic, _)| topic.partitions.len()).sum();
-    let contact = Contact::of(context);
+    let contact = context.peer().contact().clone();
     // A node that has restarted does not know when the standby last heard from its primary.
     let is_known = contact.status.is_some() && response.state() != StandbyState::Stopped;
-    if copies.len() == partitions && state.pair().is_following() && is_known {
-        let lag_ms = copies.iter().map(|copy| copy.lag_ms).max().unwrap_or(0);
-        response.lag_ms = Some(lag_ms.max(contact.delay().as_millis() as u64));
-        if copies.iter().all(|copy| copy.last_contact_ms.is_some()) {
+    if mirrored.len() == partitions && state.pair().is_following() && is_known {
+        let lag_ms = mirrored.iter().map(|mirror| mirror.lag_ms).max().unwrap_or(0);
+        response.lag_ms = Some(lag_ms.max(delay(&contact).as_millis() as u64));
+        if mirrored.iter().all(|mirror| mirror.last_contact_ms.is_some()) {
             response.lag_records =
-                Some(copies.iter().map(lag_records).fold(0, u64::saturating_add));
+                Some(mirrored.iter().map(lag_records).fold(0, u64::saturating_add));
         }
     }
-    let copying = mirrors().filter(|(_, origin)| origin.stage() == Stage::Copying);
-    response.copying_topics =
+    let copying = mirrors().filter(|(_, origin)| origin.stage() == Stage::Incomplete);
+    response.incomplete_topics =
         copying.map(|(topic, _)| topic.name.clone()).take(NAMED_PARTITIONS_MAX).collect();
     if !response.obstacles.is_empty() {
         return;
     }
     let (Some(own), Some(peer)) = (&response.cluster, &response.peer) else { return };
     let differences = differences(state, own, peer);
-    match delay_of(state, response, &copies) {
+    match delay_of(state, response, &mirrored) {
         Some(delay) => response.obstacles.push(delay),
         None => response.set_state(StandbyState::InSync),
     }
     response.obstacles.extend(differences);
 }
 
-pub(super) fn lag_records(copy: &MirroredPartition) -> u64 {
-    copy.origin_high_watermark.saturating_sub(copy.end_offset)
+pub(super) fn lag_records(mirror: &MirroredPartition) -> u64 {
+    mirror.origin_high_watermark.saturating_sub(mirror.end_offset)
 }
 
 /// Returns the reason why a standby that reaches its peer is not in sync.
 fn delay_of(
     state: &State,
     pair: &DescribeStandbyResponse,
-    copies: &[MirroredPartition],
+    mirrored: &[MirroredPartition],
 ) -> Option<Finding> {
     let (own, peer) = (pair.cluster.as_ref()?, pair.peer.as_ref()?);
     let problem = |what: String, remedy: &str| Some(Finding::problem(ABOUT, what, remedy));
@@ -315,12 +313,15 @@ fn delay_of(
             wait,
         );
     }
-    let is_running = |copy: &&MirroredPartition| {
-        matches!(copy.state(), MirrorState::Live | MirrorState::Copying)
+    let is_running = |mirror: &&MirroredPartition| {
+        matches!(mirror.state(), MirrorState::Live | MirrorState::Behind)
     };
-    if let Some(copy) = copies.iter().find(|copy| !is_running(copy)) {
-        let cause = copy.error.as_ref().map_or("it is connecting", |error| &error.message);
-        return problem(format!("{}/{} is not copied: {cause}", copy.topic, copy.partition), wait);
+    if let Some(mirror) = mirrored.iter().find(|mirror| !is_running(mirror)) {
+        let cause = mirror.error.as_ref().map_or("it is connecting", |error| &error.message);
+        return problem(
+            format!("{}/{} is not copied: {cause}", mirror.topic, mirror.partition),
+            wait,
+        );
     }
     match pair.lag_ms {
         None => problem("some partitions of the standby have no leader".to_owned(), wait),
@@ -372,16 +373,17 @@ pub fn gauges(context: &Context, state: &State) -> Option<Gauges> {
     if state.peer_addresses().is_empty() {
         return None;
     }
-    let contact = Contact::of(context);
-    let copies = context.mirrors().all().into_iter();
-    let lags = copies.filter(|(_, copy)| copy.link == PRIMARY).map(|(_, copy)| copy.lag_ms());
+    let contact = context.peer().contact().clone();
+    let mirrored = context.mirrors().all().into_iter();
+    let lags =
+        mirrored.filter(|(_, mirror)| mirror.link == PRIMARY).map(|(_, mirror)| mirror.lag_ms());
     let lag = Duration::from_millis(lags.max().unwrap_or(0));
     let ClusterStatus { name, diverged_topics, .. } = own_status(context, state);
     Some(Gauges {
         name,
         is_primary: context.check_primary(state).is_ok(),
         is_stopped: stop_of(context, state, &contact).is_some(),
-        lag: lag.max(contact.silence().unwrap_or_default()),
+        lag: lag.max(silence(&contact).unwrap_or_default()),
         diverged_topics,
     })
 }

@@ -23,9 +23,9 @@ use tokio::time::{Instant, sleep};
 
 use super::rules::{Sides, id_of, react};
 use super::status::hash;
-use super::watch::{Contact, connect};
+use super::watch::{connect, silence};
 use super::{change_pair, next_epoch};
-use crate::describe::copies_of_standby;
+use crate::describe::mirrors_of_standby;
 use crate::source::unreachable;
 
 /// The interval at which the last answer of the primary is checked. That costs no request.
@@ -78,10 +78,10 @@ impl Synchronizer {
     async fn advance(&mut self, state: &State) -> Result<(), Error> {
         let pair = state.pair();
         if self.is_switchover_late(state) {
-            let copies = copies_of_standby(&self.context).await;
+            let mirrors = mirrors_of_standby(&self.context).await;
             let token = pair.switchover.map(|it| it.token.uuid().to_string());
-            let late = copies.iter().find(|copy| Some(&copy.seal) != token.as_ref());
-            let partition = late.map(|copy| format!("{}/{}", copy.topic, copy.partition));
+            let late = mirrors.iter().find(|mirror| Some(&mirror.seal) != token.as_ref());
+            let partition = late.map(|mirror| format!("{}/{}", mirror.topic, mirror.partition));
             tracing::warn!(
                 partition,
                 "giving up the switchover, because the last changes are late"
@@ -95,7 +95,7 @@ impl Synchronizer {
         if let Some(switchover) = pair.switchover.filter(|switchover| switchover.epoch == 0)
             && primary.role() == ClusterRole::Sealed
             && id_of(&primary.switchover_token) == Some(switchover.token)
-            && has_all_seals(state, &primary, &copies_of_standby(&self.context).await)
+            && has_all_seals(state, &primary, &mirrors_of_standby(&self.context).await)
         {
             let confirm = Switchover { epoch: next_epoch(pair.epoch), ..switchover };
             change_pair(&self.context, pair.version, PairEvent::Switch(confirm)).await?;
@@ -109,8 +109,8 @@ impl Synchronizer {
     /// Returns the status of the primary, if it is newer than the last change of the pair, and
     /// gives no reason for another one.
     fn current_primary(&self, state: &State) -> Option<ClusterStatus> {
-        let contact = Contact::of(&self.context);
-        if contact.silence().is_some() || contact.version != state.pair().version {
+        let contact = self.context.peer().contact().clone();
+        if silence(&contact).is_some() || contact.version != state.pair().version {
             return None;
         }
         let peer = contact.status?;
@@ -143,7 +143,7 @@ async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
         return Err(Error::Starting);
     }
     let (definitions, target) = fetch_definitions(context, state).await?;
-    let _placing = topic::context.lock_placement().await;
+    let _placing = context.lock_placement().await;
     let slots = context.node().all_replica_slots();
     let default = topic::replicas_of(0, state)?;
     let place = |state: &State, topic: &SharedTopic, present: &[Partition]| {
@@ -195,11 +195,11 @@ async fn fetch_definitions(
 ///
 /// DURABILITY: the leaders report their applied state, so a majority has stored the seals, and with
 /// them all earlier records.
-fn has_all_seals(state: &State, primary: &ClusterStatus, copies: &[MirroredPartition]) -> bool {
+fn has_all_seals(state: &State, primary: &ClusterStatus, mirrored: &[MirroredPartition]) -> bool {
     let mirrors = state.topics().filter(|topic| topic.origin().is_some());
     let partitions: usize = mirrors.map(|topic| topic.partitions.len()).sum();
-    let is_sealed = |copy: &&MirroredPartition| copy.seal == primary.switchover_token;
-    copies.iter().filter(is_sealed).count() == partitions
+    let is_sealed = |mirror: &&MirroredPartition| mirror.seal == primary.switchover_token;
+    mirrored.iter().filter(is_sealed).count() == partitions
 }
 
 /// Notes the topics that have caught up, and sets those aside that have diverged.
@@ -211,12 +211,13 @@ async fn advance_stages(context: &Context, state: &State) -> Result<(), Error> {
         return Ok(());
     }
     let pending: Vec<_> = pending.collect();
-    let copies = copies_of_standby(context).await;
+    let mirrors = mirrors_of_standby(context).await;
     let by_topic: BTreeMap<_, _> =
-        copies.chunk_by(|a, b| a.topic == b.topic).map(|all| (&all[0].topic, all)).collect();
+        mirrors.chunk_by(|a, b| a.topic == b.topic).map(|all| (&all[0].topic, all)).collect();
     let mut changes = Vec::new();
     for topic in pending {
-        if let Some(kind) = by_topic.get(&topic.name).and_then(|copies| next_stage(topic, copies)) {
+        if let Some(kind) = by_topic.get(&topic.name).and_then(|mirrors| next_stage(topic, mirrors))
+        {
             if matches!(kind, ChangeKind::SetAside(_)) {
                 tracing::warn!(topic = topic.name, "setting aside records that the primary lacks");
             }
@@ -232,22 +233,24 @@ async fn advance_stages(context: &Context, state: &State) -> Result<(), Error> {
 
 /// Decides about a topic that does not follow yet, once all of its partitions have been compared
 /// with the primary's.
-fn next_stage(topic: &Topic, copies: &[MirroredPartition]) -> Option<ChangeKind> {
-    let is_compared = |copy: &MirroredPartition| {
-        copy.confirmed_version == topic.role.version && copy.state() != MirrorState::Connecting
+fn next_stage(topic: &Topic, mirrors: &[MirroredPartition]) -> Option<ChangeKind> {
+    let is_compared = |mirror: &MirroredPartition| {
+        mirror.confirmed_version == topic.role.version && mirror.state() != MirrorState::Connecting
     };
-    if copies.len() != topic.partitions.len() || !copies.iter().all(is_compared) {
+    if mirrors.len() != topic.partitions.len() || !mirrors.iter().all(is_compared) {
         return None;
     }
     let mut offsets = BTreeMap::new();
-    for copy in copies {
-        match copy.state() {
-            MirrorState::Diverged => drop(offsets.insert(copy.partition, copy.diverged_offset?)),
-            MirrorState::Live | MirrorState::Copying | MirrorState::Damaged => {}
+    for mirror in mirrors {
+        match mirror.state() {
+            MirrorState::Diverged => {
+                drop(offsets.insert(mirror.partition, mirror.diverged_offset?))
+            }
+            MirrorState::Live | MirrorState::Behind | MirrorState::Damaged => {}
             _ => return None,
         }
     }
-    let is_damaged = copies.iter().any(|copy| copy.state() == MirrorState::Damaged);
+    let is_damaged = mirrors.iter().any(|mirror| mirror.state() == MirrorState::Damaged);
     let is_compared = topic.origin()?.stage() == Stage::Comparing;
     if !offsets.is_empty() || (is_damaged && is_compared) {
         return Some(ChangeKind::SetAside(SetTopicAside {
@@ -256,9 +259,9 @@ fn next_stage(topic: &Topic, copies: &[MirroredPartition]) -> Option<ChangeKind>
             is_unknown: false,
         }));
     }
-    let is_close = |copy: &MirroredPartition| {
-        copy.last_contact_ms.is_some() && copy.lag_ms <= CAUGHT_UP_MS && !is_damaged
+    let is_close = |mirror: &MirroredPartition| {
+        mirror.last_contact_ms.is_some() && mirror.lag_ms <= CAUGHT_UP_MS && !is_damaged
     };
     // A topic that was only compared is as complete as before, however far it lags.
-    (is_compared || copies.iter().all(is_close)).then_some(ChangeKind::CaughtUp(topic.id))
+    (is_compared || mirrors.iter().all(is_close)).then_some(ChangeKind::CaughtUp(topic.id))
 }

@@ -3,10 +3,10 @@
 //! Each node watches, so that it can confirm its own role and report the peer's silence. Only the
 //! leader of the metadata changes the pair.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quipu_api::context::pair::{Contact, PeerClient};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error, Freshness};
@@ -16,7 +16,6 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::wait;
 use quipu_protocol::proto::v1::{self as api, ClusterStatus};
 use tokio::time::{Instant, sleep, timeout};
-use quipu_api::context::pair::{Contact, PeerClient};
 
 use super::change_pair;
 use super::rules::{Sides, react};
@@ -29,9 +28,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The interval at which a node that may not serve says so in its log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-
-
 
 /// Returns the time since the last answer if a request has failed since, or else zero.
 pub(super) fn delay(contact: &Contact) -> Duration {
@@ -78,7 +74,6 @@ pub(super) struct Watcher {
 impl Watcher {
     pub(super) fn new(context: &Context) -> Self {
         // The silence of the peer counts from now on.
-        Contact::update(context, |_| {});
         Self { context: context.clone(), sealed: None }
     }
 
@@ -87,7 +82,7 @@ impl Watcher {
     async fn next_status(&self, state: &State) -> Result<Option<ClusterStatus>, client::Error> {
         let client = connect(&self.context, state)?;
         let version = state.pair().version;
-        let contact = Contact::of(&self.context);
+        let contact = self.context.peer().contact().clone();
         // After a change here, the same status can call for another reaction.
         let known = if contact.version == version { contact.status } else { None };
         let states = self.context.node().watch_state();
@@ -97,17 +92,17 @@ impl Watcher {
         };
         match answer {
             Ok(status) => {
-                Contact::update(&self.context, |contact| {
-                    contact.status = Some(status.clone());
-                    contact.version = version;
-                    contact.answered = Instant::now();
-                    contact.error.clear();
-                });
+                *self.context.peer().contact() = Contact {
+                    status: Some(status.clone()),
+                    version,
+                    answered: Instant::now(),
+                    error: String::new(),
+                };
                 Ok(Some(status))
             }
             Err(error) => {
                 // `quipu standby status` and `quipu doctor` show the error.
-                Contact::update(&self.context, |contact| contact.error = error.to_string());
+                self.context.peer().contact().error = error.to_string();
                 sleep(RETRY_PAUSE).await;
                 Ok(None)
             }
@@ -121,7 +116,7 @@ impl Watcher {
             return false;
         }
         let sealed = *self.sealed.get_or_insert_with(Instant::now);
-        sealed.elapsed() > SILENCE_MAX && Contact::of(&self.context).silence().is_some()
+        sealed.elapsed() > SILENCE_MAX && silence(&self.context.peer().contact()).is_some()
     }
 }
 

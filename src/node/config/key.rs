@@ -115,8 +115,8 @@ impl Key {
             Kind::Seeds(_) => "a comma-separated list of id@host:port, each node once".to_owned(),
             Kind::Endpoints(_) => "a comma-separated list of host:port".to_owned(),
             Kind::Listeners(_) => {
-                "a comma-separated list of LISTEN=ADVERTISE like 0.0.0.0:7411=localhost:9092, where \
-                 LISTEN has an IP address"
+                "a comma-separated list of LISTEN=ADVERTISE like 0.0.0.0:7411=localhost:9092, \
+                 where LISTEN has an IP address"
                     .to_owned()
             }
             Kind::Directory(_) => "the path of a directory".to_owned(),

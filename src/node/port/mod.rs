@@ -34,11 +34,11 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, NeverError};
 use http_body_util::BodyExt as _;
-use quipu_api::{Clients, Context, Error, Limits};
 use quipu_api::connection::{Connection, Listener, unread};
 use quipu_api::error::Refusal;
 use quipu_api::gate::Gate;
 use quipu_api::peer::{PeerServer, Unencrypted, addressee};
+use quipu_api::{Clients, Context, Error, Limits};
 use quipu_engine::wait;
 use quipu_grpc::calls::{Answering, ApiService, ServeKafka};
 use quipu_grpc::open_calls::{self, Descriptors};

@@ -5,15 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quipu_api::{Context, Counters, code_name};
-use quipu_api::context::measurements::Measured;
-use quipu_api::context::obstacle::Obstacles;
 use quipu_api::counters::TopicCounters;
 use quipu_api::limits::quota::Usage;
+use quipu_api::{Context, Counters, code_name};
 use quipu_control::IsReady;
 use quipu_engine::cluster::command::topic_of;
-use quipu_engine::cluster::{Copies, CopyStatus, HealthTotals, LinkTotals, Node, State};
-use quipu_engine::group::Sessions;
+use quipu_engine::cluster::{HealthTotals, LinkTotals, MirrorStatus, Node, State};
 use quipu_engine::partition::Handle;
 use quipu_engine::raft;
 use quipu_engine::telemetry::{
@@ -172,10 +169,10 @@ impl Snapshot {
         counts.iter().map(|(cause, count)| series(cause, *count)).collect()
     }
 
-    /// Returns the copies that this node runs, unless they are those of a standby.
-    fn copies_of_links(&self) -> impl Iterator<Item = CopyStatus> {
-        let all = self.context.mirrors().all().into_iter().map(|(_, copy)| copy);
-        all.filter(|copy| self.state.link(&copy.link).is_some())
+    /// Returns the mirrors that this node runs, unless they are those of a standby.
+    fn mirrors_of_links(&self) -> impl Iterator<Item = MirrorStatus> {
+        let all = self.context.mirrors().all().into_iter().map(|(_, mirror)| mirror);
+        all.filter(|mirror| self.state.link(&mirror.link).is_some())
     }
 
     /// Returns a value of the pair, or no series if the cluster has no standby.
@@ -184,22 +181,25 @@ impl Snapshot {
         gauges.iter().map(|gauges| series(&gauges.name, value(gauges))).collect()
     }
 
-    /// Returns a total or a maximum over the copied partitions of each link.
-    fn by_link(&self, value: fn(&CopyStatus) -> u64, add: fn(u64, u64) -> u64) -> Vec<Series> {
+    /// Returns a total or a maximum over the mirrored partitions of each link.
+    fn by_link(&self, value: fn(&MirrorStatus) -> u64, add: fn(u64, u64) -> u64) -> Vec<Series> {
         let mut links = BTreeMap::new();
-        for copy in self.copies_of_links() {
-            let value = value(&copy);
-            links.entry(copy.link).and_modify(|total| *total = add(*total, value)).or_insert(value);
+        for mirror in self.mirrors_of_links() {
+            let value = value(&mirror);
+            links
+                .entry(mirror.link)
+                .and_modify(|total| *total = add(*total, value))
+                .or_insert(value);
         }
         links.iter().map(|(link, total)| series(link, *total)).collect()
     }
 
-    /// Returns the number of copied partitions by link and state.
-    fn copies(&self) -> Vec<Series> {
+    /// Returns the number of mirrored partitions by link and state.
+    fn mirrors(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for copy in self.copies_of_links() {
-            let state = copy.state().as_str_name().trim_start_matches("MIRROR_STATE_");
-            *counts.entry(vec![copy.link, state.to_lowercase()]).or_insert(0) += 1;
+        for mirror in self.mirrors_of_links() {
+            let state = mirror.state().as_str_name().trim_start_matches("MIRROR_STATE_");
+            *counts.entry(vec![mirror.link, state.to_lowercase()]).or_insert(0) += 1;
         }
         counts.into_iter().collect()
     }
@@ -521,7 +521,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Counter(|s| load(&s.counters().offsets_rejected)),
     ),
     CollectedMetric::new(
-        "quipu_group_records_skipped",
+        "quipu_group_records_missed",
         "Records that retention deleted before a group read them",
         Read::Counter(|s| load(&s.counters().records_missed)),
     ),
@@ -614,7 +614,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_published_copies",
-        "Copies of published records that this node has stored in queues, or could not store. A \
+        "Mirrors of published records that this node has stored in queues, or could not store. A \
          record that reaches no queue counts once, as unroutable",
         Read::Counters(&["outcome"], Snapshot::published_copies),
     ),
@@ -669,7 +669,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     CollectedMetric::seconds(
         "quipu_standby_lag",
         "Age of the first change that the standby may lack: the time for which the other cluster \
-         has been silent, or the lag of the partitions that this node copies",
+         has been silent, or the lag of the partitions that this node mirrors",
         Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.lag.as_secs())),
     ),
     CollectedMetric::new(
@@ -679,20 +679,20 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_link_partitions",
-        "Partitions that this node copies from another cluster, by state",
-        Read::Gauges(&["link", "state"], Snapshot::copies),
+        "Partitions that this node mirrors from another cluster, by state",
+        Read::Gauges(&["link", "state"], Snapshot::mirrors),
     ),
     CollectedMetric::new(
         "quipu_link_lag_records",
-        "Records that are not copied yet, in the partitions that this node copies. Sum it over the \
-         nodes",
-        Read::Gauges(&["link"], |s| s.by_link(CopyStatus::lag_records, |a, b| a + b)),
+        "Records that are not copied yet, in the partitions that this node mirrors. Sum it over \
+         the nodes",
+        Read::Gauges(&["link"], |s| s.by_link(MirrorStatus::lag_records, |a, b| a + b)),
     ),
     CollectedMetric::seconds(
         "quipu_link_lag",
         "Age of the first record that is not copied yet, or may not be, because the other cluster \
          does not answer. Take the maximum of the nodes",
-        Read::Gauges(&["link"], |s| s.by_link(|copy| copy.lag_ms() / 1000, u64::max)),
+        Read::Gauges(&["link"], |s| s.by_link(|mirror| mirror.lag_ms() / 1000, u64::max)),
     ),
     CollectedMetric::bytes(
         "quipu_link_received",
@@ -705,10 +705,10 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Counters(&["link"], |s| s.link_totals(|totals| totals.missed_records)),
     ),
     CollectedMetric::new(
-        "quipu_link_topics_not_copied",
-        "Topics that match a link but are not copied, because this cluster has other topics of \
+        "quipu_link_topics_not_mirrored",
+        "Topics that match a link but are not mirrored, because this cluster has other topics of \
          the same name. Take the maximum of the nodes",
-        Read::Gauges(&["link"], |s| s.link_totals(|totals| totals.not_copied)),
+        Read::Gauges(&["link"], |s| s.link_totals(|totals| totals.not_mirrored)),
     ),
     CollectedMetric::new(
         "quipu_rpc_requests",
@@ -899,7 +899,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::bytes(
         "quipu_topic_stored",
-        "Size of the replicas on this node. Their sum over the nodes is the size of all copies",
+        "Size of the replicas on this node. Their sum over the nodes is the size of all replicas",
         Read::Gauges(TOPIC_LABELS, Snapshot::stored_bytes),
     ),
     CollectedMetric::new(

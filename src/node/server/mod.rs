@@ -29,11 +29,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_api::{Context, queue};
 use quipu_api::limits::allow_list::AllowList;
 use quipu_api::outbound::http_client::Connector;
 use quipu_api::peer::{Bootstrap, Channels, PoolKind, Transport};
 use quipu_api::tasks::Runner;
+use quipu_api::{Context, queue};
 use quipu_control::reassignment::ReassignmentTask;
 use quipu_control::{IsReady, Readiness, heartbeat, membership, readiness};
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use quipu_api::group::removals::Removals;
 use quipu_api::{Context, queue};
 use quipu_control::Readiness;
 use quipu_engine::cluster::command;
 use tokio::task::JoinSet;
-use quipu_api::group::removals::Removals;
 
 use super::Connectors;
 use super::capacity::Capacity;

@@ -126,7 +126,7 @@ pub(super) mod kinds {
 
     /// A position can be that of another group.
     #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
-    pub(crate) fn copied_group(permission: Permission, spec: &Option<Spec>, visit: Visit<'_>) {
+    pub(crate) fn start_group(permission: Permission, spec: &Option<Spec>, visit: Visit<'_>) {
         if let Some(Spec::Group(group)) = spec {
             described(permission, group, visit);
         }

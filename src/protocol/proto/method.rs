@@ -134,7 +134,7 @@ impl Method {
                 | Self::Extend
                 | Self::Work
                 | Self::KeepRecords
-                | Self::ReportCopies
+                | Self::ReportMirrors
                 | Self::Pull
                 | Self::GetDefinitions
         );

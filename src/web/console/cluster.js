@@ -82,7 +82,7 @@ async function backup() {
   return [
     h('p', {}, h('code', {}, bucket.url), ' ', BUCKET_STATES[bucket.state]),
     restore
-      ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partitions} partitions.`)
+      ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partition_count} partitions.`)
       : [],
     restore?.error ? h('p.bad', {}, `The restore makes no progress: ${restore.error}`) : [],
     (restore ?? bucket.last_restore)?.losses

@@ -1,4 +1,4 @@
-// The screen of links: topics of other clusters that this one copies.
+// The screen of links: topics of other clusters that this one mirrors.
 
 import { call, callPages } from './calls.js'
 import { button, h, link as linkTo, report, table, terminal } from './elements.js'
@@ -6,16 +6,16 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { count, duration, size, some, sum } from './text.js'
 
-// A copy of a busy topic is always a moment behind.
+// A mirror of a busy topic is always a moment behind.
 const LIVE_LAG_MS = 5000
-const WAITING = ['COPYING', 'CONNECTING', 'PAUSED', 'NO_TOPICS']
+const WAITING = ['BEHIND', 'CONNECTING', 'PAUSED', 'NO_TOPICS']
 
 const behind = parts =>
   sum(parts, part => Math.max(0, part.origin_high_watermark - part.end_offset))
 
 // Returns the worst state of partitions.
 function stateOf(parts, paused = false) {
-  const isLive = part => part.state === 'MIRROR_STATE_COPYING' && part.lag_ms < LIVE_LAG_MS
+  const isLive = part => part.state === 'MIRROR_STATE_BEHIND' && part.lag_ms < LIVE_LAG_MS
   const states = parts.map(part => isLive(part) ? 'LIVE' : part.state.replace('MIRROR_STATE_', ''))
   const worst = paused
     ? 'PAUSED'
@@ -27,7 +27,7 @@ function stateOf(parts, paused = false) {
 export async function links() {
   const { links } = await callPages('LinkService/ListLinks')
   const title = h('h1', {}, 'Links',
-    h('small', {}, 'topics of other clusters that this one copies'))
+    h('small', {}, 'topics of other clusters that this one mirrors'))
   if (links.length === 0) return [title,
     h('p', {}, 'None. A link keeps read-only mirrors of topics, with the same offsets.'),
     terminal("quipu link create hq --from hq-1:7401 --topics '*'")]
@@ -76,7 +76,7 @@ function describe({ link: { name, paused }, partitions, other_topics, origin_err
       ['Last answer', 'n']],
       [...Map.groupBy(partitions, ({ topic }) => topic)].map(row),
       'The link copies no topic at the moment.'),
-    other_topics.length > 0 && h('p.dim', {}, `Not copied: ${other_topics.join(', ')}`),
+    other_topics.length > 0 && h('p.dim', {}, `Not mirrored: ${other_topics.join(', ')}`),
     terminal(`quipu link status ${name}`),
   ]
 }

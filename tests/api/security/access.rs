@@ -133,8 +133,8 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DeleteRecords => {
             one(&[Manage], &api::DeleteRecordsRequest { name: t(), ..Default::default() })
         }
-        Method::DescribeCopy => {
-            one(&[DESCRIBE], &api::DescribeCopyRequest { topic: t(), partition: 0 })
+        Method::DescribeReplicaFiles => {
+            one(&[DESCRIBE], &api::DescribeReplicaFilesRequest { topic: t(), partition: 0 })
         }
         Method::RecoverPartition => one(
             &[Admin],
@@ -352,10 +352,10 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
                 ..Default::default()
             },
         ),
-        Method::ReportCopies => one(
+        Method::ReportMirrors => one(
             &[Read, Group],
-            &api::ReportCopiesRequest {
-                copies: vec![api::CopyProgress {
+            &api::ReportMirrorsRequest {
+                mirrors: vec![api::MirrorProgress {
                     topic_id: ids.topic.clone(),
                     ..Default::default()
                 }],

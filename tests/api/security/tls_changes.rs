@@ -8,8 +8,8 @@ use quipu::client::{Client, ClientConfig, Tls, Token};
 use quipu::config::ServerConfig;
 use quipu::proto::error::reason_of;
 use quipu::proto::internal::{
-    BootstrapClusterRequest, CopyRecordsRequest, DescribeReplicaRequest, GetIdentityRequest,
-    HeartbeatRequest, ProposeRequest, TransferLeadershipRequest,
+    BootstrapClusterRequest, DescribeReplicaRequest, GetIdentityRequest, HeartbeatRequest,
+    ProposeRequest, TransferLeadershipRequest, TransferRecordsRequest,
 };
 use quipu::proto::v1::{self as api, ErrorReason, Permission, SilenceCause};
 use quipu::server::Server;
@@ -241,7 +241,7 @@ async fn the_peer_port_serves_no_stranger_once_all_nodes_have_tls() {
 
     let mut stranger = PeerServiceClient::new(connect_lazy(&endpoint, None));
     let cluster_id = Some(cluster.server(0).node().cluster().into());
-    let copy = CopyRecordsRequest { cluster_id, ..Default::default() };
+    let copy = TransferRecordsRequest { cluster_id, ..Default::default() };
     let describe = DescribeReplicaRequest { cluster_id, ..Default::default() };
     let transfer = TransferLeadershipRequest { cluster_id, ..Default::default() };
     let heartbeat = HeartbeatRequest { cluster_id, node: 9, ..Default::default() };

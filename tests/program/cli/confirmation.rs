@@ -112,10 +112,10 @@ async fn changing_the_retention_of_a_copy_warns_that_its_origin_still_deletes() 
     origin.run(&["topic", "create", "orders", "--keep", "1MiB"]);
     standby.run(&["link", "create", "hq", "--from", &origin.servers()[0], "--topics", "orders"]);
     wait_for("the copy", async || standby.client().describe_topic("orders").await).await;
-    for (cluster, is_copy) in [(standby, true), (origin, false)] {
+    for (cluster, is_mirror) in [(standby, true), (origin, false)] {
         let output = cluster.try_run(&["topic", "alter", "orders", "--keep", "forever"]);
         let warning = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{warning}");
-        assert_eq!(warning.contains("that its origin deletes"), is_copy, "{warning}");
+        assert_eq!(warning.contains("that its origin deletes"), is_mirror, "{warning}");
     }
 }

@@ -102,7 +102,7 @@ fn a_cluster_works_without_one_node_and_names_those_that_it_needs() {
     nodes.node(1).kill();
     // The first address is that of the node that is down.
     assert!(quipu(&servers, &["topic", "create", "payments"]).status.success());
-    let status = wait_for_status(&servers, "partitions have one copy fewer; nothing is lost.");
+    let status = wait_for_status(&servers, "partitions have one replica fewer; nothing is lost.");
     assert!(status.starts_with("Node 1 is down since "), "{status}");
     assert!(status.lines().all(|line| line.chars().count() <= 80), "{status}");
     let doctor = quipu(&servers, &["doctor"]);

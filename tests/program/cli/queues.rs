@@ -193,7 +193,7 @@ async fn dead_letters_are_delivered_again_or_dropped() {
     assert_eq!(queue(&["redrive", QUEUE, "--error", "KeyError", "--dry-run"]).lines().count(), 1);
     assert_eq!(open(&client).await, (0, 0, 0));
     assert_eq!(
-        queue(&["redrive", QUEUE, "--error", "KeyError", "--max", "1"]),
+        queue(&["redrive", QUEUE, "--error", "KeyError", "--max-records", "1"]),
         "redrove 1 record\n"
     );
     assert_eq!(open(&client).await, (0, 0, 1));

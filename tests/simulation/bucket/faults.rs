@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 use super::store::{Store, URL};
 use super::{
-    Site, configure, content, expect_refusal, of_topic, problems, produce, restore, restore_copy,
-    start_cluster, take_bucket, verify, wait_for_backup, whole,
+    Site, configure, content, expect_refusal, of_topic, problems, produce, restore,
+    restore_as_drill, start_cluster, take_bucket, verify, wait_for_backup, whole,
 };
 use crate::cluster::Cluster;
 use crate::kafka::connect_to_leader;
@@ -81,7 +81,7 @@ async fn a_missing_object_is_uploaded_again_or_reported_until_it_is_back() {
     sleep(Duration::from_secs(60)).await;
     assert_eq!(findings(client).await, "");
     assert_eq!(verify(client, "").await.1, [""; 0]);
-    assert_eq!(content(&restore_copy(time_ms).await.client(), TOPIC).await, stored);
+    assert_eq!(content(&restore_as_drill(time_ms).await.client(), TOPIC).await, stored);
 }
 
 #[apply(simulated)]
@@ -249,7 +249,7 @@ async fn a_partition_without_a_leader_takes_no_other_topic_back_in_time() {
     assert!(problems(client).await.contains("no node has uploaded the partition"));
 
     let new = start_cluster(1).await;
-    let copy = RestoreRequest { is_copy: true, ..whole() };
+    let copy = RestoreRequest { is_drill: true, ..whole() };
     expect_refusal(new.client().call(copy.clone()).await, "has not been uploaded after");
     restore(&new.client(), RestoreRequest { excluded_topics: vec!["scratch".to_owned()], ..copy })
         .await;
@@ -282,7 +282,7 @@ async fn a_restore_without_room_names_the_limit() {
     let new = start_cluster(1).await;
     new.nodes[0].disk.fill();
     sleep(Duration::from_secs(3)).await;
-    let refused = new.client().call(RestoreRequest { is_copy: true, ..whole() }).await;
+    let refused = new.client().call(RestoreRequest { is_drill: true, ..whole() }).await;
     expect_refusal(refused, "cannot take more replicas");
 }
 
@@ -410,7 +410,7 @@ async fn the_requests_of_a_restore_grow_with_the_partitions_plus_the_tails() {
     wait_for_backup(&site.client).await;
     site.cluster.node(1).kill();
     let before = site.store.state().requests;
-    let copy = restore_copy(0).await;
+    let copy = restore_as_drill(0).await;
     let requests = site.store.state().requests - before;
     assert!(requests < u64::from(PARTITIONS * TAILS), "{requests} requests");
     assert!(

@@ -115,7 +115,7 @@ impl Site {
     async fn expect_backup(&self) {
         let stored = content(&self.client, TOPIC).await;
         wait_for_backup(&self.client).await;
-        assert_eq!(content(&restore_copy(0).await.client(), TOPIC).await, stored);
+        assert_eq!(content(&restore_as_drill(0).await.client(), TOPIC).await, stored);
     }
 
     /// Returns the paths of the objects of [`TOPIC`].
@@ -240,12 +240,17 @@ pub async fn wait_for_restore(client: &Client) {
 }
 
 /// Starts a cluster that reads the bucket, with the topics of a time.
-pub async fn restore_copy(time_ms: i64) -> Cluster {
+pub async fn restore_as_drill(time_ms: i64) -> Cluster {
     let cluster = start_cluster(1).await;
     let client = cluster.client();
     restore(
         &client,
-        RestoreRequest { url: URL.to_owned(), is_copy: true, time_ms, ..RestoreRequest::default() },
+        RestoreRequest {
+            url: URL.to_owned(),
+            is_drill: true,
+            time_ms,
+            ..RestoreRequest::default()
+        },
     )
     .await;
     cluster

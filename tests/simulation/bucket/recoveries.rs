@@ -56,11 +56,14 @@ async fn recover(site: &mut Site, nodes: &[u64]) {
     }
     site.cluster.node(nodes[0]).start();
     sleep(SETTLE_TIME).await;
-    let request =
-        RecoverPartitionRequest { topic: TOPIC.to_owned(), node: nodes[0], ..Default::default() };
+    let request = RecoverPartitionRequest {
+        topic: TOPIC.to_owned(),
+        node_id: nodes[0],
+        ..Default::default()
+    };
     let client = site.cluster.node(nodes[0]).client();
     let recovered = wait_for("the recovery", async || client.call(request.clone()).await).await;
-    assert_eq!(recovered.copies[0].log_end_offset, 5);
+    assert_eq!(recovered.candidates[0].log_end_offset, 5);
     site.cluster.revive();
     sleep(SETTLE_TIME).await;
 }

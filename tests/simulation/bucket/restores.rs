@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::store::URL;
 use super::{
-    Content, Site, content, expect_refusal, of_topic, problems, produce, restore, restore_copy,
+    Content, Site, content, expect_refusal, of_topic, problems, produce, restore, restore_as_drill,
     start_cluster, wait_for_backup, wait_for_restore, whole,
 };
 use crate::kafka::transactions::Producer;
@@ -87,7 +87,7 @@ async fn a_new_cluster_continues_a_lost_one_which_can_no_longer_use_the_bucket()
     site.client.call(SetBucketRequest::default()).await.unwrap();
     expect_refusal(
         client.call(RestoreRequest { url: URL.to_owned(), ..of_topic(0) }).await,
-        "--copy",
+        "--drill",
     );
     expect_refusal(
         client.call(SetBucketRequest { url: URL.to_owned(), ..Default::default() }).await,
@@ -124,10 +124,10 @@ async fn a_new_cluster_continues_a_lost_one_which_can_no_longer_use_the_bucket()
     produce(&client, TOPIC, 210..260).await;
     let early = wait_for_backup(&client).await;
     let stored = content(&client, TOPIC).await;
-    assert_eq!(content(&restore_copy(early).await.client(), TOPIC).await, stored);
+    assert_eq!(content(&restore_as_drill(early).await.client(), TOPIC).await, stored);
     sleep(Duration::from_secs(170)).await;
     assert_eq!(
-        (stored[&0].len(), &content(&restore_copy(0).await.client(), TOPIC).await),
+        (stored[&0].len(), &content(&restore_as_drill(0).await.client(), TOPIC).await),
         (260, &stored)
     );
 }
@@ -262,7 +262,10 @@ async fn a_transaction_that_was_open_at_the_time_is_aborted() {
     assert_eq!(producer.end(true).await, 0);
     let committed = wait_for_backup(&site.client).await;
     for (time_ms, count) in [(while_open, 200), (committed, 201)] {
-        assert_eq!(content(&restore_copy(time_ms).await.client(), TOPIC).await[&0].len(), count);
+        assert_eq!(
+            content(&restore_as_drill(time_ms).await.client(), TOPIC).await[&0].len(),
+            count
+        );
     }
 }
 
@@ -279,7 +282,7 @@ async fn a_restore_continues_after_failures_and_a_copy_changes_nothing() {
 
     let mut copy = start_cluster(3).await;
     let client = copy.client();
-    let request = RestoreRequest { is_copy: true, ..whole() };
+    let request = RestoreRequest { is_drill: true, ..whole() };
     client.call(request.clone()).await.unwrap();
     site.store.state().failures = 1000;
     let progress = async || client.call(DescribeBucketRequest::default()).await.unwrap().bucket;
@@ -320,7 +323,7 @@ async fn a_compacted_topic_is_restored_with_the_latest_record_of_each_key() {
     }
     let expected = latest(content(&site.client, "table").await);
     wait_for_backup(&site.client).await;
-    let restored = content(&restore_copy(0).await.client(), "table").await;
+    let restored = content(&restore_as_drill(0).await.client(), "table").await;
     assert!(restored[&0].len() < 400, "the backup has all {} records", restored[&0].len());
     assert_eq!((expected.len(), &latest(restored)), (7, &expected));
     let policy = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
@@ -562,7 +565,7 @@ async fn a_new_leader_replaces_a_lost_last_object() {
     site.cluster.start_all().await;
     sleep(Duration::from_secs(30)).await;
     wait_for_backup(&site.client).await;
-    restore_copy(0).await;
+    restore_as_drill(0).await;
 }
 
 #[apply(simulated)]

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::store::{Store, URL};
 use super::{
-    Site, configure, content, expect_refusal, of_topic, produce, restore, restore_copy,
+    Site, configure, content, expect_refusal, of_topic, produce, restore, restore_as_drill,
     start_cluster, take_bucket, wait_for_backup, whole,
 };
 use crate::cluster::Cluster;
@@ -88,7 +88,7 @@ async fn a_job_that_a_transaction_holds_is_finished_with_its_result_or_comes_aga
 
     let mut copies = Vec::new();
     for step in 0..8 {
-        copies.push(restore_copy(began_ms + (ended_ms - began_ms) * step / 7).await);
+        copies.push(restore_as_drill(began_ms + (ended_ms - began_ms) * step / 7).await);
     }
     // A lease that an aborted transaction has held lasts 30 seconds. Its end counts as a failure,
     // which delays the job.
@@ -134,7 +134,7 @@ async fn a_restore_to_the_moment_before_a_mistake_does_not_repeat_the_mistake() 
     create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Latest).await;
     wait_for_backup(client).await;
 
-    let copy = restore_copy(time_ms).await;
+    let copy = restore_as_drill(time_ms).await;
     let client = copy.client();
     assert_eq!(client.describe_group("jobs").await.unwrap().max_attempts, Some(5));
     assert_eq!(client.fetch_offsets("jobs", Vec::new()).await.unwrap()[0].dead_letters, Some(1));
@@ -153,7 +153,7 @@ async fn no_restored_queue_starts_after_the_end_of_its_log() {
     produce(client, TOPIC, 10..20).await;
     create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Latest).await;
     wait_for_backup(client).await;
-    assert_eq!(restore_copy(before_queue).await.client().list_groups("").await.unwrap(), []);
+    assert_eq!(restore_as_drill(before_queue).await.client().list_groups("").await.unwrap(), []);
 
     // After a loss, the log ends before the start of the queue.
     let mut site = site;
@@ -165,7 +165,7 @@ async fn no_restored_queue_starts_after_the_end_of_its_log() {
     }
     let copy = start_cluster(1).await;
     let client = copy.client();
-    restore(&client, RestoreRequest { is_copy: true, is_partial: true, ..whole() }).await;
+    restore(&client, RestoreRequest { is_drill: true, is_partial: true, ..whole() }).await;
     let end = client.list_offsets(TOPIC, vec![0], OffsetSpec::Latest).await.unwrap()[0].offset;
     assert!(end < SKIP_OFFSETS + 20, "the restore has lost no record");
     produce(&client, TOPIC, 100..103).await;
@@ -186,7 +186,7 @@ async fn a_group_that_a_client_has_created_too_early_does_not_take_the_place_of_
     let new = start_cluster(1).await;
     let client = new.client();
     create_group(&client, "billing", GroupMode::Ordered, &["order*"], OffsetSpec::Latest).await;
-    restore(&client, RestoreRequest { is_copy: true, ..whole() }).await;
+    restore(&client, RestoreRequest { is_drill: true, ..whole() }).await;
     assert_eq!(client.fetch_offsets("billing", Vec::new()).await.unwrap()[0].next_offset, 4);
     client.describe_group("waiting").await.expect("a group without a topic comes back, too");
 
@@ -272,7 +272,7 @@ async fn a_restore_to_a_time_in_an_outage_does_not_age_the_records() {
     sleep(Duration::from_secs(120)).await;
     site.cluster.start_all().await;
     wait_for_backup(&site.client).await;
-    let copy = restore_copy(time_ms).await;
+    let copy = restore_as_drill(time_ms).await;
     sleep(Duration::from_secs(30)).await;
     assert_eq!(content(&copy.client(), TOPIC).await[&0].len(), 50);
 }
@@ -305,7 +305,7 @@ async fn a_restore_without_tls_keeps_the_users() {
     let set = SetUser { name: user.name.clone(), after: Some(user), ..SetUser::default() };
     site.cluster.nodes[0].engine().propose(CommandKind::SetUser(set).into()).await;
     wait_for_backup(&site.client).await;
-    let copy = restore_copy(0).await;
+    let copy = restore_as_drill(0).await;
     copy.settle().await;
     assert!(copy.nodes[0].engine().state().user("shop").is_some());
     let described = format!("{:?}", copy.client().call(DescribeBucketRequest::default()).await);
@@ -326,7 +326,7 @@ async fn a_restore_takes_no_identity_from_a_present_user() {
     wait_for_backup(&site.client).await;
     let copy = start_cluster(1).await;
     copy.nodes[0].engine().propose(create("present").into()).await;
-    let notes = restore(&copy.client(), RestoreRequest { is_copy: true, ..whole() }).await.notes;
+    let notes = restore(&copy.client(), RestoreRequest { is_drill: true, ..whole() }).await.notes;
     copy.settle().await;
     let state = copy.nodes[0].engine().state();
     assert_eq!(state.user_with_identity(&identities).unwrap().0.name, "present");
@@ -362,9 +362,12 @@ async fn restore_around_a_jump(offset_ms: i64) {
     site.cluster.node(1).kill();
 
     for (time_ms, count) in [(0, 15), (before_jump, 5)] {
-        assert_eq!(content(&restore_copy(time_ms).await.client(), TOPIC).await[&0].len(), count);
+        assert_eq!(
+            content(&restore_as_drill(time_ms).await.client(), TOPIC).await[&0].len(),
+            count
+        );
     }
-    let request = RestoreRequest { is_copy: true, time_ms: during_jump, ..whole() };
+    let request = RestoreRequest { is_drill: true, time_ms: during_jump, ..whole() };
     expect_refusal(
         start_cluster(1).await.client().call(request).await,
         "clocks of the cluster were wrong",
@@ -405,7 +408,7 @@ async fn a_restore_names_a_new_topic_that_was_compacted_while_the_clock_was_behi
 
     let copy = start_cluster(1).await;
     let client = copy.client();
-    restore(&client, RestoreRequest { is_copy: true, is_partial: true, time_ms, ..whole() }).await;
+    restore(&client, RestoreRequest { is_drill: true, is_partial: true, time_ms, ..whole() }).await;
     let bucket = client.call(DescribeBucketRequest::default()).await.unwrap().bucket.unwrap();
     let losses = bucket.last_restore.unwrap().losses;
     let expected = format!("{TOPIC}/0: the clocks were wrong");
@@ -425,7 +428,7 @@ async fn a_restore_has_the_exchanges_and_bindings_of_its_time() {
     site.client.call(delete).await.unwrap();
     wait_for_backup(&site.client).await;
 
-    let copy = restore_copy(time_ms).await;
+    let copy = restore_as_drill(time_ms).await;
     amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
     assert_eq!(copy.client().list_topics("amq.").await.unwrap(), []);
 }
@@ -531,7 +534,7 @@ async fn a_queue_whose_topic_is_left_out_does_not_block_its_exchange() {
 
     let copy = start_cluster(1).await;
     let excluded_topics = vec!["jobs".to_owned(), TOPIC.to_owned()];
-    restore(&copy.client(), RestoreRequest { is_copy: true, time_ms, excluded_topics, ..whole() })
+    restore(&copy.client(), RestoreRequest { is_drill: true, time_ms, excluded_topics, ..whole() })
         .await;
     amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
     assert_eq!(copy.client().list_groups("jobs").await.unwrap(), []);

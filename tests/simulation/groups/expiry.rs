@@ -72,7 +72,7 @@ async fn records_are_deleted_after_every_group_has_read_them() {
     })
     .await;
     let now = offset(&mut client).await;
-    assert_eq!((now.skipped_records, now.lag()), (0, 0), "{now:?}");
+    assert_eq!((now.missed_records, now.lag()), (0, 0), "{now:?}");
 }
 
 #[apply(simulated)]

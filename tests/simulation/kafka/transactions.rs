@@ -22,7 +22,7 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{
-    CreateGroupRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, MaxLength,
+    CreateGroupRequest, DescribeReplicaFilesRequest, DrainNodeRequest, GroupMode, MaxLength,
     ReceiveRequest, ResumeNodeRequest,
 };
 use quipu::types::now_ms;
@@ -270,8 +270,8 @@ async fn a_queue_passes_aborted_records_in_one_step() {
     let request = ReceiveRequest { group: "workers".to_owned(), ..ReceiveRequest::default() };
     let receive = async || client.call(request.clone()).await.ok()?.deliveries.pop();
     assert_eq!(wait_for("the job", receive).await.offset, ABORTED);
-    let request = DescribeCopyRequest { topic: TOPIC.to_owned(), partition: 0 };
-    let entries = client.call(request).await.unwrap().copy.unwrap().end_index;
+    let request = DescribeReplicaFilesRequest { topic: TOPIC.to_owned(), partition: 0 };
+    let entries = client.call(request).await.unwrap().files.unwrap().end_index;
     assert!(entries < ABORTED + 50, "{entries} entries");
 }
 

@@ -54,7 +54,7 @@ async fn a_group_that_is_created_during_a_deletion_gets_all_records() {
     create_group_of(&client, "late", &["jobs"]).await;
     wait_for_retention(&client, 1).await;
     let offsets = client.fetch_offsets("late", vec![]).await.unwrap();
-    let skipped: u64 = offsets.iter().map(|offset| offset.skipped_records).sum();
+    let skipped: u64 = offsets.iter().map(|offset| offset.missed_records).sum();
     assert_eq!((offsets.len(), skipped), (PARTITIONS as usize, 0));
 }
 

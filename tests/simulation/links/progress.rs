@@ -3,8 +3,8 @@
 use futures_util::future::join_all;
 use quipu::client::{Client, Error, NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AlterLinkRequest, CommitOffsetsRequest, CopyProgress, CreateLinkRequest, DescribeLinkResponse,
-    KeepRecordsRequest, MirrorState, OffsetCommit, ReportCopiesRequest,
+    AlterLinkRequest, CommitOffsetsRequest, CreateLinkRequest, DescribeLinkResponse,
+    KeepRecordsRequest, MirrorProgress, MirrorState, OffsetCommit, ReportMirrorsRequest,
 };
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
@@ -190,7 +190,7 @@ async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
     .await;
     wait_for("a metric", async || {
         let metrics = mirror.node(1).get("/metrics").await?;
-        metrics.contains("quipu_link_topics_not_copied{link=\"hq\"} 1").then_some(())
+        metrics.contains("quipu_link_topics_not_mirrored{link=\"hq\"} 1").then_some(())
     })
     .await;
 
@@ -252,18 +252,18 @@ async fn invalid_reports_of_other_clusters_have_no_effect() {
 
     let topic_id =
         client.describe_origin(keep.cluster_id.clone()).await.unwrap().topics.remove(0).id;
-    let copy = |topic_id: &str, partition, needed_offset| CopyProgress {
+    let copy = |topic_id: &str, partition, needed_offset| MirrorProgress {
         topic_id: topic_id.to_owned(),
         partition,
         end_offset: u64::MAX,
         needed_offset: Some(needed_offset),
     };
     let copies = vec![copy("", 0, 5), copy(&topic_id, 9, 5), copy(&topic_id, 0, u64::MAX)];
-    let report = ReportCopiesRequest { cluster_id: keep.cluster_id, copies, renamed: false };
-    let lags = client.report_copies(report.clone()).await.unwrap();
+    let report = ReportMirrorsRequest { cluster_id: keep.cluster_id, copies, renamed: false };
+    let lags = client.report_mirrors(report.clone()).await.unwrap();
     assert!(lags.iter().all(|lag| lag.error.is_some()), "{lags:?}");
-    let many = ReportCopiesRequest { copies: vec![copy("", 0, 5); 1_001], ..report.clone() };
-    assert!(matches!(client.report_copies(many).await, Err(Error::InvalidRequest(_))));
+    let many = ReportMirrorsRequest { copies: vec![copy("", 0, 5); 1_001], ..report.clone() };
+    assert!(matches!(client.report_mirrors(many).await, Err(Error::InvalidRequest(_))));
     let group = format!("link.{}", report.cluster_id);
     let offsets = client.fetch_offsets(&group, Vec::new()).await.unwrap();
     assert_eq!((offsets.len(), offsets[0].next_offset, offsets[0].lag()), (1, 0, 10));

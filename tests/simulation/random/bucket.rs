@@ -48,7 +48,7 @@ pub async fn run() -> Result<()> {
     wait_for_backup(&client).await;
     cluster.nodes.iter_mut().for_each(Node::lose_disk);
     for time_ms in [0, first_ms + 2_000 + kernel::rng().below(8_000) as i64] {
-        let copy = restore_copy(time_ms).await;
+        let copy = restore_as_drill(time_ms).await;
         let client = copy.client();
         for (topic, stored) in &stored {
             let restored = content(&client, topic).await;
@@ -62,12 +62,12 @@ pub async fn run() -> Result<()> {
 
 /// Starts a cluster with the topics of a time. Only the topic of [`Fault::TopicChurn`] may have a
 /// loss, because that topic can be deleted while the store accepts no upload.
-async fn restore_copy(time_ms: i64) -> Cluster {
+async fn restore_as_drill(time_ms: i64) -> Cluster {
     let copy = start_cluster(1).await;
     let client = copy.client();
     let url = URL.to_owned();
     let request =
-        RestoreRequest { url, time_ms, is_copy: true, is_partial: true, ..Default::default() };
+        RestoreRequest { url, time_ms, is_drill: true, is_partial: true, ..Default::default() };
     restore(&client, request).await;
     let bucket = client.call(DescribeBucketRequest::default()).await.unwrap().bucket.unwrap();
     let losses = bucket.last_restore.unwrap().losses;

@@ -64,8 +64,11 @@ async fn recover(losses: u64) {
         run.exchange().await;
         lost.iter().for_each(|id| run.cluster.node(*id).kill());
         run.cluster.node(node).start();
-        let request =
-            api::RecoverPartitionRequest { topic: TOPIC.into(), node, ..Default::default() };
+        let request = api::RecoverPartitionRequest {
+            topic: TOPIC.into(),
+            node_id: node,
+            ..Default::default()
+        };
         wait_for("the recovery", async || run.client().call(request.clone()).await).await;
         run.cluster.revive();
         run.check_after_loss().await;

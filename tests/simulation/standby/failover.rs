@@ -265,7 +265,7 @@ async fn a_queue_that_starts_beyond_the_copy_gets_all_new_records() {
     pair.standby().start_all().await;
     sleep(Duration::from_secs(15)).await;
     kill(pair.primary());
-    pair.operator().call(FailoverRequest { partial: true, validate_only: false }).await.unwrap();
+    pair.operator().call(FailoverRequest { is_partial: true, validate_only: false }).await.unwrap();
     produce(&client, TOPIC, 3_000..3_020).await;
     assert!(values(&client, TOPIC).await.len() < 3_000, "the copy was not behind");
     for _ in 0..20 {
@@ -290,7 +290,7 @@ async fn the_preview_of_a_failover_knows_at_once_that_the_primary_is_gone() {
     let mut pair = Pair::start(1).await;
     kill(pair.primary());
     sleep(Duration::from_secs(2)).await;
-    let preview = FailoverRequest { validate_only: true, partial: false };
+    let preview = FailoverRequest { validate_only: true, is_partial: false };
     let before = pair.operator().call(preview).await.unwrap().before.unwrap();
     assert!(before.silent_ms >= Some(2_000) && before.lag_ms >= Some(2_000), "{before:?}");
 }

@@ -114,7 +114,7 @@ async fn a_standby_keeps_the_records_that_a_recovery_has_given_up() {
     replicas[1..].iter().for_each(|id| pair.primary().node(*id).kill());
     pair.primary().node(replicas[0]).start();
     let request =
-        RecoverPartitionRequest { topic: TOPIC.into(), node: replicas[0], ..Default::default() };
+        RecoverPartitionRequest { topic: TOPIC.into(), node_id: replicas[0], ..Default::default() };
     wait_for("the recovery", async || client.call(request.clone()).await).await;
     pair.primary().revive();
     pair.expect_stop(100).await;

@@ -110,7 +110,7 @@ impl TopicService for Node {
         delete_topic(DeleteTopicRequest) -> DeleteTopicResponse;
         delete_records(DeleteRecordsRequest) -> DeleteRecordsResponse;
         delete_all_records(DeleteAllRecordsRequest) -> DeleteAllRecordsResponse;
-        describe_copy(DescribeCopyRequest) -> DescribeCopyResponse;
+        describe_replica_files(DescribeReplicaFilesRequest) -> DescribeReplicaFilesResponse;
         recover_partition(RecoverPartitionRequest) -> RecoverPartitionResponse;
     }
 }

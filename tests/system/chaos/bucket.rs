@@ -82,7 +82,7 @@ async fn restore(url: String, time_ms: i64) -> Result<quipu_testing::Cluster> {
     let mut copy = quipu_testing::Cluster::on_disk(1);
     copy.start_all().await;
     let client = copy.client();
-    client.call(RestoreRequest { url, time_ms, is_copy: true, ..Default::default() }).await?;
+    client.call(RestoreRequest { url, time_ms, is_drill: true, ..Default::default() }).await?;
     let wait = Wait::with_limit("the end of the restore", TIMEOUT);
     loop {
         let bucket = client.call(DescribeBucketRequest::default()).await?.bucket;

@@ -125,7 +125,7 @@ impl Run {
         let (history, counts) = Default::default();
         let mut run = Self { rng, testbed, nodes, operators, history, counts };
         run.heal().await?;
-        run.operators[0].call(FailoverRequest { partial: true, validate_only: false }).await?;
+        run.operators[0].call(FailoverRequest { is_partial: true, validate_only: false }).await?;
         Ok(run)
     }
 

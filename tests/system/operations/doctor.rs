@@ -87,7 +87,7 @@ async fn the_doctor_reports_the_problems_of_a_cluster() {
     wait_for("the summary of the outage", async || {
         let (_, report) = diagnose(&cluster, &[]);
         let summary = report["summary"].as_str()?;
-        let effect = "2 partitions have one copy fewer; nothing is lost.";
+        let effect = "2 partitions have one replica fewer; nothing is lost.";
         (summary.starts_with("Node 3 is down since ") && summary.ends_with(effect)).then_some(())
     })
     .await;

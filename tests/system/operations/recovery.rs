@@ -82,7 +82,7 @@ async fn a_partition_can_continue_with_one_of_three_replicas() {
     })
     .await;
     let done = recover_leaderless(&cluster, node).await;
-    assert_eq!(done["copies"][0]["log_end_offset"], sent.0[0].len());
+    assert_eq!(done["candidates"][0]["log_end_offset"], sent.0[0].len());
     cluster.wait_until_healthy().await;
     sent.expect_all(&client).await;
 
@@ -119,7 +119,7 @@ async fn a_running_replica_that_was_not_selected_is_replaced() {
     let lost: Vec<u64> = others.collect();
     lost.iter().for_each(|id| cluster.node(*id).kill());
     let done = recover_leaderless(&cluster, node).await;
-    assert_eq!(done["copies"].as_array().map(Vec::len), Some(2));
+    assert_eq!(done["candidates"].as_array().map(Vec::len), Some(2));
     // Three nodes run. They get their copies at once, and a fourth one when it returns.
     let has_voters = async || cluster.node(node).log().contains("operations=[Voter").then_some(());
     wait_for("further voters", has_voters).await;
@@ -147,7 +147,7 @@ async fn a_single_replica_can_continue_without_its_lost_records() {
     damage_last(&log, format!("0:{}", count - 1).as_bytes());
     cluster.node(node).start();
     let done = recover_leaderless(&cluster, node).await;
-    let copy = &done["copies"][0];
+    let copy = &done["candidates"][0];
     let end = copy["log_end_offset"].as_u64().unwrap() as usize;
     assert!(end < count && copy["lost_entries"].as_u64() > Some(0), "{copy} of {count} records");
     cluster.wait_until_healthy().await;
@@ -239,7 +239,7 @@ async fn a_log_in_quarantine_is_restored() {
     fs::rename(&log, quarantine.join(&topic.partitions[0].log_id)).unwrap();
     cluster.node(node).start();
     let done = recover_leaderless(&cluster, node).await;
-    assert_eq!(done["copies"][0]["state"], "COPY_STATE_QUARANTINED");
+    assert_eq!(done["candidates"][0]["state"], "REPLICA_FILES_STATE_QUARANTINED");
     cluster.wait_until_healthy().await;
     sent.expect_all(&cluster.client()).await;
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 0);
@@ -313,7 +313,7 @@ async fn a_recovery_waits_for_a_node_that_restarts() {
         cluster.node(owner).start();
     };
     match tokio::join!(client.call(request), restart).0 {
-        Ok(plan) => assert_eq!(plan.silent_nodes, [0; 0]),
+        Ok(plan) => assert_eq!(plan.silent_node_ids, [0; 0]),
         Err(error) => assert!(error.to_string().contains("needs no recovery"), "{error}"),
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu::client::NewTopic;
-use quipu::proto::v1::{CopyState, InitProducerRequest, RecoverPartitionRequest};
+use quipu::proto::v1::{InitProducerRequest, RecoverPartitionRequest, ReplicaFilesState};
 use quipu::raft::Disk;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{self, DataDir};
@@ -327,10 +327,16 @@ async fn a_recovery_tells_a_diverged_copy_from_a_damaged_one() {
         allow_empty: false,
     };
     let copy = wait_for("the copy", async || {
-        client.call(plan.clone()).await.ok()?.copies.into_iter().find(|copy| copy.node == diverged)
+        client
+            .call(plan.clone())
+            .await
+            .ok()?
+            .candidates
+            .into_iter()
+            .find(|files| files.node_id == diverged)
     })
     .await;
-    assert_eq!((copy.state(), copy.lost_entries), (CopyState::Diverged, 0));
+    assert_eq!((copy.state(), copy.lost_entries), (ReplicaFilesState::Diverged, 0));
     run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
     cluster.node(diverged % 3 + 1).start();
     cluster.wait_until_healthy().await;

@@ -135,7 +135,9 @@ impl Coordinator {
     /// Stores the result of a rebalance in the metadata.
     async fn store(&self, name: String, outcome: Outcome) -> (String, Result<u64, Error>) {
         let state = self.store.state();
-        let Some(group) = state.groups().named(&name) else { return (name, Err(Error::NotReady("the group has just been deleted"))) };
+        let Some(group) = state.groups().named(&name) else {
+            return (name, Err(Error::NotReady("the group has just been deleted")));
+        };
         let command = command_of(&state, group.id, outcome);
         let mut new_topics = BTreeSet::new();
         for topic in &command.topics {

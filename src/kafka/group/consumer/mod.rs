@@ -416,7 +416,13 @@ impl Consumers {
                 self.gate.try_catch_up().await;
                 match named() {
                     Some(group) => group,
-                    None => return Err(self.code(&created.err().unwrap_or(Error::NotReady("the group has just been deleted")))),
+                    None => {
+                        return Err(self.code(
+                            &created
+                                .err()
+                                .unwrap_or(Error::NotReady("the group has just been deleted")),
+                        ));
+                    }
                 }
             }
         };

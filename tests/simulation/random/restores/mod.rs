@@ -192,7 +192,7 @@ impl Run {
         let copy = Cluster::start_with(1, configure_node).await;
         let client = copy.client();
         let request =
-            RestoreRequest { is_copy: true, is_partial: true, time_ms: moment.time_ms, ..whole() };
+            RestoreRequest { is_drill: true, is_partial: true, time_ms: moment.time_ms, ..whole() };
         if let Err(error) = client.call(request).await {
             assert!(may_lose && error.to_string().contains("choose a time from"), "{error}");
             return println!("outcome: refused");

@@ -128,7 +128,7 @@ impl Snapshot {
                 // also moves the queue past deleted records.
                 offset.next_offset = 0;
                 offset.lag = Some(0);
-                offset.skipped_records = 0;
+                offset.missed_records = 0;
             }
             self.add(&subject, &format!("offset of {name}"), offset);
         }

@@ -104,7 +104,7 @@ pub(super) async fn create_groups_late(
     schedule.sleep(4_000, 8_000).await;
     for number in 1..=LATE_GROUPS {
         let offsets = client.fetch_offsets(&group(number).name, Vec::new()).await?;
-        let skipped: u64 = offsets.iter().map(|offset| offset.skipped_records).sum();
+        let skipped: u64 = offsets.iter().map(|offset| offset.missed_records).sum();
         if skipped > 0 {
             let violation = format!("group {number} of {name} misses {skipped} records");
             cluster.shared.history.report(violation);

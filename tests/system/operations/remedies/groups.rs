@@ -51,7 +51,7 @@ async fn missed_records(nodes: u64) {
     site.expect_numbers(0).await;
     site.run("quipu consume --group jobs --until-end");
     site.remedy("has missed").await;
-    site.wait_for(&runbook("GroupRecordsSkipped", "--keep", &[])).await;
+    site.wait_for(&runbook("GroupRecordsMissed", "--keep", &[])).await;
     site.produce(1, 30);
     site.run("quipu consume --group jobs --until-end | sort -n | diff - <(seq 30)");
     site.wait_for(&runbook("GroupLag", "delete", &[])).await;

@@ -1,13 +1,13 @@
 //! Copies the partitions of other clusters' topics that this node leads.
 //!
-//! Each copy reads the log of the origin from its leader there, and appends the entries to its own
-//! log.
+//! Each mirror reads the log of the origin from its leader there, and appends the entries to its
+//! own log.
 //!
 //! # Invariants
 //! * Records that the origin deleted before they were copied are recorded as a gap, so that the
 //!   loss does not go unnoticed.
 //! * If the origin has deleted the end of a transaction but still serves one of its records, the
-//!   copy commits the transaction. Otherwise, it would hide committed records.
+//!   mirror commits the transaction. Otherwise, it would hide committed records.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -22,12 +22,12 @@ use quipu_api::peer::Backoff;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error};
 use quipu_client::{self as client, Client};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{
     ChangePair, CommandKind, Gap, Link, PairEvent, Stage, log_of, topic_of,
 };
-use quipu_engine::cluster::{Copies, State};
 use quipu_engine::partition::{
-    CommitCheck, CopyError, CopyStart, Handle, InterruptedTransactions, LogEnd, OriginPosition,
+    CommitCheck, Handle, InterruptedTransactions, LogEnd, MirrorError, MirrorStart, OriginPosition,
     RequestError, decode_entry,
 };
 use quipu_engine::storage;
@@ -54,7 +54,7 @@ const IN_FLIGHT_MAX: usize = 64;
 /// does not delay other partitions.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams of a connection. Servers limit it to 1,000.
-const COPIES_PER_CLIENT: usize = 500;
+const MIRRORS_PER_CLIENT: usize = 500;
 
 type Responses = BoxStream<'static, Result<PullResponse, client::Error>>;
 
@@ -69,17 +69,17 @@ struct Job {
     role_version: u64,
 }
 
-/// Runs a copy for each mirrored partition that this node leads.
-pub struct CopyTasks {
+/// Runs a mirror for each mirrored partition that this node leads.
+pub struct MirrorTasks {
     context: Context,
     states: watch::Receiver<Arc<State>>,
     /// The limits by link.
     limits: HashMap<String, Arc<RateLimit>>,
-    running: HashMap<LogId, RunningCopy>,
+    running: HashMap<LogId, RunningMirror>,
     set: JoinSet<()>,
 }
 
-struct RunningCopy {
+struct RunningMirror {
     link: Arc<Link>,
     topic_id: Uuid,
     role_version: u64,
@@ -87,15 +87,15 @@ struct RunningCopy {
     task: AbortHandle,
 }
 
-impl RunningCopy {
-    /// Returns true if the copy uses the current addresses and credentials of this link.
+impl RunningMirror {
+    /// Returns true if the mirror uses the current addresses and credentials of this link.
     fn is_for(&self, link: &Link) -> bool {
         Source::of(&self.link) == Source::of(link)
     }
 }
 
-impl Task for CopyTasks {
-    const NAME: &'static str = "link_copies";
+impl Task for MirrorTasks {
+    const NAME: &'static str = "link_mirrors";
     const EFFECT: &'static str = "the link or the standby copies no records";
 
     async fn step(&mut self) -> Result<(), Failures> {
@@ -108,7 +108,7 @@ impl Task for CopyTasks {
     }
 }
 
-impl CopyTasks {
+impl MirrorTasks {
     pub fn new(context: &Context) -> Self {
         Self {
             context: context.clone(),
@@ -119,10 +119,10 @@ impl CopyTasks {
         }
     }
 
-    /// Starts the missing copies, and ends those of partitions that this node no longer leads.
+    /// Starts the missing mirrors, and ends those of partitions that this node no longer leads.
     fn adjust(&mut self) -> Result<(), Failures> {
         let jobs = self.jobs();
-        let copies = self.context.mirrors();
+        let mirrors = self.context.mirrors();
         self.running.retain(|log, running| {
             let is_wanted = jobs.get(log).is_some_and(|job| {
                 // The other cluster can have replaced the topic, which changes its id.
@@ -132,7 +132,7 @@ impl CopyTasks {
             });
             if !is_wanted {
                 running.task.abort();
-                copies.end(*log);
+                mirrors.end(*log);
             }
             is_wanted
         });
@@ -159,9 +159,10 @@ impl CopyTasks {
             let link = job.link.clone();
             let topic_id = job.topic_id;
             let role_version = job.role_version;
-            let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };
-            let task = self.set.spawn(self.context.runner().guard(Self::NAME, copy.run()));
-            self.running.insert(log, RunningCopy { link, topic_id, role_version, client, task });
+            let mirror =
+                Mirror { context: self.context.clone(), client: client.clone(), job, limit };
+            let task = self.set.spawn(self.context.runner().guard(Self::NAME, mirror.run()));
+            self.running.insert(log, RunningMirror { link, topic_id, role_version, client, task });
         }
         failures.into_result()
     }
@@ -220,9 +221,10 @@ impl CopyTasks {
     /// Returns the clients in use.
     fn clients(&self) -> Vec<UsedClient> {
         let mut used: HashMap<usize, UsedClient> = HashMap::new();
-        for RunningCopy { link, client, .. } in self.running.values() {
-            let new = || UsedClient { source: Source::of(link), client: client.clone(), copies: 0 };
-            used.entry(client.id()).or_insert_with(new).copies += 1;
+        for RunningMirror { link, client, .. } in self.running.values() {
+            let new =
+                || UsedClient { source: Source::of(link), client: client.clone(), mirrors: 0 };
+            used.entry(client.id()).or_insert_with(new).mirrors += 1;
         }
         used.into_values().collect()
     }
@@ -231,24 +233,24 @@ impl CopyTasks {
 struct UsedClient {
     source: Source,
     client: Client,
-    copies: usize,
+    mirrors: usize,
 }
 
 /// Returns a client with a free stream, and counts that stream as used.
 fn free_client(clients: &mut Vec<UsedClient>, link: &Link) -> Result<Client, client::Error> {
     let source = Source::of(link);
     for used in clients.iter_mut() {
-        if used.source == source && used.copies < COPIES_PER_CLIENT {
-            used.copies += 1;
+        if used.source == source && used.mirrors < MIRRORS_PER_CLIENT {
+            used.mirrors += 1;
             return Ok(used.client.clone());
         }
     }
     let client = source.connect()?;
-    clients.push(UsedClient { source, client: client.clone(), copies: 1 });
+    clients.push(UsedClient { source, client: client.clone(), mirrors: 1 });
     Ok(client)
 }
 
-/// Reason for which a copy was interrupted.
+/// Reason for which a mirror was interrupted.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -256,7 +258,7 @@ enum Failure {
     #[error(transparent)]
     Partition(#[from] RequestError),
     #[error(transparent)]
-    Data(#[from] CopyError),
+    Data(#[from] MirrorError),
     #[error("copied records were not committed in time: a majority of the replicas is down")]
     NotCommitted,
     #[error("cannot read the local log: {0}")]
@@ -286,8 +288,8 @@ impl Failure {
                 _ => MirrorState::Connecting,
             },
             Self::Partition(RequestError::DiskFull) => MirrorState::TargetFull,
-            Self::Data(CopyError::Damaged(_)) | Self::Log(_) => MirrorState::Damaged,
-            Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
+            Self::Data(MirrorError::Damaged(_)) | Self::Log(_) => MirrorState::Damaged,
+            Self::Data(MirrorError::Incompatible(_) | MirrorError::TooLarge(_)) => {
                 MirrorState::Incompatible
             }
             Self::Diverged { .. } => MirrorState::Diverged,
@@ -300,7 +302,7 @@ impl Failure {
         }
     }
 
-    /// Converts the failure to the error that the status of the copy shows in the API.
+    /// Converts the failure to the error that the status of the mirror shows in the API.
     fn detail(&self) -> ErrorDetail {
         let reason = match self {
             Self::Origin(error) => error.reason(),
@@ -323,27 +325,28 @@ impl Failure {
     }
 }
 
-/// The copy of one partition.
-struct Copy {
+/// The mirror of one partition.
+struct Mirror {
     context: Context,
     client: Client,
     job: Job,
     limit: Arc<RateLimit>,
 }
 
-impl Copy {
+impl Mirror {
     /// Copies the partition. After a failure, continues at the end of the local log.
     async fn run(self) {
         let log = self.job.handle.log();
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let started = Instant::now();
-            let Err(failure) = self.copy().await;
+            let Err(failure) = self.pull().await;
             if started.elapsed() > PAUSE_MAX {
                 backoff.reset();
             }
-            // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
-            tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
+            // `quipu link status` and `quipu doctor` show the failure from the status of the
+            // mirror.
+            tracing::debug!(%log, link = self.job.link.name, %failure, "a mirror was interrupted");
             let diverged_offset = match failure {
                 Failure::Diverged { from, .. } => Some(from),
                 _ => None,
@@ -359,7 +362,7 @@ impl Copy {
             if diverged_offset.is_none() {
                 sleep(backoff.next_pause()).await;
             } else if let Err(error) = self.stop_standby().await {
-                // The status of the copy shows the divergence meanwhile.
+                // The status of the mirror shows the divergence meanwhile.
                 tracing::debug!(%log, %error, "cannot stop the standby yet");
                 sleep(backoff.next_pause()).await;
             } else {
@@ -389,7 +392,7 @@ impl Copy {
     }
 
     /// Requests the entries after those of the partition. Also returns the position that they
-    /// follow, unless the copy starts with a state. `log_end` is the end of the records in the
+    /// follow, unless the mirror starts with a state. `log_end` is the end of the records in the
     /// partition.
     async fn open(&self, log_end: u64) -> Result<(Responses, Option<OriginPosition>), Failure> {
         let origin = log_of(self.job.topic_id.into(), self.job.partition);
@@ -420,7 +423,7 @@ impl Copy {
             return Err(self.diverged(from));
         }
         let deleted_before = match position {
-            Some(_) => self.job.handle.copied_deletions().await?,
+            Some(_) => self.job.handle.mirrored_deletions().await?,
             None => 0,
         };
         let request = PullRequest { deleted_before, ..self.request(position, end) };
@@ -444,7 +447,7 @@ impl Copy {
     }
 
     /// Copies entries until an error.
-    async fn copy(&self) -> Result<Infallible, Failure> {
+    async fn pull(&self) -> Result<Infallible, Failure> {
         let log_end = self.job.handle.reader().log_end_offset();
         let (mut responses, mut position) = self.open(log_end).await?;
         let mut state = BytesMut::new();
@@ -454,7 +457,7 @@ impl Copy {
             let response = tokio::select! {
                 biased;
                 Some(copied) = in_flight.next() => {
-                    self.note_copied(copied?);
+                    self.note_mirrored(copied?);
                     continue;
                 }
                 response = responses.next(), if in_flight.len() < IN_FLIGHT_MAX => {
@@ -474,7 +477,7 @@ impl Copy {
                 }
                 // The start must follow all entries before it.
                 while let Some(copied) = in_flight.next().await {
-                    self.note_copied(copied?);
+                    self.note_mirrored(copied?);
                 }
                 let common_end = position.map_or(log_end, |position| position.tip.end_offset);
                 let mut start = self.decode_start(&piece, state.split().freeze(), common_end)?;
@@ -498,10 +501,11 @@ impl Copy {
                 .map(|entry| decode_entry(&entry.header, entry.payload))
                 .collect::<Result<_, _>>()?;
             let after = position.ok_or_else(|| {
-                CopyError::Damaged("entries arrived before the state that they follow".to_owned())
+                MirrorError::Damaged("entries arrived before the state that they follow".to_owned())
             })?;
             let next = entries.last().map_or(after, |last| after.at(&last.header));
-            let submitted = timeout(COMMIT_TIMEOUT, self.job.handle.copy(after, entries)).await;
+            let submitted =
+                timeout(COMMIT_TIMEOUT, self.job.handle.append_mirrored(after, entries)).await;
             let copied = submitted.map_err(|_| Failure::NotCommitted)??;
             in_flight.push_back(async move { copied.await.map(|()| next) });
             position = Some(next);
@@ -515,21 +519,22 @@ impl Copy {
         piece: &PullStart,
         state: Bytes,
         common_end: u64,
-    ) -> Result<CopyStart, CopyError> {
-        let start = CopyStart::new(position_of(piece)?, state);
-        CopyStart { role_version: self.job.role_version, common_end, ..start }.check()
+    ) -> Result<MirrorStart, MirrorError> {
+        let start = MirrorStart::new(position_of(piece)?, state);
+        MirrorStart { role_version: self.job.role_version, common_end, ..start }.check()
     }
 
-    /// Appends a start to a copy at the position `before`, and returns the new position.
+    /// Appends a start to a mirror at the position `before`, and returns the new position.
     async fn start(
         &self,
-        start: CopyStart,
+        start: MirrorStart,
         before: Option<OriginPosition>,
         origin_log_start: u64,
     ) -> Result<OriginPosition, Failure> {
         let position = start.position;
-        // A start in the middle of a copy skips the records that the origin has deleted before they
-        // were copied. The gap is recorded before the start, so that no consumer skips it silently.
+        // A start in the middle of a mirror skips the records that the origin has deleted before
+        // they were copied. The gap is recorded before the start, so that no consumer skips it
+        // silently.
         let start_offset = position.tip.end_offset;
         let first_offset = before.map_or(start_offset, |before| before.tip.end_offset);
         let end_offset = start_offset.min(origin_log_start);
@@ -537,12 +542,12 @@ impl Copy {
         let is_standby = is_primary(&self.job.link);
         let missed = if is_standby { 0 } else { end_offset.saturating_sub(first_offset) };
         if missed > 0 {
-            let (topic, partition) = topic_of(self.job.handle.log()).expect("a copy has a topic");
+            let (topic, partition) = topic_of(self.job.handle.log()).expect("a mirror has a topic");
             let gap =
                 Gap { topic, partition, first_offset, end_offset, records: missed, time_ms: 0 };
             self.context.propose(CommandKind::NoteGap(gap)).await?;
         }
-        self.job.handle.start_copy(start).await?;
+        self.job.handle.start_mirror(start).await?;
         if missed > 0 {
             tracing::error!(
                 link = self.job.link.name,
@@ -553,7 +558,7 @@ impl Copy {
             );
             self.context.mirrors().count(&self.job.link.name, 0, missed);
         }
-        self.note_copied(position);
+        self.note_mirrored(position);
         Ok(position)
     }
 
@@ -583,7 +588,7 @@ impl Copy {
     /// interrupted transactions have committed.
     ///
     /// DURABILITY: the next start aborts all other transactions. So this function fails unless it
-    /// has seen all records, or else the copy would hide records that the origin still has.
+    /// has seen all records, or else the mirror would hide records that the origin still has.
     async fn find_committed(
         &self,
         mut interrupted: InterruptedTransactions,
@@ -591,7 +596,7 @@ impl Copy {
     ) -> Result<Vec<u64>, Failure> {
         let origin = log_of(self.job.topic_id.into(), self.job.partition);
         let position = OriginPosition::after_records(origin, offsets.start);
-        let deleted_before = self.job.handle.copied_deletions().await?;
+        let deleted_before = self.job.handle.mirrored_deletions().await?;
         // With this end, the origin fails if it may have removed a tombstone of the transactions.
         let end = api::LogEnd { offset: offsets.end, ..Default::default() };
         let request = PullRequest { deleted_before, ..self.request(Some(position), Some(end)) };
@@ -626,8 +631,8 @@ impl Copy {
             partition: self.job.partition,
             after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
             end,
-            // The offset before which the copy may lack tombstones. `open` sets it when it
-            // continues a copy.
+            // The offset before which the mirror may lack tombstones. `open` sets it when it
+            // continues a mirror.
             deleted_before: 0,
         }
     }
@@ -713,7 +718,7 @@ impl Copy {
     }
 
     fn diverged(&self, from: u64) -> Failure {
-        let topic = self.job.link.copy_name(&self.job.topic);
+        let topic = self.job.link.mirror_name(&self.job.topic);
         let remedy = format!(
             "the origin has continued without records that are only here; if you need them, save \
              them with `quipu topic export {topic} FILE`; then run `quipu topic delete {topic}`, \
@@ -724,14 +729,14 @@ impl Copy {
         Failure::Diverged { from, remedy }
     }
 
-    fn note_copied(&self, position: OriginPosition) {
+    fn note_mirrored(&self, position: OriginPosition) {
         self.context.mirrors().update(self.job.handle.log(), |status| {
             status.end_offset = position.tip.end_offset;
             status.append_time_ms = append_time_at(&self.job.handle, position);
         });
     }
 
-    /// Notes in the status of the copy that the origin has answered. Returns the size of the
+    /// Notes in the status of the mirror that the origin has answered. Returns the size of the
     /// entries in the response.
     fn note_contact(
         &self,
@@ -762,15 +767,16 @@ impl Copy {
     }
 }
 
-/// Returns the append time of the last entry of a copy that has reached `position`, in milliseconds
-/// since 1970. A position after compacted records has no time, so the local log supplies it.
-pub(super) fn append_time_at(copy: &Handle, position: OriginPosition) -> i64 {
-    let tip = if position.is_after_records() { copy.reader().tip() } else { position.tip };
+/// Returns the append time of the last entry of a mirror that has reached `position`, in
+/// milliseconds since 1970. A position after compacted records has no time, so the local log
+/// supplies it.
+pub(super) fn append_time_at(mirror: &Handle, position: OriginPosition) -> i64 {
+    let tip = if position.is_after_records() { mirror.reader().tip() } else { position.tip };
     tip.append_time_ms
 }
 
 /// Returns the position that the entries after a start follow.
-fn position_of(start: &PullStart) -> Result<OriginPosition, CopyError> {
+fn position_of(start: &PullStart) -> Result<OriginPosition, MirrorError> {
     OriginPosition::from_bytes(&start.position)
-        .ok_or_else(|| CopyError::Damaged("a position is invalid".to_owned()))
+        .ok_or_else(|| MirrorError::Damaged("a position is invalid".to_owned()))
 }

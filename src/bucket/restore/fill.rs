@@ -9,7 +9,7 @@ use quipu_api::tasks::join_limited;
 use quipu_engine::cluster::bucket::RESTORING_ROLE;
 use quipu_engine::partition::archive::{Archive, Cut, Object, SetArchive};
 use quipu_engine::partition::{
-    Command, CopyStart, EndTransaction, Handle, OriginPosition, SetRole,
+    Command, EndTransaction, Handle, MirrorStart, OriginPosition, SetRole,
 };
 use quipu_engine::storage::{Entry, Tip};
 use quipu_protocol::types::LogId;
@@ -173,9 +173,9 @@ impl Target<'_> {
 
     /// Begins the copy of compacted records at an offset. Returns the position before them.
     async fn start_base(&self, source: &Source, offset: u64) -> Result<OriginPosition, Error> {
-        let start = CopyStart::before_records(source.log, offset, 0);
+        let start = MirrorStart::before_records(source.log, offset, 0);
         let position = start.position;
-        self.handle.start_copy(CopyStart { role_version: RESTORING_ROLE, ..start }).await?;
+        self.handle.start_mirror(MirrorStart { role_version: RESTORING_ROLE, ..start }).await?;
         Ok(position)
     }
 }
@@ -222,7 +222,7 @@ impl Sink for Target<'_> {
             }
         }
         let state = object.checkpoint.clone();
-        let start = CopyStart {
+        let start = MirrorStart {
             position: object.position,
             state,
             role_version: RESTORING_ROLE,
@@ -230,7 +230,7 @@ impl Sink for Target<'_> {
             committed: Vec::new(),
         };
         let start = start.check().map_err(|error| Error::Precondition(error.to_string()))?;
-        Ok(self.handle.start_copy(start).await?)
+        Ok(self.handle.start_mirror(start).await?)
     }
 
     /// Appends the entries in parts of about `COPY_BYTES`, and waits for the commit of each part.
@@ -247,7 +247,7 @@ impl Sink for Target<'_> {
             part.push(entry);
             if part_bytes >= COPY_BYTES || entries.peek().is_none() {
                 let end = part.iter().fold(after, |position, entry| position.at(&entry.header));
-                let commit = self.handle.copy(after, std::mem::take(&mut part)).await?;
+                let commit = self.handle.append_mirrored(after, std::mem::take(&mut part)).await?;
                 commit.await?;
                 after = end;
                 part_bytes = 0;
