@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn a_page_fits_into_a_message() {
         let offset =
-            api::GroupOffset { metadata: "m".repeat(4_096), lag_ms: 9, ..Default::default() };
+            api::GroupOffset { metadata: "m".repeat(4_096), lag_ms: Some(9), ..Default::default() };
         let empty = api::FetchOffsetsResponse::default();
         let (offsets, next) = Page::beside(&empty).take(vec![offset.clone(); 1_000], 2_000);
         assert!((800..1_000).contains(&offsets.len()), "{} offsets fit", offsets.len());

@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     fn files(node: u64, end_leader_epoch: u64, end_index: u64) -> api::ReplicaFiles {
-        api::ReplicaFiles { node, end_leader_epoch, end_index, ..Default::default() }
+        api::ReplicaFiles { node_id: node, end_leader_epoch, end_index, ..Default::default() }
     }
 
     #[test]
@@ -394,7 +394,7 @@ mod tests {
     /// Only the node that serves the call may have lost its connection to the leader.
     #[test]
     fn a_partition_whose_leader_a_replica_knows_is_not_recovered() {
-        let request = api::RecoverPartitionRequest { node: 3, ..Default::default() };
+        let request = api::RecoverPartitionRequest { node_id: 3, ..Default::default() };
         let mut candidates = [files(2, 1, 1), files(3, 1, 1)];
         assert!(check(&request, &candidates, &[1]).is_ok());
         candidates[0].leader_id = 1;

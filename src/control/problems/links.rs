@@ -171,7 +171,7 @@ fn quoted(known: &[String], new: &[String]) -> String {
 /// Returns a finding if a cluster that copies topics of this one holds back the deletion of old
 /// records.
 pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<Finding> {
-    let lag_ms = offsets.iter().map(|offset| offset.lag_ms()).max().unwrap_or(0);
+    let lag_ms = offsets.iter().map(GroupOffset::lag_ms).max().unwrap_or(0);
     if lag_ms < NEEDED_SECONDS_MAX * 1000 {
         return None;
     }

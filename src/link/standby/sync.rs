@@ -244,7 +244,7 @@ fn next_stage(topic: &Topic, mirrors: &[MirroredPartition]) -> Option<ChangeKind
     for mirror in mirrors {
         match mirror.state() {
             MirrorState::Diverged => {
-                drop(offsets.insert(mirror.partition, mirror.diverged_offset?))
+                offsets.insert(mirror.partition, mirror.diverged_offset?);
             }
             MirrorState::Live | MirrorState::Behind | MirrorState::Damaged => {}
             _ => return None,

@@ -97,6 +97,7 @@ fn every_key_sets_a_field_of_its_own() {
             Kind::Word { allowed, .. } => (*allowed.last().unwrap()).to_owned(),
             Kind::Address(_) => "9.9.9.9:9".to_owned(),
             Kind::Endpoint(_) | Kind::Endpoints(_) => "nine:9".to_owned(),
+            Kind::Listeners(_) => "9.9.9.9:9=nine:9".to_owned(),
             Kind::Seeds(_) => "9@nine:9".to_owned(),
             Kind::Networks(_) => "public".to_owned(),
             Kind::Directory(_) | Kind::File(_) | Kind::Label(_) | Kind::Text(_) => {

@@ -247,7 +247,7 @@ async fn the_peer_port_serves_no_stranger_once_all_nodes_have_tls() {
     let heartbeat = HeartbeatRequest { cluster_id, node: 9, ..Default::default() };
     for refused in [
         stranger.propose(ProposeRequest { cluster_id, ..Default::default() }).await.unwrap_err(),
-        stranger.copy_records(copy).await.unwrap_err(),
+        stranger.transfer_records(copy).await.unwrap_err(),
         stranger.describe_replica(describe).await.unwrap_err(),
         stranger.transfer_leadership(transfer).await.unwrap_err(),
         stranger.heartbeat(heartbeat).await.unwrap_err(),

@@ -110,7 +110,7 @@ impl Value {
     }
 
     /// Returns the letter of the type, and the encoded value.
-    pub(crate) fn encoded(&self) -> (char, &[u8]) {
+    pub fn encoded(&self) -> (char, &[u8]) {
         (self.kind.into(), &self.bytes)
     }
 

@@ -115,7 +115,7 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 // A field that is not a single name is written as KIND(FIELD). The kinds are:
 //
 //   - `names`, `topic_id`, `receipts` and `cluster_id`.
-//   - `copied_group`, which describes the group that a position names, if it names one.
+//   - `start_group`, which describes the group that a position names, if it names one.
 //   - `new_topic`, for which PERMISSION_CREATE is enough.
 //   - `topics_of`, which stands for all topics of the named group.
 //   - `owned_by`, which needs no permission unless the named group owns topics.

@@ -235,7 +235,7 @@ type RestoreProgress struct {
 	// The time to which the topics are restored, in milliseconds since the Unix epoch.
 	TimeMs int64 `protobuf:"varint,1,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	// The number of partitions. 0 while the cluster is still reading the ends of the logs.
-	Partitions uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	PartitionCount uint32 `protobuf:"varint,2,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
 	// The number of partitions that are complete.
 	CompletePartitions uint32 `protobuf:"varint,3,opt,name=complete_partitions,json=completePartitions,proto3" json:"complete_partitions,omitempty"`
 	// The error that is blocking the restore. The nodes keep retrying.
@@ -286,9 +286,9 @@ func (x *RestoreProgress) GetTimeMs() int64 {
 	return 0
 }
 
-func (x *RestoreProgress) GetPartitions() uint32 {
+func (x *RestoreProgress) GetPartitionCount() uint32 {
 	if x != nil {
-		return x.Partitions
+		return x.PartitionCount
 	}
 	return 0
 }
@@ -748,7 +748,7 @@ type RestoreRequest struct {
 	Rename string `protobuf:"bytes,4,opt,name=rename,proto3" json:"rename,omitempty"`
 	// Reads another cluster's bucket without taking it over. Webhooks are restored without their
 	// URLs.
-	IsCopy bool `protobuf:"varint,5,opt,name=is_copy,json=isCopy,proto3" json:"is_copy,omitempty"`
+	IsDrill bool `protobuf:"varint,5,opt,name=is_drill,json=isDrill,proto3" json:"is_drill,omitempty"`
 	// Accepts data loss: restores what the bucket contains and reports what is missing. Transactions
 	// may then be incomplete.
 	IsPartial bool `protobuf:"varint,6,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
@@ -822,9 +822,9 @@ func (x *RestoreRequest) GetRename() string {
 	return ""
 }
 
-func (x *RestoreRequest) GetIsCopy() bool {
+func (x *RestoreRequest) GetIsDrill() bool {
 	if x != nil {
-		return x.IsCopy
+		return x.IsDrill
 	}
 	return false
 }
@@ -946,9 +946,9 @@ type RestoredTopic struct {
 	// The name in this cluster.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The number of partitions.
-	Partitions    uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PartitionCount uint32 `protobuf:"varint,2,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RestoredTopic) Reset() {
@@ -988,9 +988,9 @@ func (x *RestoredTopic) GetName() string {
 	return ""
 }
 
-func (x *RestoredTopic) GetPartitions() uint32 {
+func (x *RestoredTopic) GetPartitionCount() uint32 {
 	if x != nil {
-		return x.Partitions
+		return x.PartitionCount
 	}
 	return 0
 }
@@ -1093,12 +1093,10 @@ const file_quipu_v1_bucket_proto_rawDesc = "" +
 	"\rRestoreReport\x12\x17\n" +
 	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12\x16\n" +
 	"\x06losses\x18\x02 \x03(\tR\x06losses\x12\x14\n" +
-	"\x05notes\x18\x03 \x03(\tR\x05notes\"\xc8\x01\n" +
+	"\x05notes\x18\x03 \x03(\tR\x05notes\"\xd1\x01\n" +
 	"\x0fRestoreProgress\x12\x17\n" +
-	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12\x1e\n" +
-	"\n" +
-	"partitions\x18\x02 \x01(\rR\n" +
-	"partitions\x12/\n" +
+	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12'\n" +
+	"\x0fpartition_count\x18\x02 \x01(\rR\x0epartitionCount\x12/\n" +
 	"\x13complete_partitions\x18\x03 \x01(\rR\x12completePartitions\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x16\n" +
 	"\x06losses\x18\x05 \x03(\tR\x06losses\x12\x1d\n" +
@@ -1131,13 +1129,13 @@ const file_quipu_v1_bucket_proto_rawDesc = "" +
 	"\x06losses\x18\x04 \x03(\tR\x06losses\x12 \n" +
 	"\vdirectories\x18\x05 \x01(\rR\vdirectories\x121\n" +
 	"\x14verified_directories\x18\x06 \x01(\rR\x13verifiedDirectories\x12&\n" +
-	"\x0fnext_page_token\x18\a \x01(\tR\rnextPageToken\"\x8d\x02\n" +
+	"\x0fnext_page_token\x18\a \x01(\tR\rnextPageToken\"\x8f\x02\n" +
 	"\x0eRestoreRequest\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01R\x03url\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x17\n" +
 	"\atime_ms\x18\x03 \x01(\x03R\x06timeMs\x12\x16\n" +
-	"\x06rename\x18\x04 \x01(\tR\x06rename\x12\x17\n" +
-	"\ais_copy\x18\x05 \x01(\bR\x06isCopy\x12\x1d\n" +
+	"\x06rename\x18\x04 \x01(\tR\x06rename\x12\x19\n" +
+	"\bis_drill\x18\x05 \x01(\bR\aisDrill\x12\x1d\n" +
 	"\n" +
 	"is_partial\x18\x06 \x01(\bR\tisPartial\x12#\n" +
 	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\x12'\n" +
@@ -1149,12 +1147,10 @@ const file_quipu_v1_bucket_proto_rawDesc = "" +
 	"\n" +
 	"takes_over\x18\x03 \x01(\bR\ttakesOver\x12\x16\n" +
 	"\x06losses\x18\x04 \x03(\tR\x06losses\x12\x14\n" +
-	"\x05notes\x18\x05 \x03(\tR\x05notes\"O\n" +
+	"\x05notes\x18\x05 \x03(\tR\x05notes\"X\n" +
 	"\rRestoredTopic\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
-	"\n" +
-	"partitions\x18\x02 \x01(\rR\n" +
-	"partitionsJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05\"\x16\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
+	"\x0fpartition_count\x18\x02 \x01(\rR\x0epartitionCountJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05\"\x16\n" +
 	"\x14CancelRestoreRequest\"8\n" +
 	"\x15CancelRestoreResponse\x12\x1f\n" +
 	"\vwas_running\x18\x01 \x01(\bR\n" +

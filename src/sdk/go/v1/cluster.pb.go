@@ -2771,7 +2771,7 @@ func (x *RecoverMetadataRequest) GetValidateOnly() bool {
 }
 
 // The metadata on one node.
-type MetadataCopy struct {
+type MetadataReplica struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -2784,20 +2784,20 @@ type MetadataCopy struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *MetadataCopy) Reset() {
-	*x = MetadataCopy{}
+func (x *MetadataReplica) Reset() {
+	*x = MetadataReplica{}
 	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MetadataCopy) String() string {
+func (x *MetadataReplica) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MetadataCopy) ProtoMessage() {}
+func (*MetadataReplica) ProtoMessage() {}
 
-func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
+func (x *MetadataReplica) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2809,26 +2809,26 @@ func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MetadataCopy.ProtoReflect.Descriptor instead.
-func (*MetadataCopy) Descriptor() ([]byte, []int) {
+// Deprecated: Use MetadataReplica.ProtoReflect.Descriptor instead.
+func (*MetadataReplica) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
-func (x *MetadataCopy) GetNodeId() uint64 {
+func (x *MetadataReplica) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
 	}
 	return 0
 }
 
-func (x *MetadataCopy) GetAlive() bool {
+func (x *MetadataReplica) GetAlive() bool {
 	if x != nil {
 		return x.Alive
 	}
 	return false
 }
 
-func (x *MetadataCopy) GetAppliedIndex() uint64 {
+func (x *MetadataReplica) GetAppliedIndex() uint64 {
 	if x != nil {
 		return x.AppliedIndex
 	}
@@ -2839,7 +2839,7 @@ func (x *MetadataCopy) GetAppliedIndex() uint64 {
 type RecoverMetadataResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The metadata of all nodes, sorted by id.
-	Copies []*MetadataCopy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
+	Candidates []*MetadataReplica `protobuf:"bytes,1,rep,name=candidates,proto3" json:"candidates,omitempty"`
 	// The number of topics in the metadata that is used.
 	TopicCount uint32 `protobuf:"varint,2,opt,name=topic_count,json=topicCount,proto3" json:"topic_count,omitempty"`
 	// The number of partitions in the metadata that is used.
@@ -2878,9 +2878,9 @@ func (*RecoverMetadataResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
-func (x *RecoverMetadataResponse) GetCopies() []*MetadataCopy {
+func (x *RecoverMetadataResponse) GetCandidates() []*MetadataReplica {
 	if x != nil {
-		return x.Copies
+		return x.Candidates
 	}
 	return nil
 }
@@ -3038,7 +3038,7 @@ type RebalanceResponse struct {
 	// True until all moves are done.
 	Running bool `protobuf:"varint,3,opt,name=running,proto3" json:"running,omitempty"`
 	// The nodes that are down. No move starts until they return or are removed.
-	SilentNodes   []uint64 `protobuf:"varint,4,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
+	SilentNodeIds []uint64 `protobuf:"varint,4,rep,packed,name=silent_node_ids,json=silentNodeIds,proto3" json:"silent_node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3094,9 +3094,9 @@ func (x *RebalanceResponse) GetRunning() bool {
 	return false
 }
 
-func (x *RebalanceResponse) GetSilentNodes() []uint64 {
+func (x *RebalanceResponse) GetSilentNodeIds() []uint64 {
 	if x != nil {
-		return x.SilentNodes
+		return x.SilentNodeIds
 	}
 	return nil
 }
@@ -3375,13 +3375,15 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x12replicas_remaining\x18\x01 \x01(\rR\x11replicasRemaining\"V\n" +
 	"\x16RecoverMetadataRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12#\n" +
-	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"b\n" +
-	"\fMetadataCopy\x12\x17\n" +
+	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"e\n" +
+	"\x0fMetadataReplica\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05alive\x18\x02 \x01(\bR\x05alive\x12#\n" +
-	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\"\x93\x01\n" +
-	"\x17RecoverMetadataResponse\x12.\n" +
-	"\x06copies\x18\x01 \x03(\v2\x16.quipu.v1.MetadataCopyR\x06copies\x12\x1f\n" +
+	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\"\x9e\x01\n" +
+	"\x17RecoverMetadataResponse\x129\n" +
+	"\n" +
+	"candidates\x18\x01 \x03(\v2\x19.quipu.v1.MetadataReplicaR\n" +
+	"candidates\x12\x1f\n" +
 	"\vtopic_count\x18\x02 \x01(\rR\n" +
 	"topicCount\x12'\n" +
 	"\x0fpartition_count\x18\x03 \x01(\rR\x0epartitionCount\"d\n" +
@@ -3395,12 +3397,12 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\ffrom_node_id\x18\x03 \x01(\x04R\n" +
 	"fromNodeId\x12\x1c\n" +
 	"\n" +
-	"to_node_id\x18\x04 \x01(\x04R\btoNodeId\"\xb4\x01\n" +
+	"to_node_id\x18\x04 \x01(\x04R\btoNodeId\"\xb9\x01\n" +
 	"\x11RebalanceResponse\x12+\n" +
 	"\x05moves\x18\x01 \x03(\v2\x15.quipu.v1.ReplicaMoveR\x05moves\x125\n" +
 	"\x16reassigning_partitions\x18\x02 \x01(\rR\x15reassigningPartitions\x12\x18\n" +
-	"\arunning\x18\x03 \x01(\bR\arunning\x12!\n" +
-	"\fsilent_nodes\x18\x04 \x03(\x04R\vsilentNodes\"\x18\n" +
+	"\arunning\x18\x03 \x01(\bR\arunning\x12&\n" +
+	"\x0fsilent_node_ids\x18\x04 \x03(\x04R\rsilentNodeIds\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"\x19\n" +
 	"\x17FinalizeUpgradeResponse*p\n" +
 	"\tNodeState\x12\x1a\n" +
@@ -3498,7 +3500,7 @@ var file_quipu_v1_cluster_proto_goTypes = []any{
 	(*RemoveNodeRequest)(nil),          // 36: quipu.v1.RemoveNodeRequest
 	(*RemoveNodeResponse)(nil),         // 37: quipu.v1.RemoveNodeResponse
 	(*RecoverMetadataRequest)(nil),     // 38: quipu.v1.RecoverMetadataRequest
-	(*MetadataCopy)(nil),               // 39: quipu.v1.MetadataCopy
+	(*MetadataReplica)(nil),            // 39: quipu.v1.MetadataReplica
 	(*RecoverMetadataResponse)(nil),    // 40: quipu.v1.RecoverMetadataResponse
 	(*RebalanceRequest)(nil),           // 41: quipu.v1.RebalanceRequest
 	(*ReplicaMove)(nil),                // 42: quipu.v1.ReplicaMove
@@ -3533,7 +3535,7 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	26, // 19: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
 	3,  // 20: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
 	3,  // 21: quipu.v1.ResumeNodeResponse.node:type_name -> quipu.v1.Node
-	39, // 22: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
+	39, // 22: quipu.v1.RecoverMetadataResponse.candidates:type_name -> quipu.v1.MetadataReplica
 	2,  // 23: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
 	42, // 24: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
 	4,  // 25: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence

@@ -69,7 +69,7 @@ type ClusterServiceClient interface {
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
-	// Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+	// Recovers the cluster from one node's replica of the metadata after a majority of the metadata
 	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
 	// leader or a majority of its replicas is running.
 	RecoverMetadata(ctx context.Context, in *RecoverMetadataRequest, opts ...grpc.CallOption) (*RecoverMetadataResponse, error)
@@ -261,7 +261,7 @@ type ClusterServiceServer interface {
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
-	// Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+	// Recovers the cluster from one node's replica of the metadata after a majority of the metadata
 	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
 	// leader or a majority of its replicas is running.
 	RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error)

@@ -121,7 +121,7 @@ const (
 	ErrorReason_ERROR_REASON_OFFSET_REGRESSED ErrorReason = 42
 	// The connection reached the server's age limit, or the stream's credentials expired.
 	ErrorReason_ERROR_REASON_CONNECTION_EXPIRED ErrorReason = 43
-	// The topic is a read-only copy of a topic in another cluster.
+	// The topic is a read-only mirror of a topic in another cluster.
 	ErrorReason_ERROR_REASON_READ_ONLY_MIRROR ErrorReason = 44
 	// A link with this name or to this cluster already exists.
 	ErrorReason_ERROR_REASON_LINK_EXISTS ErrorReason = 45
@@ -173,6 +173,8 @@ const (
 	// The topic no longer continues a position: it was recreated, it has lost records that the reader
 	// has seen, or records after the position were deleted.
 	ErrorReason_ERROR_REASON_STALE_POSITION ErrorReason = 73
+	// The request met a change that is still in progress, which the message names.
+	ErrorReason_ERROR_REASON_NOT_READY ErrorReason = 74
 )
 
 // Enum value maps for ErrorReason.
@@ -245,6 +247,7 @@ var (
 		71: "ERROR_REASON_UNKNOWN_EXCHANGE",
 		72: "ERROR_REASON_CONDITION_FAILED",
 		73: "ERROR_REASON_STALE_POSITION",
+		74: "ERROR_REASON_NOT_READY",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -314,6 +317,7 @@ var (
 		"ERROR_REASON_UNKNOWN_EXCHANGE":        71,
 		"ERROR_REASON_CONDITION_FAILED":        72,
 		"ERROR_REASON_STALE_POSITION":          73,
+		"ERROR_REASON_NOT_READY":               74,
 	}
 )
 
@@ -557,7 +561,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\x9bD\n" +
+	"\x0f_retry_after_ms*\x8aE\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -697,7 +701,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1dERROR_REASON_CONDITION_FAILED\x10H\x1ad\xa2\xb7\x18`\n" +
 	"\aABORTED\x1a>read the newer records, and decide again with the new position\"\x06offset\"\rscanned_bytes\x12\x8f\x01\n" +
 	"\x1bERROR_REASON_STALE_POSITION\x10I\x1an\xa2\xb7\x18j\n" +
-	"\x13FAILED_PRECONDITION\x1aSdiscard the position and the state built from it, and read from the earliest record:X\n" +
+	"\x13FAILED_PRECONDITION\x1aSdiscard the position and the state built from it, and read from the earliest record\x12m\n" +
+	"\x16ERROR_REASON_NOT_READY\x10J\x1aQ\xa2\xb7\x18M\n" +
+	"\vUNAVAILABLE\x102\x1a<no action: clients retry; if it persists, see `quipu doctor`:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

@@ -331,7 +331,7 @@ type CreateGroupRequest struct {
 	// The start offset in the existing partitions. Required.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The session timeout in milliseconds, 2,000 to 3,600,000. 0 means 30,000. A member loses its
-	// partitions if its process does not respond pings for this long. The timeout also limits how
+	// partitions if its process does not respond to pings for this long. The timeout also limits how
 	// long a member with an instance id may be disconnected, and how long a member that sets
 	// `credit_bytes` may keep a revoked partition.
 	SessionTimeoutMs uint32 `protobuf:"varint,5,opt,name=session_timeout_ms,json=sessionTimeoutMs,proto3" json:"session_timeout_ms,omitempty"`
@@ -3036,7 +3036,7 @@ type GroupOffset struct {
 	// `lag`.
 	LagMs *uint64 `protobuf:"varint,12,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
 	// The number of records that retention removed before the group committed them.
-	SkippedRecords uint64 `protobuf:"varint,13,opt,name=skipped_records,json=skippedRecords,proto3" json:"skipped_records,omitempty"`
+	MissedRecords uint64 `protobuf:"varint,13,opt,name=missed_records,json=missedRecords,proto3" json:"missed_records,omitempty"`
 	// The reason why the offset is unknown. In that case, only `topic`, `partition` and `member_id`
 	// are set.
 	Error *ErrorDetail `protobuf:"bytes,14,opt,name=error,proto3" json:"error,omitempty"`
@@ -3176,9 +3176,9 @@ func (x *GroupOffset) GetLagMs() uint64 {
 	return 0
 }
 
-func (x *GroupOffset) GetSkippedRecords() uint64 {
+func (x *GroupOffset) GetMissedRecords() uint64 {
 	if x != nil {
-		return x.SkippedRecords
+		return x.MissedRecords
 	}
 	return 0
 }
@@ -3804,7 +3804,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12!\n" +
-	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\xab\x06\n" +
+	"\ffind_delayed\x18\x05 \x01(\bR\vfindDelayed\"\xa9\x06\n" +
 	"\vGroupOffset\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n" +
@@ -3821,8 +3821,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x0ehigh_watermark\x18\n" +
 	" \x01(\x04R\rhighWatermark\x12\x15\n" +
 	"\x03lag\x18\v \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
-	"\x06lag_ms\x18\f \x01(\x04H\x01R\x05lagMs\x88\x01\x01\x12'\n" +
-	"\x0fskipped_records\x18\r \x01(\x04R\x0eskippedRecords\x12+\n" +
+	"\x06lag_ms\x18\f \x01(\x04H\x01R\x05lagMs\x88\x01\x01\x12%\n" +
+	"\x0emissed_records\x18\r \x01(\x04R\rmissedRecords\x12+\n" +
 	"\x05error\x18\x0e \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\x12\x1b\n" +
 	"\x06leased\x18\x0f \x01(\x04H\x02R\x06leased\x88\x01\x01\x12\x1f\n" +
 	"\bretrying\x18\x10 \x01(\x04H\x03R\bretrying\x88\x01\x01\x12&\n" +
@@ -3900,27 +3900,27 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x99\v\n" +
-	"\fGroupService\x12\xf9\x01\n" +
-	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"\xac\x01\x9a\xb7\x18\xa7\x01\n" +
-	"'own_topic(name,own_topic) names(topics)\x129route(dead_letter_route) topic_settings(own_topic.config)\x1a\x19own_topic(name,own_topic)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x96\v\n" +
+	"\fGroupService\x12\xf8\x01\n" +
+	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"\xab\x01\x9a\xb7\x18\xa6\x01\n" +
+	"'own_topic(name,own_topic) names(topics)\x129route(dead_letter_route) topic_settings(own_topic.config)\x1a\x19own_topic(name,own_topic)\"\x1cname start_group(start.spec):\awebhook\x12k\n" +
 	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12R\n" +
 	"\n" +
 	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12\xc5\x01\n" +
 	"\n" +
 	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"|\x9a\xb7\x18u\n" +
-	"&routed_topics(group,dead_letter_route)\x12\x18route(dead_letter_route)\x1a!rejecting_topic(group,max_length)\"\x05group:\awebhook\x90\x02\x02\x12t\n" +
-	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\".\x9a\xb7\x18'\n" +
-	"\x05topic\"\x1egroup copied_group(start.spec)\x90\x02\x02\x12Z\n" +
+	"&routed_topics(group,dead_letter_route)\x12\x18route(dead_letter_route)\x1a!rejecting_topic(group,max_length)\"\x05group:\awebhook\x90\x02\x02\x12s\n" +
+	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\"-\x9a\xb7\x18&\n" +
+	"\x05topic\"\x1dgroup start_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
 	"\vTraceRecord\x12\x1c.quipu.v1.TraceRecordRequest\x1a\x1d.quipu.v1.TraceRecordResponse\"\x15\x9a\xb7\x18\x0e\n" +
 	"\x05topic\x1a\x05topic\x90\x02\x01\x12h\n" +
 	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\x1c\x9a\xb7\x18\x18\x1a\x0fowned_by(group)\"\x05group\x12r\n" +
 	"\rCommitOffsets\x12\x1e.quipu.v1.CommitOffsetsRequest\x1a\x1f.quipu.v1.CommitOffsetsResponse\" \x9a\xb7\x18\x19\n" +
 	"\x10topics_of(group)\"\x05group\x90\x02\x02\x12h\n" +
-	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12\x86\x01\n" +
-	"\fResetOffsets\x12\x1d.quipu.v1.ResetOffsetsRequest\x1a\x1e.quipu.v1.ResetOffsetsResponse\"7\x9a\xb7\x183\n" +
-	"\x10topics_of(group)\"\x1fgroup copied_group(target.spec)B!\n" +
+	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12\x85\x01\n" +
+	"\fResetOffsets\x12\x1d.quipu.v1.ResetOffsetsRequest\x1a\x1e.quipu.v1.ResetOffsetsResponse\"6\x9a\xb7\x182\n" +
+	"\x10topics_of(group)\"\x1egroup start_group(target.spec)B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 
 var (

@@ -23,16 +23,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// The state of a copied partition.
+// The state of a mirrored partition.
 type MirrorState int32
 
 const (
 	// Not set.
 	MirrorState_MIRROR_STATE_UNSPECIFIED MirrorState = 0
-	// The copy is up to date, or is receiving the latest records.
+	// The mirror is up to date, or is receiving the latest records.
 	MirrorState_MIRROR_STATE_LIVE MirrorState = 1
-	// The copy is behind and is catching up.
-	MirrorState_MIRROR_STATE_COPYING MirrorState = 2
+	// The mirror is behind and is catching up.
+	MirrorState_MIRROR_STATE_BEHIND MirrorState = 2
 	// The node is connecting to the origin.
 	MirrorState_MIRROR_STATE_CONNECTING MirrorState = 3
 	// The link is paused, or excludes the topic.
@@ -41,7 +41,7 @@ const (
 	MirrorState_MIRROR_STATE_STALLED MirrorState = 5
 	// The disk of this cluster is full.
 	MirrorState_MIRROR_STATE_TARGET_FULL MirrorState = 6
-	// The origin has deleted the topic. The copy is kept.
+	// The origin has deleted the topic. The mirror is kept.
 	MirrorState_MIRROR_STATE_ORIGIN_DELETED MirrorState = 7
 	// The origin runs a newer version with entries that this cluster does not understand, or its
 	// state is too large.
@@ -57,7 +57,7 @@ var (
 	MirrorState_name = map[int32]string{
 		0:  "MIRROR_STATE_UNSPECIFIED",
 		1:  "MIRROR_STATE_LIVE",
-		2:  "MIRROR_STATE_COPYING",
+		2:  "MIRROR_STATE_BEHIND",
 		3:  "MIRROR_STATE_CONNECTING",
 		4:  "MIRROR_STATE_PAUSED",
 		5:  "MIRROR_STATE_STALLED",
@@ -70,7 +70,7 @@ var (
 	MirrorState_value = map[string]int32{
 		"MIRROR_STATE_UNSPECIFIED":    0,
 		"MIRROR_STATE_LIVE":           1,
-		"MIRROR_STATE_COPYING":        2,
+		"MIRROR_STATE_BEHIND":         2,
 		"MIRROR_STATE_CONNECTING":     3,
 		"MIRROR_STATE_PAUSED":         4,
 		"MIRROR_STATE_STALLED":        5,
@@ -118,9 +118,9 @@ type Link struct {
 	OriginClusterId string `protobuf:"bytes,2,opt,name=origin_cluster_id,json=originClusterId,proto3" json:"origin_cluster_id,omitempty"`
 	// The origin's addresses, as host and port: the configured ones and those of its nodes.
 	Servers []string `protobuf:"bytes,3,rep,name=servers,proto3" json:"servers,omitempty"`
-	// Names of the copied topics. "*" matches any characters.
+	// Names of the mirrored topics. "*" matches any characters.
 	Topics []string `protobuf:"bytes,4,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Names of topics that are not copied, in the same form.
+	// Names of topics that are not mirrored, in the same form.
 	ExcludedTopics []string `protobuf:"bytes,5,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
 	// True if copying is paused.
 	Paused bool `protobuf:"varint,6,opt,name=paused,proto3" json:"paused,omitempty"`
@@ -334,7 +334,7 @@ type OriginAccess struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The trusted CA certificates in PEM format: the origin's `ca.crt`.
 	Ca string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
-	// The token of a user of the origin. The user needs PERMISSION_READ for the copied topics, and
+	// The token of a user of the origin. The user needs PERMISSION_READ for the mirrored topics, and
 	// PERMISSION_GROUP for the group `link.ID`, where ID is this cluster's id.
 	Token         string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -394,7 +394,7 @@ type CreateLinkResponse struct {
 	TopicCount uint32 `protobuf:"varint,2,opt,name=topic_count,json=topicCount,proto3" json:"topic_count,omitempty"`
 	// The number of their partitions.
 	PartitionCount uint32 `protobuf:"varint,3,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
-	// Up to 1,000 matching topics that are not copied, because this cluster has a topic of the same
+	// Up to 1,000 matching topics that are not mirrored, because this cluster has a topic of the same
 	// name.
 	ExistingTopics []string `protobuf:"bytes,4,rep,name=existing_topics,json=existingTopics,proto3" json:"existing_topics,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -567,7 +567,7 @@ type AlterLinkRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new addresses. They must belong to the same cluster.
 	Servers []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
-	// The new list of copied topics.
+	// The new list of mirrored topics.
 	Topics []string `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The new list of excluded topics. Set `clear_excluded_topics` to clear the list.
 	ExcludedTopics []string `protobuf:"bytes,4,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
@@ -826,7 +826,7 @@ func (x *DeleteLinkResponse) GetGroup() string {
 	return ""
 }
 
-// A copied partition.
+// A mirrored partition.
 type MirroredPartition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
@@ -1064,14 +1064,14 @@ type DescribeLinkResponse struct {
 	// The partitions of this page, by topic and number. Partitions without a leader in this cluster
 	// are omitted.
 	Partitions []*MirroredPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// Up to 1,000 matching topics that are not copied, because this cluster has a topic of the same
+	// Up to 1,000 matching topics that are not mirrored, because this cluster has a topic of the same
 	// name. Absent if the origin does not respond.
 	ExistingTopics []string `protobuf:"bytes,4,rep,name=existing_topics,json=existingTopics,proto3" json:"existing_topics,omitempty"`
 	// Why the origin is unreachable.
 	OriginError *ErrorDetail `protobuf:"bytes,5,opt,name=origin_error,json=originError,proto3" json:"origin_error,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Topics of the origin that match neither the copied nor the excluded topics.
+	// Topics of the origin that match neither the mirrored nor the excluded topics.
 	OtherTopics   []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1426,13 +1426,13 @@ func (x *DescribeOriginResponse) GetServers() []string {
 // Request of KeepRecords.
 type KeepRecordsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the copying cluster.
+	// The id of the mirroring cluster.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Names and patterns of the copied topics, as in `Link`. An empty list stops retaining records.
+	// Names and patterns of the mirrored topics, as in `Link`. An empty list stops retaining records.
 	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Names and patterns of topics that are not copied, at most 10,000.
+	// Names and patterns of topics that are not mirrored, at most 10,000.
 	ExcludedTopics []string `protobuf:"bytes,3,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
-	// True if the copies are renamed. A cluster can hold renamed and same-name copies at the same
+	// True if the mirrors are renamed. A cluster can hold renamed and same-name mirrors at the same
 	// time.
 	Renamed       bool `protobuf:"varint,4,opt,name=renamed,proto3" json:"renamed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1534,8 +1534,8 @@ func (*KeepRecordsResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{18}
 }
 
-// The progress of a copied partition.
-type CopyProgress struct {
+// The progress of a mirrored partition.
+type MirrorProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the topic in the origin.
 	TopicId string `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -1550,20 +1550,20 @@ type CopyProgress struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CopyProgress) Reset() {
-	*x = CopyProgress{}
+func (x *MirrorProgress) Reset() {
+	*x = MirrorProgress{}
 	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CopyProgress) String() string {
+func (x *MirrorProgress) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CopyProgress) ProtoMessage() {}
+func (*MirrorProgress) ProtoMessage() {}
 
-func (x *CopyProgress) ProtoReflect() protoreflect.Message {
+func (x *MirrorProgress) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_link_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1575,66 +1575,66 @@ func (x *CopyProgress) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CopyProgress.ProtoReflect.Descriptor instead.
-func (*CopyProgress) Descriptor() ([]byte, []int) {
+// Deprecated: Use MirrorProgress.ProtoReflect.Descriptor instead.
+func (*MirrorProgress) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *CopyProgress) GetTopicId() string {
+func (x *MirrorProgress) GetTopicId() string {
 	if x != nil {
 		return x.TopicId
 	}
 	return ""
 }
 
-func (x *CopyProgress) GetPartition() uint32 {
+func (x *MirrorProgress) GetPartition() uint32 {
 	if x != nil {
 		return x.Partition
 	}
 	return 0
 }
 
-func (x *CopyProgress) GetEndOffset() uint64 {
+func (x *MirrorProgress) GetEndOffset() uint64 {
 	if x != nil {
 		return x.EndOffset
 	}
 	return 0
 }
 
-func (x *CopyProgress) GetNeededOffset() uint64 {
+func (x *MirrorProgress) GetNeededOffset() uint64 {
 	if x != nil && x.NeededOffset != nil {
 		return *x.NeededOffset
 	}
 	return 0
 }
 
-// Request of ReportCopies.
-type ReportCopiesRequest struct {
+// Request of ReportMirrors.
+type ReportMirrorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the copying cluster.
+	// The id of the mirroring cluster.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The partitions, at most 1,000.
-	Copies []*CopyProgress `protobuf:"bytes,2,rep,name=copies,proto3" json:"copies,omitempty"`
+	Mirrors []*MirrorProgress `protobuf:"bytes,2,rep,name=mirrors,proto3" json:"mirrors,omitempty"`
 	// As in `KeepRecordsRequest`.
 	Renamed       bool `protobuf:"varint,3,opt,name=renamed,proto3" json:"renamed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReportCopiesRequest) Reset() {
-	*x = ReportCopiesRequest{}
+func (x *ReportMirrorsRequest) Reset() {
+	*x = ReportMirrorsRequest{}
 	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReportCopiesRequest) String() string {
+func (x *ReportMirrorsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReportCopiesRequest) ProtoMessage() {}
+func (*ReportMirrorsRequest) ProtoMessage() {}
 
-func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
+func (x *ReportMirrorsRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_link_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1646,34 +1646,34 @@ func (x *ReportCopiesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReportCopiesRequest.ProtoReflect.Descriptor instead.
-func (*ReportCopiesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReportMirrorsRequest.ProtoReflect.Descriptor instead.
+func (*ReportMirrorsRequest) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *ReportCopiesRequest) GetClusterId() string {
+func (x *ReportMirrorsRequest) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *ReportCopiesRequest) GetCopies() []*CopyProgress {
+func (x *ReportMirrorsRequest) GetMirrors() []*MirrorProgress {
 	if x != nil {
-		return x.Copies
+		return x.Mirrors
 	}
 	return nil
 }
 
-func (x *ReportCopiesRequest) GetRenamed() bool {
+func (x *ReportMirrorsRequest) GetRenamed() bool {
 	if x != nil {
 		return x.Renamed
 	}
 	return false
 }
 
-// How far a copy is behind, according to the partition's leader.
-type CopyLag struct {
+// How far a mirror is behind, according to the partition's leader.
+type MirrorLag struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first offset that is not committed.
 	HighWatermark uint64 `protobuf:"varint,1,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
@@ -1685,20 +1685,20 @@ type CopyLag struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CopyLag) Reset() {
-	*x = CopyLag{}
+func (x *MirrorLag) Reset() {
+	*x = MirrorLag{}
 	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CopyLag) String() string {
+func (x *MirrorLag) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CopyLag) ProtoMessage() {}
+func (*MirrorLag) ProtoMessage() {}
 
-func (x *CopyLag) ProtoReflect() protoreflect.Message {
+func (x *MirrorLag) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_link_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1710,55 +1710,55 @@ func (x *CopyLag) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CopyLag.ProtoReflect.Descriptor instead.
-func (*CopyLag) Descriptor() ([]byte, []int) {
+// Deprecated: Use MirrorLag.ProtoReflect.Descriptor instead.
+func (*MirrorLag) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *CopyLag) GetHighWatermark() uint64 {
+func (x *MirrorLag) GetHighWatermark() uint64 {
 	if x != nil {
 		return x.HighWatermark
 	}
 	return 0
 }
 
-func (x *CopyLag) GetLagMs() uint64 {
+func (x *MirrorLag) GetLagMs() uint64 {
 	if x != nil {
 		return x.LagMs
 	}
 	return 0
 }
 
-func (x *CopyLag) GetError() *ErrorDetail {
+func (x *MirrorLag) GetError() *ErrorDetail {
 	if x != nil {
 		return x.Error
 	}
 	return nil
 }
 
-// Response of ReportCopies.
-type ReportCopiesResponse struct {
+// Response of ReportMirrors.
+type ReportMirrorsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The lag of each copy, in the order of the request.
-	Lags          []*CopyLag `protobuf:"bytes,1,rep,name=lags,proto3" json:"lags,omitempty"`
+	// The lag of each mirror, in the order of the request.
+	Lags          []*MirrorLag `protobuf:"bytes,1,rep,name=lags,proto3" json:"lags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReportCopiesResponse) Reset() {
-	*x = ReportCopiesResponse{}
+func (x *ReportMirrorsResponse) Reset() {
+	*x = ReportMirrorsResponse{}
 	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReportCopiesResponse) String() string {
+func (x *ReportMirrorsResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReportCopiesResponse) ProtoMessage() {}
+func (*ReportMirrorsResponse) ProtoMessage() {}
 
-func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
+func (x *ReportMirrorsResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_link_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1770,12 +1770,12 @@ func (x *ReportCopiesResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReportCopiesResponse.ProtoReflect.Descriptor instead.
-func (*ReportCopiesResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReportMirrorsResponse.ProtoReflect.Descriptor instead.
+func (*ReportMirrorsResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_link_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *ReportCopiesResponse) GetLags() []*CopyLag {
+func (x *ReportMirrorsResponse) GetLags() []*MirrorLag {
 	if x != nil {
 		return x.Lags
 	}
@@ -1798,7 +1798,7 @@ type PullRequest struct {
 	// response starts there if both logs contain the same records. If `after` is also set, the offset
 	// indicates only how far the receiver's records extend.
 	End *LogEnd `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// The offset before which the copy may lack tombstones, because the origin had already removed
+	// The offset before which the mirror may lack tombstones, because the origin had already removed
 	// them.
 	DeletedBefore uint64 `protobuf:"varint,6,opt,name=deleted_before,json=deletedBefore,proto3" json:"deleted_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1951,7 +1951,7 @@ func (x *LogEnd) GetIsSettled() bool {
 	return false
 }
 
-// The position and state before the next entry. It is sent in the first response for a new copy,
+// The position and state before the next entry. It is sent in the first response for a new mirror,
 // and again if entries were deleted before they were read.
 //
 // If compaction retained records from deleted entries, the origin first sends a start without an
@@ -2280,25 +2280,25 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12'\n" +
 	"\x0fexcluded_topics\x18\x03 \x03(\tR\x0eexcludedTopics\x12\x18\n" +
 	"\arenamed\x18\x04 \x01(\bR\arenamed\"\x15\n" +
-	"\x13KeepRecordsResponse\"\xa2\x01\n" +
-	"\fCopyProgress\x12\x19\n" +
+	"\x13KeepRecordsResponse\"\xa4\x01\n" +
+	"\x0eMirrorProgress\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1d\n" +
 	"\n" +
 	"end_offset\x18\x03 \x01(\x04R\tendOffset\x12(\n" +
 	"\rneeded_offset\x18\x04 \x01(\x04H\x00R\fneededOffset\x88\x01\x01B\x10\n" +
-	"\x0e_needed_offset\"~\n" +
-	"\x13ReportCopiesRequest\x12\x1d\n" +
+	"\x0e_needed_offset\"\x83\x01\n" +
+	"\x14ReportMirrorsRequest\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12.\n" +
-	"\x06copies\x18\x02 \x03(\v2\x16.quipu.v1.CopyProgressR\x06copies\x12\x18\n" +
-	"\arenamed\x18\x03 \x01(\bR\arenamed\"t\n" +
-	"\aCopyLag\x12%\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x122\n" +
+	"\amirrors\x18\x02 \x03(\v2\x18.quipu.v1.MirrorProgressR\amirrors\x12\x18\n" +
+	"\arenamed\x18\x03 \x01(\bR\arenamed\"v\n" +
+	"\tMirrorLag\x12%\n" +
 	"\x0ehigh_watermark\x18\x01 \x01(\x04R\rhighWatermark\x12\x15\n" +
 	"\x06lag_ms\x18\x02 \x01(\x04R\x05lagMs\x12+\n" +
-	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\"=\n" +
-	"\x14ReportCopiesResponse\x12%\n" +
-	"\x04lags\x18\x01 \x03(\v2\x11.quipu.v1.CopyLagR\x04lags\"\xbd\x01\n" +
+	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\"@\n" +
+	"\x15ReportMirrorsResponse\x12'\n" +
+	"\x04lags\x18\x01 \x03(\v2\x13.quipu.v1.MirrorLagR\x04lags\"\xbd\x01\n" +
 	"\vPullRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x1c\n" +
@@ -2326,11 +2326,11 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\v2\x13.quipu.v1.PullStartR\x05start\x12-\n" +
 	"\aentries\x18\x02 \x03(\v2\x13.quipu.v1.PullEntryR\aentries\x12%\n" +
 	"\x0ehigh_watermark\x18\x03 \x01(\x04R\rhighWatermark\x12\x17\n" +
-	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xbf\x02\n" +
+	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xbe\x02\n" +
 	"\vMirrorState\x12\x1c\n" +
 	"\x18MIRROR_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
-	"\x11MIRROR_STATE_LIVE\x10\x01\x12\x18\n" +
-	"\x14MIRROR_STATE_COPYING\x10\x02\x12\x1b\n" +
+	"\x11MIRROR_STATE_LIVE\x10\x01\x12\x17\n" +
+	"\x13MIRROR_STATE_BEHIND\x10\x02\x12\x1b\n" +
 	"\x17MIRROR_STATE_CONNECTING\x10\x03\x12\x17\n" +
 	"\x13MIRROR_STATE_PAUSED\x10\x04\x12\x18\n" +
 	"\x14MIRROR_STATE_STALLED\x10\x05\x12\x1c\n" +
@@ -2347,13 +2347,13 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\fDescribeLink\x12\x1d.quipu.v1.DescribeLinkRequest\x1a\x1e.quipu.v1.DescribeLinkResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12O\n" +
 	"\tAlterLink\x12\x1a.quipu.v1.AlterLinkRequest\x1a\x1b.quipu.v1.AlterLinkResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12O\n" +
 	"\n" +
-	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xd6\x03\n" +
+	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xda\x03\n" +
 	"\rOriginService\x12t\n" +
 	"\x0eDescribeOrigin\x12\x1f.quipu.v1.DescribeOriginRequest\x1a .quipu.v1.DescribeOriginResponse\"\x1f\x9a\xb7\x18\x18\"\x16cluster_id(cluster_id)\x90\x02\x01\x12z\n" +
 	"\vKeepRecords\x12\x1c.quipu.v1.KeepRecordsRequest\x1a\x1d.quipu.v1.KeepRecordsResponse\".\x9a\xb7\x18'\n" +
-	"\rnames(topics)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12\x89\x01\n" +
-	"\fReportCopies\x12\x1d.quipu.v1.ReportCopiesRequest\x1a\x1e.quipu.v1.ReportCopiesResponse\":\x9a\xb7\x183\n" +
-	"\x19topic_id(copies.topic_id)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12G\n" +
+	"\rnames(topics)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12\x8d\x01\n" +
+	"\rReportMirrors\x12\x1e.quipu.v1.ReportMirrorsRequest\x1a\x1f.quipu.v1.ReportMirrorsResponse\";\x9a\xb7\x184\n" +
+	"\x1atopic_id(mirrors.topic_id)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12G\n" +
 	"\x04Pull\x12\x15.quipu.v1.PullRequest\x1a\x16.quipu.v1.PullResponse\"\x0e\x9a\xb7\x18\a\n" +
 	"\x05topic\x90\x02\x010\x01B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
@@ -2393,10 +2393,10 @@ var file_quipu_v1_link_proto_goTypes = []any{
 	(*DescribeOriginResponse)(nil), // 17: quipu.v1.DescribeOriginResponse
 	(*KeepRecordsRequest)(nil),     // 18: quipu.v1.KeepRecordsRequest
 	(*KeepRecordsResponse)(nil),    // 19: quipu.v1.KeepRecordsResponse
-	(*CopyProgress)(nil),           // 20: quipu.v1.CopyProgress
-	(*ReportCopiesRequest)(nil),    // 21: quipu.v1.ReportCopiesRequest
-	(*CopyLag)(nil),                // 22: quipu.v1.CopyLag
-	(*ReportCopiesResponse)(nil),   // 23: quipu.v1.ReportCopiesResponse
+	(*MirrorProgress)(nil),         // 20: quipu.v1.MirrorProgress
+	(*ReportMirrorsRequest)(nil),   // 21: quipu.v1.ReportMirrorsRequest
+	(*MirrorLag)(nil),              // 22: quipu.v1.MirrorLag
+	(*ReportMirrorsResponse)(nil),  // 23: quipu.v1.ReportMirrorsResponse
 	(*PullRequest)(nil),            // 24: quipu.v1.PullRequest
 	(*LogEnd)(nil),                 // 25: quipu.v1.LogEnd
 	(*PullStart)(nil),              // 26: quipu.v1.PullStart
@@ -2420,9 +2420,9 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	29, // 11: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
 	16, // 12: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
 	15, // 13: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
-	20, // 14: quipu.v1.ReportCopiesRequest.copies:type_name -> quipu.v1.CopyProgress
-	30, // 15: quipu.v1.CopyLag.error:type_name -> quipu.v1.ErrorDetail
-	22, // 16: quipu.v1.ReportCopiesResponse.lags:type_name -> quipu.v1.CopyLag
+	20, // 14: quipu.v1.ReportMirrorsRequest.mirrors:type_name -> quipu.v1.MirrorProgress
+	30, // 15: quipu.v1.MirrorLag.error:type_name -> quipu.v1.ErrorDetail
+	22, // 16: quipu.v1.ReportMirrorsResponse.lags:type_name -> quipu.v1.MirrorLag
 	25, // 17: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
 	26, // 18: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
 	27, // 19: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
@@ -2433,7 +2433,7 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	9,  // 24: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
 	14, // 25: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
 	18, // 26: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
-	21, // 27: quipu.v1.OriginService.ReportCopies:input_type -> quipu.v1.ReportCopiesRequest
+	21, // 27: quipu.v1.OriginService.ReportMirrors:input_type -> quipu.v1.ReportMirrorsRequest
 	24, // 28: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
 	4,  // 29: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
 	6,  // 30: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
@@ -2442,7 +2442,7 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	10, // 33: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
 	17, // 34: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
 	19, // 35: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
-	23, // 36: quipu.v1.OriginService.ReportCopies:output_type -> quipu.v1.ReportCopiesResponse
+	23, // 36: quipu.v1.OriginService.ReportMirrors:output_type -> quipu.v1.ReportMirrorsResponse
 	28, // 37: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
 	29, // [29:38] is the sub-list for method output_type
 	20, // [20:29] is the sub-list for method input_type

@@ -35,7 +35,7 @@ const (
 // Administers links to other clusters. Any node accepts any call.
 type LinkServiceClient interface {
 	// Creates a link. The cluster then copies all matching topics of the origin, with the same
-	// offsets, append times and configuration. Their copies are read-only.
+	// offsets, append times and configuration. Their mirrors are read-only.
 	CreateLink(ctx context.Context, in *CreateLinkRequest, opts ...grpc.CallOption) (*CreateLinkResponse, error)
 	// Lists the links in name order.
 	ListLinks(ctx context.Context, in *ListLinksRequest, opts ...grpc.CallOption) (*ListLinksResponse, error)
@@ -112,7 +112,7 @@ func (c *linkServiceClient) DeleteLink(ctx context.Context, in *DeleteLinkReques
 // Administers links to other clusters. Any node accepts any call.
 type LinkServiceServer interface {
 	// Creates a link. The cluster then copies all matching topics of the origin, with the same
-	// offsets, append times and configuration. Their copies are read-only.
+	// offsets, append times and configuration. Their mirrors are read-only.
 	CreateLink(context.Context, *CreateLinkRequest) (*CreateLinkResponse, error)
 	// Lists the links in name order.
 	ListLinks(context.Context, *ListLinksRequest) (*ListLinksResponse, error)
@@ -293,7 +293,7 @@ var LinkService_ServiceDesc = grpc.ServiceDesc{
 const (
 	OriginService_DescribeOrigin_FullMethodName = "/quipu.v1.OriginService/DescribeOrigin"
 	OriginService_KeepRecords_FullMethodName    = "/quipu.v1.OriginService/KeepRecords"
-	OriginService_ReportCopies_FullMethodName   = "/quipu.v1.OriginService/ReportCopies"
+	OriginService_ReportMirrors_FullMethodName  = "/quipu.v1.OriginService/ReportMirrors"
 	OriginService_Pull_FullMethodName           = "/quipu.v1.OriginService/Pull"
 )
 
@@ -310,8 +310,8 @@ type OriginServiceClient interface {
 	// and all its groups have read them. That cluster is represented by a group with the mode
 	// GROUP_MODE_LINK.
 	KeepRecords(ctx context.Context, in *KeepRecordsRequest, opts ...grpc.CallOption) (*KeepRecordsResponse, error)
-	// Reports the progress of another cluster's copies, and returns their lag.
-	ReportCopies(ctx context.Context, in *ReportCopiesRequest, opts ...grpc.CallOption) (*ReportCopiesResponse, error)
+	// Reports the progress of another cluster's mirrors, and returns their lag.
+	ReportMirrors(ctx context.Context, in *ReportMirrorsRequest, opts ...grpc.CallOption) (*ReportMirrorsResponse, error)
 	// Streams all entries of a partition's log, and waits for new ones.
 	Pull(ctx context.Context, in *PullRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[PullResponse], error)
 }
@@ -344,10 +344,10 @@ func (c *originServiceClient) KeepRecords(ctx context.Context, in *KeepRecordsRe
 	return out, nil
 }
 
-func (c *originServiceClient) ReportCopies(ctx context.Context, in *ReportCopiesRequest, opts ...grpc.CallOption) (*ReportCopiesResponse, error) {
+func (c *originServiceClient) ReportMirrors(ctx context.Context, in *ReportMirrorsRequest, opts ...grpc.CallOption) (*ReportMirrorsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReportCopiesResponse)
-	err := c.cc.Invoke(ctx, OriginService_ReportCopies_FullMethodName, in, out, cOpts...)
+	out := new(ReportMirrorsResponse)
+	err := c.cc.Invoke(ctx, OriginService_ReportMirrors_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -386,8 +386,8 @@ type OriginServiceServer interface {
 	// and all its groups have read them. That cluster is represented by a group with the mode
 	// GROUP_MODE_LINK.
 	KeepRecords(context.Context, *KeepRecordsRequest) (*KeepRecordsResponse, error)
-	// Reports the progress of another cluster's copies, and returns their lag.
-	ReportCopies(context.Context, *ReportCopiesRequest) (*ReportCopiesResponse, error)
+	// Reports the progress of another cluster's mirrors, and returns their lag.
+	ReportMirrors(context.Context, *ReportMirrorsRequest) (*ReportMirrorsResponse, error)
 	// Streams all entries of a partition's log, and waits for new ones.
 	Pull(*PullRequest, grpc.ServerStreamingServer[PullResponse]) error
 	mustEmbedUnimplementedOriginServiceServer()
@@ -406,8 +406,8 @@ func (UnimplementedOriginServiceServer) DescribeOrigin(context.Context, *Describ
 func (UnimplementedOriginServiceServer) KeepRecords(context.Context, *KeepRecordsRequest) (*KeepRecordsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method KeepRecords not implemented")
 }
-func (UnimplementedOriginServiceServer) ReportCopies(context.Context, *ReportCopiesRequest) (*ReportCopiesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReportCopies not implemented")
+func (UnimplementedOriginServiceServer) ReportMirrors(context.Context, *ReportMirrorsRequest) (*ReportMirrorsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportMirrors not implemented")
 }
 func (UnimplementedOriginServiceServer) Pull(*PullRequest, grpc.ServerStreamingServer[PullResponse]) error {
 	return status.Error(codes.Unimplemented, "method Pull not implemented")
@@ -469,20 +469,20 @@ func _OriginService_KeepRecords_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
-func _OriginService_ReportCopies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReportCopiesRequest)
+func _OriginService_ReportMirrors_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportMirrorsRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(OriginServiceServer).ReportCopies(ctx, in)
+		return srv.(OriginServiceServer).ReportMirrors(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: OriginService_ReportCopies_FullMethodName,
+		FullMethod: OriginService_ReportMirrors_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OriginServiceServer).ReportCopies(ctx, req.(*ReportCopiesRequest))
+		return srv.(OriginServiceServer).ReportMirrors(ctx, req.(*ReportMirrorsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -514,8 +514,8 @@ var OriginService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _OriginService_KeepRecords_Handler,
 		},
 		{
-			MethodName: "ReportCopies",
-			Handler:    _OriginService_ReportCopies_Handler,
+			MethodName: "ReportMirrors",
+			Handler:    _OriginService_ReportMirrors_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

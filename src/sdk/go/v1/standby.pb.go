@@ -393,9 +393,9 @@ type DescribeStandbyResponse struct {
 	// The time for which the other cluster has not answered. Absent while it answers.
 	SilentMs *uint64 `protobuf:"varint,8,opt,name=silent_ms,json=silentMs,proto3,oneof" json:"silent_ms,omitempty"`
 	// Up to 1,000 topics that the standby is still copying from their start.
-	CopyingTopics []string `protobuf:"bytes,9,rep,name=copying_topics,json=copyingTopics,proto3" json:"copying_topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IncompleteTopics []string `protobuf:"bytes,9,rep,name=incomplete_topics,json=incompleteTopics,proto3" json:"incomplete_topics,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DescribeStandbyResponse) Reset() {
@@ -484,9 +484,9 @@ func (x *DescribeStandbyResponse) GetSilentMs() uint64 {
 	return 0
 }
 
-func (x *DescribeStandbyResponse) GetCopyingTopics() []string {
+func (x *DescribeStandbyResponse) GetIncompleteTopics() []string {
 	if x != nil {
-		return x.CopyingTopics
+		return x.IncompleteTopics
 	}
 	return nil
 }
@@ -578,7 +578,7 @@ func (x *SwitchoverResponse) GetPauseMs() uint64 {
 type FailoverRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Takes over although topics or definitions are still being copied.
-	Partial bool `protobuf:"varint,1,opt,name=partial,proto3" json:"partial,omitempty"`
+	IsPartial bool `protobuf:"varint,1,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	// Only reports what would be missing.
 	ValidateOnly  bool `protobuf:"varint,2,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -615,9 +615,9 @@ func (*FailoverRequest) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *FailoverRequest) GetPartial() bool {
+func (x *FailoverRequest) GetIsPartial() bool {
 	if x != nil {
-		return x.Partial
+		return x.IsPartial
 	}
 	return false
 }
@@ -1385,7 +1385,7 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"3\n" +
 	"\x16DescribeStandbyRequest\x12\x19\n" +
-	"\bis_brief\x18\x01 \x01(\bR\aisBrief\"\xab\x03\n" +
+	"\bis_brief\x18\x01 \x01(\bR\aisBrief\"\xb1\x03\n" +
 	"\x17DescribeStandbyResponse\x121\n" +
 	"\acluster\x18\x01 \x01(\v2\x17.quipu.v1.ClusterStatusR\acluster\x12+\n" +
 	"\x04peer\x18\x02 \x01(\v2\x17.quipu.v1.ClusterStatusR\x04peer\x12\x1d\n" +
@@ -1396,17 +1396,18 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x06lag_ms\x18\x06 \x01(\x04H\x00R\x05lagMs\x88\x01\x01\x12$\n" +
 	"\vlag_records\x18\a \x01(\x04H\x01R\n" +
 	"lagRecords\x88\x01\x01\x12 \n" +
-	"\tsilent_ms\x18\b \x01(\x04H\x02R\bsilentMs\x88\x01\x01\x12%\n" +
-	"\x0ecopying_topics\x18\t \x03(\tR\rcopyingTopicsB\t\n" +
+	"\tsilent_ms\x18\b \x01(\x04H\x02R\bsilentMs\x88\x01\x01\x12+\n" +
+	"\x11incomplete_topics\x18\t \x03(\tR\x10incompleteTopicsB\t\n" +
 	"\a_lag_msB\x0e\n" +
 	"\f_lag_recordsB\f\n" +
 	"\n" +
 	"_silent_ms\"\x13\n" +
 	"\x11SwitchoverRequest\"/\n" +
 	"\x12SwitchoverResponse\x12\x19\n" +
-	"\bpause_ms\x18\x01 \x01(\x04R\apauseMs\"P\n" +
-	"\x0fFailoverRequest\x12\x18\n" +
-	"\apartial\x18\x01 \x01(\bR\apartial\x12#\n" +
+	"\bpause_ms\x18\x01 \x01(\x04R\apauseMs\"U\n" +
+	"\x0fFailoverRequest\x12\x1d\n" +
+	"\n" +
+	"is_partial\x18\x01 \x01(\bR\tisPartial\x12#\n" +
 	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"|\n" +
 	"\x10FailoverResponse\x129\n" +
 	"\x06before\x18\x01 \x01(\v2!.quipu.v1.DescribeStandbyResponseR\x06before\x12-\n" +

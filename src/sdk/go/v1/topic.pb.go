@@ -80,64 +80,65 @@ func (UnavailableReason) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{0}
 }
 
-// The state of a copy.
-type CopyState int32
+// The state of a replica's files.
+type ReplicaFilesState int32
 
 const (
 	// Not used.
-	CopyState_COPY_STATE_UNSPECIFIED CopyState = 0
-	// The replica that uses the copy is running.
-	CopyState_COPY_STATE_RUNNING CopyState = 1
-	// The replica that uses the copy is not running.
-	CopyState_COPY_STATE_STOPPED CopyState = 2
-	// The node has moved the copy to the `quarantine` directory.
-	CopyState_COPY_STATE_QUARANTINED CopyState = 3
-	// The copy has diverged from a leader's log, and may lack records that this leader acknowledged.
-	CopyState_COPY_STATE_DIVERGED CopyState = 4
+	ReplicaFilesState_REPLICA_FILES_STATE_UNSPECIFIED ReplicaFilesState = 0
+	// The replica that uses the files is running.
+	ReplicaFilesState_REPLICA_FILES_STATE_RUNNING ReplicaFilesState = 1
+	// The replica that uses the files is not running.
+	ReplicaFilesState_REPLICA_FILES_STATE_STOPPED ReplicaFilesState = 2
+	// The node has moved the files to the `quarantine` directory.
+	ReplicaFilesState_REPLICA_FILES_STATE_QUARANTINED ReplicaFilesState = 3
+	// The replica has diverged from a leader's log, and may lack records that this leader
+	// acknowledged.
+	ReplicaFilesState_REPLICA_FILES_STATE_DIVERGED ReplicaFilesState = 4
 )
 
-// Enum value maps for CopyState.
+// Enum value maps for ReplicaFilesState.
 var (
-	CopyState_name = map[int32]string{
-		0: "COPY_STATE_UNSPECIFIED",
-		1: "COPY_STATE_RUNNING",
-		2: "COPY_STATE_STOPPED",
-		3: "COPY_STATE_QUARANTINED",
-		4: "COPY_STATE_DIVERGED",
+	ReplicaFilesState_name = map[int32]string{
+		0: "REPLICA_FILES_STATE_UNSPECIFIED",
+		1: "REPLICA_FILES_STATE_RUNNING",
+		2: "REPLICA_FILES_STATE_STOPPED",
+		3: "REPLICA_FILES_STATE_QUARANTINED",
+		4: "REPLICA_FILES_STATE_DIVERGED",
 	}
-	CopyState_value = map[string]int32{
-		"COPY_STATE_UNSPECIFIED": 0,
-		"COPY_STATE_RUNNING":     1,
-		"COPY_STATE_STOPPED":     2,
-		"COPY_STATE_QUARANTINED": 3,
-		"COPY_STATE_DIVERGED":    4,
+	ReplicaFilesState_value = map[string]int32{
+		"REPLICA_FILES_STATE_UNSPECIFIED": 0,
+		"REPLICA_FILES_STATE_RUNNING":     1,
+		"REPLICA_FILES_STATE_STOPPED":     2,
+		"REPLICA_FILES_STATE_QUARANTINED": 3,
+		"REPLICA_FILES_STATE_DIVERGED":    4,
 	}
 )
 
-func (x CopyState) Enum() *CopyState {
-	p := new(CopyState)
+func (x ReplicaFilesState) Enum() *ReplicaFilesState {
+	p := new(ReplicaFilesState)
 	*p = x
 	return p
 }
 
-func (x CopyState) String() string {
+func (x ReplicaFilesState) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (CopyState) Descriptor() protoreflect.EnumDescriptor {
+func (ReplicaFilesState) Descriptor() protoreflect.EnumDescriptor {
 	return file_quipu_v1_topic_proto_enumTypes[1].Descriptor()
 }
 
-func (CopyState) Type() protoreflect.EnumType {
+func (ReplicaFilesState) Type() protoreflect.EnumType {
 	return &file_quipu_v1_topic_proto_enumTypes[1]
 }
 
-func (x CopyState) Number() protoreflect.EnumNumber {
+func (x ReplicaFilesState) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use CopyState.Descriptor instead.
-func (CopyState) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use ReplicaFilesState.Descriptor instead.
+func (ReplicaFilesState) EnumDescriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{1}
 }
 
@@ -1401,8 +1402,8 @@ func (x *DeleteAllRecordsResponse) GetRecords() uint64 {
 	return 0
 }
 
-// Request of DescribeCopy.
-type DescribeCopyRequest struct {
+// Request of DescribeReplicaFiles.
+type DescribeReplicaFilesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -1412,20 +1413,20 @@ type DescribeCopyRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *DescribeCopyRequest) Reset() {
-	*x = DescribeCopyRequest{}
+func (x *DescribeReplicaFilesRequest) Reset() {
+	*x = DescribeReplicaFilesRequest{}
 	mi := &file_quipu_v1_topic_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DescribeCopyRequest) String() string {
+func (x *DescribeReplicaFilesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DescribeCopyRequest) ProtoMessage() {}
+func (*DescribeReplicaFilesRequest) ProtoMessage() {}
 
-func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
+func (x *DescribeReplicaFilesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_topic_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1437,48 +1438,48 @@ func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DescribeCopyRequest.ProtoReflect.Descriptor instead.
-func (*DescribeCopyRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use DescribeReplicaFilesRequest.ProtoReflect.Descriptor instead.
+func (*DescribeReplicaFilesRequest) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *DescribeCopyRequest) GetTopic() string {
+func (x *DescribeReplicaFilesRequest) GetTopic() string {
 	if x != nil {
 		return x.Topic
 	}
 	return ""
 }
 
-func (x *DescribeCopyRequest) GetPartition() uint32 {
+func (x *DescribeReplicaFilesRequest) GetPartition() uint32 {
 	if x != nil {
 		return x.Partition
 	}
 	return 0
 }
 
-// Response of DescribeCopy.
-type DescribeCopyResponse struct {
+// Response of DescribeReplicaFiles.
+type DescribeReplicaFilesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The copy on the responding node. Absent if the node has none.
-	Copy          *PartitionCopy `protobuf:"bytes,1,opt,name=copy,proto3" json:"copy,omitempty"`
+	// The files on the responding node. Absent if the node has none.
+	Files         *ReplicaFiles `protobuf:"bytes,1,opt,name=files,proto3" json:"files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *DescribeCopyResponse) Reset() {
-	*x = DescribeCopyResponse{}
+func (x *DescribeReplicaFilesResponse) Reset() {
+	*x = DescribeReplicaFilesResponse{}
 	mi := &file_quipu_v1_topic_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DescribeCopyResponse) String() string {
+func (x *DescribeReplicaFilesResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DescribeCopyResponse) ProtoMessage() {}
+func (*DescribeReplicaFilesResponse) ProtoMessage() {}
 
-func (x *DescribeCopyResponse) ProtoReflect() protoreflect.Message {
+func (x *DescribeReplicaFilesResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_topic_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1490,25 +1491,25 @@ func (x *DescribeCopyResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DescribeCopyResponse.ProtoReflect.Descriptor instead.
-func (*DescribeCopyResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use DescribeReplicaFilesResponse.ProtoReflect.Descriptor instead.
+func (*DescribeReplicaFilesResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *DescribeCopyResponse) GetCopy() *PartitionCopy {
+func (x *DescribeReplicaFilesResponse) GetFiles() *ReplicaFiles {
 	if x != nil {
-		return x.Copy
+		return x.Files
 	}
 	return nil
 }
 
-// The log of a partition on one node.
-type PartitionCopy struct {
+// The files of a partition's replica on one node.
+type ReplicaFiles struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
-	Node uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
-	// The state of the copy.
-	State CopyState `protobuf:"varint,2,opt,name=state,proto3,enum=quipu.v1.CopyState" json:"state,omitempty"`
+	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The state of the files.
+	State ReplicaFilesState `protobuf:"varint,2,opt,name=state,proto3,enum=quipu.v1.ReplicaFilesState" json:"state,omitempty"`
 	// True if the node leads the partition.
 	IsLeader bool `protobuf:"varint,3,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`
 	// The latest leader epoch that the replica knows. 0 if it is not running.
@@ -1518,41 +1519,41 @@ type PartitionCopy struct {
 	// The offset after the last record.
 	LogEndOffset uint64 `protobuf:"varint,6,opt,name=log_end_offset,json=logEndOffset,proto3" json:"log_end_offset,omitempty"`
 	// The time when the last entry was appended, in milliseconds since the Unix epoch. Absent if the
-	// copy has no entries.
+	// log has no entries.
 	EndTimeMs *int64 `protobuf:"varint,7,opt,name=end_time_ms,json=endTimeMs,proto3,oneof" json:"end_time_ms,omitempty"`
-	// The ranges of offsets that are corrupt or missing in the copy.
+	// The ranges of offsets that are corrupt or missing in the replica.
 	Missing []*OffsetRange `protobuf:"bytes,8,rep,name=missing,proto3" json:"missing,omitempty"`
-	// The offset up to which the node has checked the copy for `missing`. Large copies are only
+	// The offset up to which the node has checked the replica for `missing`. Large replicas are only
 	// partly checked.
 	CheckedOffset uint64 `protobuf:"varint,9,opt,name=checked_offset,json=checkedOffset,proto3" json:"checked_offset,omitempty"`
 	// The number of entries lost from the end of the log: those stored after the last readable entry.
 	LostEntries uint64 `protobuf:"varint,10,opt,name=lost_entries,json=lostEntries,proto3" json:"lost_entries,omitempty"`
-	// The leader epoch of the last entry. The copy with the highest value contains every acknowledged
-	// record found in any copy. If copies that have not diverged are tied, the highest `end_index`
-	// decides.
+	// The leader epoch of the last entry. The replica with the highest value contains every
+	// acknowledged record found in any replica. If replicas that have not diverged are tied, the
+	// highest `end_index` decides.
 	EndLeaderEpoch uint64 `protobuf:"varint,11,opt,name=end_leader_epoch,json=endLeaderEpoch,proto3" json:"end_leader_epoch,omitempty"`
 	// The index of the last entry in the log. Some entries contain no records.
 	EndIndex uint64 `protobuf:"varint,12,opt,name=end_index,json=endIndex,proto3" json:"end_index,omitempty"`
 	// The id of the node that leads the partition, if the replica knows a leader.
-	LeaderNode    uint64 `protobuf:"varint,13,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
+	LeaderId      uint64 `protobuf:"varint,13,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PartitionCopy) Reset() {
-	*x = PartitionCopy{}
+func (x *ReplicaFiles) Reset() {
+	*x = ReplicaFiles{}
 	mi := &file_quipu_v1_topic_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PartitionCopy) String() string {
+func (x *ReplicaFiles) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PartitionCopy) ProtoMessage() {}
+func (*ReplicaFiles) ProtoMessage() {}
 
-func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
+func (x *ReplicaFiles) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_topic_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1564,98 +1565,98 @@ func (x *PartitionCopy) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PartitionCopy.ProtoReflect.Descriptor instead.
-func (*PartitionCopy) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicaFiles.ProtoReflect.Descriptor instead.
+func (*ReplicaFiles) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *PartitionCopy) GetNode() uint64 {
+func (x *ReplicaFiles) GetNodeId() uint64 {
 	if x != nil {
-		return x.Node
+		return x.NodeId
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetState() CopyState {
+func (x *ReplicaFiles) GetState() ReplicaFilesState {
 	if x != nil {
 		return x.State
 	}
-	return CopyState_COPY_STATE_UNSPECIFIED
+	return ReplicaFilesState_REPLICA_FILES_STATE_UNSPECIFIED
 }
 
-func (x *PartitionCopy) GetIsLeader() bool {
+func (x *ReplicaFiles) GetIsLeader() bool {
 	if x != nil {
 		return x.IsLeader
 	}
 	return false
 }
 
-func (x *PartitionCopy) GetLeaderEpoch() uint64 {
+func (x *ReplicaFiles) GetLeaderEpoch() uint64 {
 	if x != nil {
 		return x.LeaderEpoch
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetLogStartOffset() uint64 {
+func (x *ReplicaFiles) GetLogStartOffset() uint64 {
 	if x != nil {
 		return x.LogStartOffset
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetLogEndOffset() uint64 {
+func (x *ReplicaFiles) GetLogEndOffset() uint64 {
 	if x != nil {
 		return x.LogEndOffset
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetEndTimeMs() int64 {
+func (x *ReplicaFiles) GetEndTimeMs() int64 {
 	if x != nil && x.EndTimeMs != nil {
 		return *x.EndTimeMs
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetMissing() []*OffsetRange {
+func (x *ReplicaFiles) GetMissing() []*OffsetRange {
 	if x != nil {
 		return x.Missing
 	}
 	return nil
 }
 
-func (x *PartitionCopy) GetCheckedOffset() uint64 {
+func (x *ReplicaFiles) GetCheckedOffset() uint64 {
 	if x != nil {
 		return x.CheckedOffset
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetLostEntries() uint64 {
+func (x *ReplicaFiles) GetLostEntries() uint64 {
 	if x != nil {
 		return x.LostEntries
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetEndLeaderEpoch() uint64 {
+func (x *ReplicaFiles) GetEndLeaderEpoch() uint64 {
 	if x != nil {
 		return x.EndLeaderEpoch
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetEndIndex() uint64 {
+func (x *ReplicaFiles) GetEndIndex() uint64 {
 	if x != nil {
 		return x.EndIndex
 	}
 	return 0
 }
 
-func (x *PartitionCopy) GetLeaderNode() uint64 {
+func (x *ReplicaFiles) GetLeaderId() uint64 {
 	if x != nil {
-		return x.LeaderNode
+		return x.LeaderId
 	}
 	return 0
 }
@@ -1667,12 +1668,12 @@ type RecoverPartitionRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The index of the partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The id of the node whose copy is used for recovery. 0 selects the newest copy, and fails if
-	// this copy lacks records or has diverged.
-	Node uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
+	// The id of the node whose replica is used for recovery. 0 selects the newest replica, and fails
+	// if this replica lacks records or has diverged.
+	NodeId uint64 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Validates the request without applying it.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// Recovers the partition as empty if all nodes respond and none has a copy.
+	// Recovers the partition as empty if all nodes respond and none has a replica.
 	AllowEmpty    bool `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1722,9 +1723,9 @@ func (x *RecoverPartitionRequest) GetPartition() uint32 {
 	return 0
 }
 
-func (x *RecoverPartitionRequest) GetNode() uint64 {
+func (x *RecoverPartitionRequest) GetNodeId() uint64 {
 	if x != nil {
-		return x.Node
+		return x.NodeId
 	}
 	return 0
 }
@@ -1746,11 +1747,11 @@ func (x *RecoverPartitionRequest) GetAllowEmpty() bool {
 // Response of RecoverPartition.
 type RecoverPartitionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The copies on all nodes that answered.
-	Copies []*PartitionCopy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
-	// The ids of the nodes that did not respond. Their copies are not used.
-	SilentNodes []uint64 `protobuf:"varint,2,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
-	// The ids of the nodes that will host replicas. The first one is the node with the copy.
+	// The replica files on all nodes that responded.
+	Candidates []*ReplicaFiles `protobuf:"bytes,1,rep,name=candidates,proto3" json:"candidates,omitempty"`
+	// The ids of the nodes that did not respond. Their replicas are not used.
+	SilentNodeIds []uint64 `protobuf:"varint,2,rep,packed,name=silent_node_ids,json=silentNodeIds,proto3" json:"silent_node_ids,omitempty"`
+	// The ids of the nodes that will host replicas. The first one is the node whose files are used.
 	Replicas []uint64 `protobuf:"varint,3,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	// The new leader epoch. 0 if the partition has no leader yet.
 	LeaderEpoch   uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
@@ -1788,16 +1789,16 @@ func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_topic_proto_rawDescGZIP(), []int{24}
 }
 
-func (x *RecoverPartitionResponse) GetCopies() []*PartitionCopy {
+func (x *RecoverPartitionResponse) GetCandidates() []*ReplicaFiles {
 	if x != nil {
-		return x.Copies
+		return x.Candidates
 	}
 	return nil
 }
 
-func (x *RecoverPartitionResponse) GetSilentNodes() []uint64 {
+func (x *RecoverPartitionResponse) GetSilentNodeIds() []uint64 {
 	if x != nil {
-		return x.SilentNodes
+		return x.SilentNodeIds
 	}
 	return nil
 }
@@ -1918,15 +1919,15 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x17DeleteAllRecordsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"4\n" +
 	"\x18DeleteAllRecordsResponse\x12\x18\n" +
-	"\arecords\x18\x01 \x01(\x04R\arecords\"I\n" +
-	"\x13DescribeCopyRequest\x12\x14\n" +
+	"\arecords\x18\x01 \x01(\x04R\arecords\"Q\n" +
+	"\x1bDescribeReplicaFilesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
-	"\tpartition\x18\x02 \x01(\rR\tpartition\"C\n" +
-	"\x14DescribeCopyResponse\x12+\n" +
-	"\x04copy\x18\x01 \x01(\v2\x17.quipu.v1.PartitionCopyR\x04copy\"\xf6\x03\n" +
-	"\rPartitionCopy\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\x04R\x04node\x12)\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x13.quipu.v1.CopyStateR\x05state\x12\x1b\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\"L\n" +
+	"\x1cDescribeReplicaFilesResponse\x12,\n" +
+	"\x05files\x18\x01 \x01(\v2\x16.quipu.v1.ReplicaFilesR\x05files\"\xfe\x03\n" +
+	"\fReplicaFiles\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x121\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1b.quipu.v1.ReplicaFilesStateR\x05state\x12\x1b\n" +
 	"\tis_leader\x18\x03 \x01(\bR\bisLeader\x12!\n" +
 	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\x12(\n" +
 	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\x12$\n" +
@@ -1937,33 +1938,34 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\flost_entries\x18\n" +
 	" \x01(\x04R\vlostEntries\x12(\n" +
 	"\x10end_leader_epoch\x18\v \x01(\x04R\x0eendLeaderEpoch\x12\x1b\n" +
-	"\tend_index\x18\f \x01(\x04R\bendIndex\x12\x1f\n" +
-	"\vleader_node\x18\r \x01(\x04R\n" +
-	"leaderNodeB\x0e\n" +
-	"\f_end_time_ms\"\xa7\x01\n" +
+	"\tend_index\x18\f \x01(\x04R\bendIndex\x12\x1b\n" +
+	"\tleader_id\x18\r \x01(\x04R\bleaderIdB\x0e\n" +
+	"\f_end_time_ms\"\xac\x01\n" +
 	"\x17RecoverPartitionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
-	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\x04R\x04node\x12#\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x17\n" +
+	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12#\n" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x1f\n" +
 	"\vallow_empty\x18\x05 \x01(\bR\n" +
-	"allowEmpty\"\xad\x01\n" +
-	"\x18RecoverPartitionResponse\x12/\n" +
-	"\x06copies\x18\x01 \x03(\v2\x17.quipu.v1.PartitionCopyR\x06copies\x12!\n" +
-	"\fsilent_nodes\x18\x02 \x03(\x04R\vsilentNodes\x12\x1a\n" +
+	"allowEmpty\"\xb9\x01\n" +
+	"\x18RecoverPartitionResponse\x126\n" +
+	"\n" +
+	"candidates\x18\x01 \x03(\v2\x16.quipu.v1.ReplicaFilesR\n" +
+	"candidates\x12&\n" +
+	"\x0fsilent_node_ids\x18\x02 \x03(\x04R\rsilentNodeIds\x12\x1a\n" +
 	"\breplicas\x18\x03 \x03(\x04R\breplicas\x12!\n" +
 	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch*\x98\x01\n" +
 	"\x11UnavailableReason\x12\"\n" +
 	"\x1eUNAVAILABLE_REASON_UNSPECIFIED\x10\x00\x12 \n" +
 	"\x1cUNAVAILABLE_REASON_NODE_DOWN\x10\x01\x12\x1e\n" +
 	"\x1aUNAVAILABLE_REASON_STOPPED\x10\x02\x12\x1d\n" +
-	"\x19UNAVAILABLE_REASON_BEHIND\x10\x03*\x8c\x01\n" +
-	"\tCopyState\x12\x1a\n" +
-	"\x16COPY_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
-	"\x12COPY_STATE_RUNNING\x10\x01\x12\x16\n" +
-	"\x12COPY_STATE_STOPPED\x10\x02\x12\x1a\n" +
-	"\x16COPY_STATE_QUARANTINED\x10\x03\x12\x17\n" +
-	"\x13COPY_STATE_DIVERGED\x10\x042\x81\b\n" +
+	"\x19UNAVAILABLE_REASON_BEHIND\x10\x03*\xc1\x01\n" +
+	"\x11ReplicaFilesState\x12#\n" +
+	"\x1fREPLICA_FILES_STATE_UNSPECIFIED\x10\x00\x12\x1f\n" +
+	"\x1bREPLICA_FILES_STATE_RUNNING\x10\x01\x12\x1f\n" +
+	"\x1bREPLICA_FILES_STATE_STOPPED\x10\x02\x12#\n" +
+	"\x1fREPLICA_FILES_STATE_QUARANTINED\x10\x03\x12 \n" +
+	"\x1cREPLICA_FILES_STATE_DIVERGED\x10\x042\x9a\b\n" +
 	"\fTopicService\x12y\n" +
 	"\vCreateTopic\x12\x1c.quipu.v1.CreateTopicRequest\x1a\x1d.quipu.v1.CreateTopicResponse\"-\x9a\xb7\x18)\x12\x16topic_settings(config)\x1a\x0fnew_topic(name)\x12j\n" +
 	"\rDescribeTopic\x12\x1e.quipu.v1.DescribeTopicRequest\x1a\x1f.quipu.v1.DescribeTopicResponse\"\x18\x9a\xb7\x18\x11\n" +
@@ -1978,8 +1980,8 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x9a\xb7\x18\x06\x1a\x04name\x12_\n" +
 	"\rDeleteRecords\x12\x1e.quipu.v1.DeleteRecordsRequest\x1a\x1f.quipu.v1.DeleteRecordsResponse\"\r\x9a\xb7\x18\x06\x1a\x04name\x90\x02\x02\x12e\n" +
 	"\x10DeleteAllRecords\x12!.quipu.v1.DeleteAllRecordsRequest\x1a\".quipu.v1.DeleteAllRecordsResponse\"\n" +
-	"\x9a\xb7\x18\x06\x1a\x04name\x12h\n" +
-	"\fDescribeCopy\x12\x1d.quipu.v1.DescribeCopyRequest\x1a\x1e.quipu.v1.DescribeCopyResponse\"\x19\x9a\xb7\x18\x12\n" +
+	"\x9a\xb7\x18\x06\x1a\x04name\x12\x80\x01\n" +
+	"\x14DescribeReplicaFiles\x12%.quipu.v1.DescribeReplicaFilesRequest\x1a&.quipu.v1.DescribeReplicaFilesResponse\"\x19\x9a\xb7\x18\x12\n" +
 	"\x10described(topic)\x90\x02\x01\x12a\n" +
 	"\x10RecoverPartition\x12!.quipu.v1.RecoverPartitionRequest\x1a\".quipu.v1.RecoverPartitionResponse\"\x06\x9a\xb7\x18\x02(\x01B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
@@ -1999,37 +2001,37 @@ func file_quipu_v1_topic_proto_rawDescGZIP() []byte {
 var file_quipu_v1_topic_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_quipu_v1_topic_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_quipu_v1_topic_proto_goTypes = []any{
-	(UnavailableReason)(0),           // 0: quipu.v1.UnavailableReason
-	(CopyState)(0),                   // 1: quipu.v1.CopyState
-	(*CreateTopicRequest)(nil),       // 2: quipu.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),      // 3: quipu.v1.CreateTopicResponse
-	(*Topic)(nil),                    // 4: quipu.v1.Topic
-	(*Partition)(nil),                // 5: quipu.v1.Partition
-	(*UnavailableReplica)(nil),       // 6: quipu.v1.UnavailableReplica
-	(*DescribeTopicRequest)(nil),     // 7: quipu.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),    // 8: quipu.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),        // 9: quipu.v1.ListTopicsRequest
-	(*TopicSummary)(nil),             // 10: quipu.v1.TopicSummary
-	(*ListTopicsResponse)(nil),       // 11: quipu.v1.ListTopicsResponse
-	(*AlterTopicRequest)(nil),        // 12: quipu.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),       // 13: quipu.v1.AlterTopicResponse
-	(*AddPartitionsRequest)(nil),     // 14: quipu.v1.AddPartitionsRequest
-	(*AddPartitionsResponse)(nil),    // 15: quipu.v1.AddPartitionsResponse
-	(*DeleteTopicRequest)(nil),       // 16: quipu.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),      // 17: quipu.v1.DeleteTopicResponse
-	(*DeleteRecordsRequest)(nil),     // 18: quipu.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),    // 19: quipu.v1.DeleteRecordsResponse
-	(*DeleteAllRecordsRequest)(nil),  // 20: quipu.v1.DeleteAllRecordsRequest
-	(*DeleteAllRecordsResponse)(nil), // 21: quipu.v1.DeleteAllRecordsResponse
-	(*DescribeCopyRequest)(nil),      // 22: quipu.v1.DescribeCopyRequest
-	(*DescribeCopyResponse)(nil),     // 23: quipu.v1.DescribeCopyResponse
-	(*PartitionCopy)(nil),            // 24: quipu.v1.PartitionCopy
-	(*RecoverPartitionRequest)(nil),  // 25: quipu.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil), // 26: quipu.v1.RecoverPartitionResponse
-	nil,                              // 27: quipu.v1.CreateTopicRequest.ConfigEntry
-	nil,                              // 28: quipu.v1.Topic.ConfigEntry
-	nil,                              // 29: quipu.v1.AlterTopicRequest.SetEntry
-	(*OffsetRange)(nil),              // 30: quipu.v1.OffsetRange
+	(UnavailableReason)(0),               // 0: quipu.v1.UnavailableReason
+	(ReplicaFilesState)(0),               // 1: quipu.v1.ReplicaFilesState
+	(*CreateTopicRequest)(nil),           // 2: quipu.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),          // 3: quipu.v1.CreateTopicResponse
+	(*Topic)(nil),                        // 4: quipu.v1.Topic
+	(*Partition)(nil),                    // 5: quipu.v1.Partition
+	(*UnavailableReplica)(nil),           // 6: quipu.v1.UnavailableReplica
+	(*DescribeTopicRequest)(nil),         // 7: quipu.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),        // 8: quipu.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),            // 9: quipu.v1.ListTopicsRequest
+	(*TopicSummary)(nil),                 // 10: quipu.v1.TopicSummary
+	(*ListTopicsResponse)(nil),           // 11: quipu.v1.ListTopicsResponse
+	(*AlterTopicRequest)(nil),            // 12: quipu.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),           // 13: quipu.v1.AlterTopicResponse
+	(*AddPartitionsRequest)(nil),         // 14: quipu.v1.AddPartitionsRequest
+	(*AddPartitionsResponse)(nil),        // 15: quipu.v1.AddPartitionsResponse
+	(*DeleteTopicRequest)(nil),           // 16: quipu.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),          // 17: quipu.v1.DeleteTopicResponse
+	(*DeleteRecordsRequest)(nil),         // 18: quipu.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),        // 19: quipu.v1.DeleteRecordsResponse
+	(*DeleteAllRecordsRequest)(nil),      // 20: quipu.v1.DeleteAllRecordsRequest
+	(*DeleteAllRecordsResponse)(nil),     // 21: quipu.v1.DeleteAllRecordsResponse
+	(*DescribeReplicaFilesRequest)(nil),  // 22: quipu.v1.DescribeReplicaFilesRequest
+	(*DescribeReplicaFilesResponse)(nil), // 23: quipu.v1.DescribeReplicaFilesResponse
+	(*ReplicaFiles)(nil),                 // 24: quipu.v1.ReplicaFiles
+	(*RecoverPartitionRequest)(nil),      // 25: quipu.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),     // 26: quipu.v1.RecoverPartitionResponse
+	nil,                                  // 27: quipu.v1.CreateTopicRequest.ConfigEntry
+	nil,                                  // 28: quipu.v1.Topic.ConfigEntry
+	nil,                                  // 29: quipu.v1.AlterTopicRequest.SetEntry
+	(*OffsetRange)(nil),                  // 30: quipu.v1.OffsetRange
 }
 var file_quipu_v1_topic_proto_depIdxs = []int32{
 	27, // 0: quipu.v1.CreateTopicRequest.config:type_name -> quipu.v1.CreateTopicRequest.ConfigEntry
@@ -2044,10 +2046,10 @@ var file_quipu_v1_topic_proto_depIdxs = []int32{
 	29, // 9: quipu.v1.AlterTopicRequest.set:type_name -> quipu.v1.AlterTopicRequest.SetEntry
 	4,  // 10: quipu.v1.AlterTopicResponse.topic:type_name -> quipu.v1.Topic
 	4,  // 11: quipu.v1.AddPartitionsResponse.topic:type_name -> quipu.v1.Topic
-	24, // 12: quipu.v1.DescribeCopyResponse.copy:type_name -> quipu.v1.PartitionCopy
-	1,  // 13: quipu.v1.PartitionCopy.state:type_name -> quipu.v1.CopyState
-	30, // 14: quipu.v1.PartitionCopy.missing:type_name -> quipu.v1.OffsetRange
-	24, // 15: quipu.v1.RecoverPartitionResponse.copies:type_name -> quipu.v1.PartitionCopy
+	24, // 12: quipu.v1.DescribeReplicaFilesResponse.files:type_name -> quipu.v1.ReplicaFiles
+	1,  // 13: quipu.v1.ReplicaFiles.state:type_name -> quipu.v1.ReplicaFilesState
+	30, // 14: quipu.v1.ReplicaFiles.missing:type_name -> quipu.v1.OffsetRange
+	24, // 15: quipu.v1.RecoverPartitionResponse.candidates:type_name -> quipu.v1.ReplicaFiles
 	2,  // 16: quipu.v1.TopicService.CreateTopic:input_type -> quipu.v1.CreateTopicRequest
 	7,  // 17: quipu.v1.TopicService.DescribeTopic:input_type -> quipu.v1.DescribeTopicRequest
 	9,  // 18: quipu.v1.TopicService.ListTopics:input_type -> quipu.v1.ListTopicsRequest
@@ -2056,7 +2058,7 @@ var file_quipu_v1_topic_proto_depIdxs = []int32{
 	16, // 21: quipu.v1.TopicService.DeleteTopic:input_type -> quipu.v1.DeleteTopicRequest
 	18, // 22: quipu.v1.TopicService.DeleteRecords:input_type -> quipu.v1.DeleteRecordsRequest
 	20, // 23: quipu.v1.TopicService.DeleteAllRecords:input_type -> quipu.v1.DeleteAllRecordsRequest
-	22, // 24: quipu.v1.TopicService.DescribeCopy:input_type -> quipu.v1.DescribeCopyRequest
+	22, // 24: quipu.v1.TopicService.DescribeReplicaFiles:input_type -> quipu.v1.DescribeReplicaFilesRequest
 	25, // 25: quipu.v1.TopicService.RecoverPartition:input_type -> quipu.v1.RecoverPartitionRequest
 	3,  // 26: quipu.v1.TopicService.CreateTopic:output_type -> quipu.v1.CreateTopicResponse
 	8,  // 27: quipu.v1.TopicService.DescribeTopic:output_type -> quipu.v1.DescribeTopicResponse
@@ -2066,7 +2068,7 @@ var file_quipu_v1_topic_proto_depIdxs = []int32{
 	17, // 31: quipu.v1.TopicService.DeleteTopic:output_type -> quipu.v1.DeleteTopicResponse
 	19, // 32: quipu.v1.TopicService.DeleteRecords:output_type -> quipu.v1.DeleteRecordsResponse
 	21, // 33: quipu.v1.TopicService.DeleteAllRecords:output_type -> quipu.v1.DeleteAllRecordsResponse
-	23, // 34: quipu.v1.TopicService.DescribeCopy:output_type -> quipu.v1.DescribeCopyResponse
+	23, // 34: quipu.v1.TopicService.DescribeReplicaFiles:output_type -> quipu.v1.DescribeReplicaFilesResponse
 	26, // 35: quipu.v1.TopicService.RecoverPartition:output_type -> quipu.v1.RecoverPartitionResponse
 	26, // [26:36] is the sub-list for method output_type
 	16, // [16:26] is the sub-list for method input_type

@@ -21,16 +21,16 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	TopicService_CreateTopic_FullMethodName      = "/quipu.v1.TopicService/CreateTopic"
-	TopicService_DescribeTopic_FullMethodName    = "/quipu.v1.TopicService/DescribeTopic"
-	TopicService_ListTopics_FullMethodName       = "/quipu.v1.TopicService/ListTopics"
-	TopicService_AlterTopic_FullMethodName       = "/quipu.v1.TopicService/AlterTopic"
-	TopicService_AddPartitions_FullMethodName    = "/quipu.v1.TopicService/AddPartitions"
-	TopicService_DeleteTopic_FullMethodName      = "/quipu.v1.TopicService/DeleteTopic"
-	TopicService_DeleteRecords_FullMethodName    = "/quipu.v1.TopicService/DeleteRecords"
-	TopicService_DeleteAllRecords_FullMethodName = "/quipu.v1.TopicService/DeleteAllRecords"
-	TopicService_DescribeCopy_FullMethodName     = "/quipu.v1.TopicService/DescribeCopy"
-	TopicService_RecoverPartition_FullMethodName = "/quipu.v1.TopicService/RecoverPartition"
+	TopicService_CreateTopic_FullMethodName          = "/quipu.v1.TopicService/CreateTopic"
+	TopicService_DescribeTopic_FullMethodName        = "/quipu.v1.TopicService/DescribeTopic"
+	TopicService_ListTopics_FullMethodName           = "/quipu.v1.TopicService/ListTopics"
+	TopicService_AlterTopic_FullMethodName           = "/quipu.v1.TopicService/AlterTopic"
+	TopicService_AddPartitions_FullMethodName        = "/quipu.v1.TopicService/AddPartitions"
+	TopicService_DeleteTopic_FullMethodName          = "/quipu.v1.TopicService/DeleteTopic"
+	TopicService_DeleteRecords_FullMethodName        = "/quipu.v1.TopicService/DeleteRecords"
+	TopicService_DeleteAllRecords_FullMethodName     = "/quipu.v1.TopicService/DeleteAllRecords"
+	TopicService_DescribeReplicaFiles_FullMethodName = "/quipu.v1.TopicService/DescribeReplicaFiles"
+	TopicService_RecoverPartition_FullMethodName     = "/quipu.v1.TopicService/RecoverPartition"
 )
 
 // TopicServiceClient is the client API for TopicService service.
@@ -58,10 +58,11 @@ type TopicServiceClient interface {
 	// its groups remain. The call waits for open transactions. If a transaction stays open, the call
 	// fails with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(ctx context.Context, in *DeleteAllRecordsRequest, opts ...grpc.CallOption) (*DeleteAllRecordsResponse, error)
-	// Describes the responding node's copy of a partition. The node reads the copy to verify it.
-	DescribeCopy(ctx context.Context, in *DescribeCopyRequest, opts ...grpc.CallOption) (*DescribeCopyResponse, error)
-	// Recovers a partition from one node's copy after a majority of its replicas is lost. Records
-	// stored only in other copies are lost. Fails if the partition has a leader.
+	// Describes the files of a partition's replica on the responding node, even if the replica is
+	// stopped. The node reads the files to verify them.
+	DescribeReplicaFiles(ctx context.Context, in *DescribeReplicaFilesRequest, opts ...grpc.CallOption) (*DescribeReplicaFilesResponse, error)
+	// Recovers a partition from one node's replica after a majority of its replicas is lost. Records
+	// stored only in other replicas are lost. Fails if the partition has a leader.
 	RecoverPartition(ctx context.Context, in *RecoverPartitionRequest, opts ...grpc.CallOption) (*RecoverPartitionResponse, error)
 }
 
@@ -153,10 +154,10 @@ func (c *topicServiceClient) DeleteAllRecords(ctx context.Context, in *DeleteAll
 	return out, nil
 }
 
-func (c *topicServiceClient) DescribeCopy(ctx context.Context, in *DescribeCopyRequest, opts ...grpc.CallOption) (*DescribeCopyResponse, error) {
+func (c *topicServiceClient) DescribeReplicaFiles(ctx context.Context, in *DescribeReplicaFilesRequest, opts ...grpc.CallOption) (*DescribeReplicaFilesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DescribeCopyResponse)
-	err := c.cc.Invoke(ctx, TopicService_DescribeCopy_FullMethodName, in, out, cOpts...)
+	out := new(DescribeReplicaFilesResponse)
+	err := c.cc.Invoke(ctx, TopicService_DescribeReplicaFiles_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -198,10 +199,11 @@ type TopicServiceServer interface {
 	// its groups remain. The call waits for open transactions. If a transaction stays open, the call
 	// fails with TRANSACTION_OPEN, and deletes nothing.
 	DeleteAllRecords(context.Context, *DeleteAllRecordsRequest) (*DeleteAllRecordsResponse, error)
-	// Describes the responding node's copy of a partition. The node reads the copy to verify it.
-	DescribeCopy(context.Context, *DescribeCopyRequest) (*DescribeCopyResponse, error)
-	// Recovers a partition from one node's copy after a majority of its replicas is lost. Records
-	// stored only in other copies are lost. Fails if the partition has a leader.
+	// Describes the files of a partition's replica on the responding node, even if the replica is
+	// stopped. The node reads the files to verify them.
+	DescribeReplicaFiles(context.Context, *DescribeReplicaFilesRequest) (*DescribeReplicaFilesResponse, error)
+	// Recovers a partition from one node's replica after a majority of its replicas is lost. Records
+	// stored only in other replicas are lost. Fails if the partition has a leader.
 	RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error)
 	mustEmbedUnimplementedTopicServiceServer()
 }
@@ -237,8 +239,8 @@ func (UnimplementedTopicServiceServer) DeleteRecords(context.Context, *DeleteRec
 func (UnimplementedTopicServiceServer) DeleteAllRecords(context.Context, *DeleteAllRecordsRequest) (*DeleteAllRecordsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteAllRecords not implemented")
 }
-func (UnimplementedTopicServiceServer) DescribeCopy(context.Context, *DescribeCopyRequest) (*DescribeCopyResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method DescribeCopy not implemented")
+func (UnimplementedTopicServiceServer) DescribeReplicaFiles(context.Context, *DescribeReplicaFilesRequest) (*DescribeReplicaFilesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeReplicaFiles not implemented")
 }
 func (UnimplementedTopicServiceServer) RecoverPartition(context.Context, *RecoverPartitionRequest) (*RecoverPartitionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverPartition not implemented")
@@ -408,20 +410,20 @@ func _TopicService_DeleteAllRecords_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
-func _TopicService_DescribeCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DescribeCopyRequest)
+func _TopicService_DescribeReplicaFiles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeReplicaFilesRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(TopicServiceServer).DescribeCopy(ctx, in)
+		return srv.(TopicServiceServer).DescribeReplicaFiles(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: TopicService_DescribeCopy_FullMethodName,
+		FullMethod: TopicService_DescribeReplicaFiles_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TopicServiceServer).DescribeCopy(ctx, req.(*DescribeCopyRequest))
+		return srv.(TopicServiceServer).DescribeReplicaFiles(ctx, req.(*DescribeReplicaFilesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -484,8 +486,8 @@ var TopicService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _TopicService_DeleteAllRecords_Handler,
 		},
 		{
-			MethodName: "DescribeCopy",
-			Handler:    _TopicService_DescribeCopy_Handler,
+			MethodName: "DescribeReplicaFiles",
+			Handler:    _TopicService_DescribeReplicaFiles_Handler,
 		},
 		{
 			MethodName: "RecoverPartition",

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quipu.v1 import access_pb2 as quipu_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quipu/v1/bucket.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"\xaa\x01\n\x06\x42ucket\x12\x0b\n\x03url\x18\x01 \x01(\t\x12$\n\x05state\x18\x02 \x01(\x0e\x32\x15.quipu.v1.BucketState\x12\x12\n\nhistory_ms\x18\x03 \x01(\x04\x12*\n\x07restore\x18\x04 \x01(\x0b\x32\x19.quipu.v1.RestoreProgress\x12-\n\x0clast_restore\x18\x05 \x01(\x0b\x32\x17.quipu.v1.RestoreReport\"?\n\rRestoreReport\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0e\n\x06losses\x18\x02 \x03(\t\x12\r\n\x05notes\x18\x03 \x03(\t\"\x86\x01\n\x0fRestoreProgress\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x12\n\npartitions\x18\x02 \x01(\r\x12\x1b\n\x13\x63omplete_partitions\x18\x03 \x01(\r\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0e\n\x06losses\x18\x05 \x03(\t\x12\x12\n\nis_partial\x18\x06 \x01(\x08\"[\n\x10SetBucketRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x12\n\nhistory_ms\x18\x02 \x01(\x04\x12\x11\n\tis_paused\x18\x03 \x01(\x08\x12\r\n\x05\x66orce\x18\x04 \x01(\x08\"5\n\x11SetBucketResponse\x12 \n\x06\x62ucket\x18\x01 \x01(\x0b\x32\x10.quipu.v1.Bucket\"-\n\x15\x44\x65scribeBucketRequest\x12\x14\n\x0cwith_details\x18\x01 \x01(\x08\"\x91\x01\n\x16\x44\x65scribeBucketResponse\x12 \n\x06\x62ucket\x18\x01 \x01(\x0b\x32\x10.quipu.v1.Bucket\x12\x11\n\toldest_ms\x18\x02 \x01(\x03\x12\x11\n\tnewest_ms\x18\x03 \x01(\x03\x12\x17\n\x0f\x65xcluded_topics\x18\x05 \x03(\t\x12\x10\n\x08problems\x18\x06 \x03(\tJ\x04\x08\x04\x10\x05\"<\n\x13VerifyBucketRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x12\n\npage_token\x18\x02 \x01(\t\"\xa3\x01\n\x14VerifyBucketResponse\x12\x0f\n\x07objects\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x61maged\x18\x03 \x03(\t\x12\x0e\n\x06losses\x18\x04 \x03(\t\x12\x13\n\x0b\x64irectories\x18\x05 \x01(\r\x12\x1c\n\x14verified_directories\x18\x06 \x01(\r\x12\x17\n\x0fnext_page_token\x18\x07 \x01(\t\"\xb8\x01\n\x0eRestoreRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x0e\n\x06topics\x18\x02 \x03(\t\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x0e\n\x06rename\x18\x04 \x01(\t\x12\x0f\n\x07is_copy\x18\x05 \x01(\x08\x12\x12\n\nis_partial\x18\x06 \x01(\x08\x12\x15\n\rvalidate_only\x18\x07 \x01(\x08\x12\x17\n\x0f\x65xcluded_topics\x18\x08 \x03(\t\x12\r\n\x05\x66orce\x18\t \x01(\x08\"~\n\x0fRestoreResponse\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\'\n\x06topics\x18\x02 \x03(\x0b\x32\x17.quipu.v1.RestoredTopic\x12\x12\n\ntakes_over\x18\x03 \x01(\x08\x12\x0e\n\x06losses\x18\x04 \x03(\t\x12\r\n\x05notes\x18\x05 \x03(\t\"=\n\rRestoredTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x01(\rJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x16\n\x14\x43\x61ncelRestoreRequest\",\n\x15\x43\x61ncelRestoreResponse\x12\x13\n\x0bwas_running\x18\x01 \x01(\x08*y\n\x0b\x42ucketState\x12\x1c\n\x18\x42UCKET_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x42UCKET_STATE_ACTIVE\x10\x01\x12\x17\n\x13\x42UCKET_STATE_PAUSED\x10\x02\x12\x1a\n\x16\x42UCKET_STATE_READ_ONLY\x10\x03\x32\xcd\x03\n\rBucketService\x12O\n\tSetBucket\x12\x1a.quipu.v1.SetBucketRequest\x1a\x1b.quipu.v1.SetBucketResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12l\n\x0e\x44\x65scribeBucket\x12\x1f.quipu.v1.DescribeBucketRequest\x1a .quipu.v1.DescribeBucketResponse\"\x17\x90\x02\x01\x9a\xb7\x18\x10\x30\x01:\x0cwith_details\x12X\n\x0cVerifyBucket\x12\x1d.quipu.v1.VerifyBucketRequest\x1a\x1e.quipu.v1.VerifyBucketResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02(\x01\x12\x46\n\x07Restore\x12\x18.quipu.v1.RestoreRequest\x1a\x19.quipu.v1.RestoreResponse\"\x06\x9a\xb7\x18\x02(\x01\x12[\n\rCancelRestore\x12\x1e.quipu.v1.CancelRestoreRequest\x1a\x1f.quipu.v1.CancelRestoreResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quipu/v1/bucket.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"\xaa\x01\n\x06\x42ucket\x12\x0b\n\x03url\x18\x01 \x01(\t\x12$\n\x05state\x18\x02 \x01(\x0e\x32\x15.quipu.v1.BucketState\x12\x12\n\nhistory_ms\x18\x03 \x01(\x04\x12*\n\x07restore\x18\x04 \x01(\x0b\x32\x19.quipu.v1.RestoreProgress\x12-\n\x0clast_restore\x18\x05 \x01(\x0b\x32\x17.quipu.v1.RestoreReport\"?\n\rRestoreReport\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0e\n\x06losses\x18\x02 \x03(\t\x12\r\n\x05notes\x18\x03 \x03(\t\"\x8b\x01\n\x0fRestoreProgress\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x17\n\x0fpartition_count\x18\x02 \x01(\r\x12\x1b\n\x13\x63omplete_partitions\x18\x03 \x01(\r\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0e\n\x06losses\x18\x05 \x03(\t\x12\x12\n\nis_partial\x18\x06 \x01(\x08\"[\n\x10SetBucketRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x12\n\nhistory_ms\x18\x02 \x01(\x04\x12\x11\n\tis_paused\x18\x03 \x01(\x08\x12\r\n\x05\x66orce\x18\x04 \x01(\x08\"5\n\x11SetBucketResponse\x12 \n\x06\x62ucket\x18\x01 \x01(\x0b\x32\x10.quipu.v1.Bucket\"-\n\x15\x44\x65scribeBucketRequest\x12\x14\n\x0cwith_details\x18\x01 \x01(\x08\"\x91\x01\n\x16\x44\x65scribeBucketResponse\x12 \n\x06\x62ucket\x18\x01 \x01(\x0b\x32\x10.quipu.v1.Bucket\x12\x11\n\toldest_ms\x18\x02 \x01(\x03\x12\x11\n\tnewest_ms\x18\x03 \x01(\x03\x12\x17\n\x0f\x65xcluded_topics\x18\x05 \x03(\t\x12\x10\n\x08problems\x18\x06 \x03(\tJ\x04\x08\x04\x10\x05\"<\n\x13VerifyBucketRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x12\n\npage_token\x18\x02 \x01(\t\"\xa3\x01\n\x14VerifyBucketResponse\x12\x0f\n\x07objects\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x61maged\x18\x03 \x03(\t\x12\x0e\n\x06losses\x18\x04 \x03(\t\x12\x13\n\x0b\x64irectories\x18\x05 \x01(\r\x12\x1c\n\x14verified_directories\x18\x06 \x01(\r\x12\x17\n\x0fnext_page_token\x18\x07 \x01(\t\"\xb9\x01\n\x0eRestoreRequest\x12\x11\n\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01\x12\x0e\n\x06topics\x18\x02 \x03(\t\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x0e\n\x06rename\x18\x04 \x01(\t\x12\x10\n\x08is_drill\x18\x05 \x01(\x08\x12\x12\n\nis_partial\x18\x06 \x01(\x08\x12\x15\n\rvalidate_only\x18\x07 \x01(\x08\x12\x17\n\x0f\x65xcluded_topics\x18\x08 \x03(\t\x12\r\n\x05\x66orce\x18\t \x01(\x08\"~\n\x0fRestoreResponse\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\'\n\x06topics\x18\x02 \x03(\x0b\x32\x17.quipu.v1.RestoredTopic\x12\x12\n\ntakes_over\x18\x03 \x01(\x08\x12\x0e\n\x06losses\x18\x04 \x03(\t\x12\r\n\x05notes\x18\x05 \x03(\t\"B\n\rRestoredTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0fpartition_count\x18\x02 \x01(\rJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x16\n\x14\x43\x61ncelRestoreRequest\",\n\x15\x43\x61ncelRestoreResponse\x12\x13\n\x0bwas_running\x18\x01 \x01(\x08*y\n\x0b\x42ucketState\x12\x1c\n\x18\x42UCKET_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x42UCKET_STATE_ACTIVE\x10\x01\x12\x17\n\x13\x42UCKET_STATE_PAUSED\x10\x02\x12\x1a\n\x16\x42UCKET_STATE_READ_ONLY\x10\x03\x32\xcd\x03\n\rBucketService\x12O\n\tSetBucket\x12\x1a.quipu.v1.SetBucketRequest\x1a\x1b.quipu.v1.SetBucketResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12l\n\x0e\x44\x65scribeBucket\x12\x1f.quipu.v1.DescribeBucketRequest\x1a .quipu.v1.DescribeBucketResponse\"\x17\x90\x02\x01\x9a\xb7\x18\x10\x30\x01:\x0cwith_details\x12X\n\x0cVerifyBucket\x12\x1d.quipu.v1.VerifyBucketRequest\x1a\x1e.quipu.v1.VerifyBucketResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02(\x01\x12\x46\n\x07Restore\x12\x18.quipu.v1.RestoreRequest\x1a\x19.quipu.v1.RestoreResponse\"\x06\x9a\xb7\x18\x02(\x01\x12[\n\rCancelRestore\x12\x1e.quipu.v1.CancelRestoreRequest\x1a\x1f.quipu.v1.CancelRestoreResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,36 +49,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BUCKETSERVICE'].methods_by_name['Restore']._serialized_options = b'\232\267\030\002(\001'
   _globals['_BUCKETSERVICE'].methods_by_name['CancelRestore']._loaded_options = None
   _globals['_BUCKETSERVICE'].methods_by_name['CancelRestore']._serialized_options = b'\220\002\002\232\267\030\002(\001'
-  _globals['_BUCKETSTATE']._serialized_start=1452
-  _globals['_BUCKETSTATE']._serialized_end=1573
+  _globals['_BUCKETSTATE']._serialized_start=1463
+  _globals['_BUCKETSTATE']._serialized_end=1584
   _globals['_BUCKET']._serialized_start=59
   _globals['_BUCKET']._serialized_end=229
   _globals['_RESTOREREPORT']._serialized_start=231
   _globals['_RESTOREREPORT']._serialized_end=294
   _globals['_RESTOREPROGRESS']._serialized_start=297
-  _globals['_RESTOREPROGRESS']._serialized_end=431
-  _globals['_SETBUCKETREQUEST']._serialized_start=433
-  _globals['_SETBUCKETREQUEST']._serialized_end=524
-  _globals['_SETBUCKETRESPONSE']._serialized_start=526
-  _globals['_SETBUCKETRESPONSE']._serialized_end=579
-  _globals['_DESCRIBEBUCKETREQUEST']._serialized_start=581
-  _globals['_DESCRIBEBUCKETREQUEST']._serialized_end=626
-  _globals['_DESCRIBEBUCKETRESPONSE']._serialized_start=629
-  _globals['_DESCRIBEBUCKETRESPONSE']._serialized_end=774
-  _globals['_VERIFYBUCKETREQUEST']._serialized_start=776
-  _globals['_VERIFYBUCKETREQUEST']._serialized_end=836
-  _globals['_VERIFYBUCKETRESPONSE']._serialized_start=839
-  _globals['_VERIFYBUCKETRESPONSE']._serialized_end=1002
-  _globals['_RESTOREREQUEST']._serialized_start=1005
-  _globals['_RESTOREREQUEST']._serialized_end=1189
-  _globals['_RESTORERESPONSE']._serialized_start=1191
-  _globals['_RESTORERESPONSE']._serialized_end=1317
-  _globals['_RESTOREDTOPIC']._serialized_start=1319
-  _globals['_RESTOREDTOPIC']._serialized_end=1380
-  _globals['_CANCELRESTOREREQUEST']._serialized_start=1382
-  _globals['_CANCELRESTOREREQUEST']._serialized_end=1404
-  _globals['_CANCELRESTORERESPONSE']._serialized_start=1406
-  _globals['_CANCELRESTORERESPONSE']._serialized_end=1450
-  _globals['_BUCKETSERVICE']._serialized_start=1576
-  _globals['_BUCKETSERVICE']._serialized_end=2037
+  _globals['_RESTOREPROGRESS']._serialized_end=436
+  _globals['_SETBUCKETREQUEST']._serialized_start=438
+  _globals['_SETBUCKETREQUEST']._serialized_end=529
+  _globals['_SETBUCKETRESPONSE']._serialized_start=531
+  _globals['_SETBUCKETRESPONSE']._serialized_end=584
+  _globals['_DESCRIBEBUCKETREQUEST']._serialized_start=586
+  _globals['_DESCRIBEBUCKETREQUEST']._serialized_end=631
+  _globals['_DESCRIBEBUCKETRESPONSE']._serialized_start=634
+  _globals['_DESCRIBEBUCKETRESPONSE']._serialized_end=779
+  _globals['_VERIFYBUCKETREQUEST']._serialized_start=781
+  _globals['_VERIFYBUCKETREQUEST']._serialized_end=841
+  _globals['_VERIFYBUCKETRESPONSE']._serialized_start=844
+  _globals['_VERIFYBUCKETRESPONSE']._serialized_end=1007
+  _globals['_RESTOREREQUEST']._serialized_start=1010
+  _globals['_RESTOREREQUEST']._serialized_end=1195
+  _globals['_RESTORERESPONSE']._serialized_start=1197
+  _globals['_RESTORERESPONSE']._serialized_end=1323
+  _globals['_RESTOREDTOPIC']._serialized_start=1325
+  _globals['_RESTOREDTOPIC']._serialized_end=1391
+  _globals['_CANCELRESTOREREQUEST']._serialized_start=1393
+  _globals['_CANCELRESTOREREQUEST']._serialized_end=1415
+  _globals['_CANCELRESTORERESPONSE']._serialized_start=1417
+  _globals['_CANCELRESTORERESPONSE']._serialized_end=1461
+  _globals['_BUCKETSERVICE']._serialized_start=1587
+  _globals['_BUCKETSERVICE']._serialized_end=2048
 # @@protoc_insertion_point(module_scope)

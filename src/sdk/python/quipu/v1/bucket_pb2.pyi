@@ -43,20 +43,20 @@ class RestoreReport(_message.Message):
     def __init__(self, time_ms: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RestoreProgress(_message.Message):
-    __slots__ = ("time_ms", "partitions", "complete_partitions", "error", "losses", "is_partial")
+    __slots__ = ("time_ms", "partition_count", "complete_partitions", "error", "losses", "is_partial")
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
-    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
-    partitions: int
+    partition_count: int
     complete_partitions: int
     error: str
     losses: _containers.RepeatedScalarFieldContainer[str]
     is_partial: bool
-    def __init__(self, time_ms: _Optional[int] = ..., partitions: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ..., losses: _Optional[_Iterable[str]] = ..., is_partial: bool = ...) -> None: ...
+    def __init__(self, time_ms: _Optional[int] = ..., partition_count: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ..., losses: _Optional[_Iterable[str]] = ..., is_partial: bool = ...) -> None: ...
 
 class SetBucketRequest(_message.Message):
     __slots__ = ("url", "history_ms", "is_paused", "force")
@@ -123,12 +123,12 @@ class VerifyBucketResponse(_message.Message):
     def __init__(self, objects: _Optional[int] = ..., bytes: _Optional[int] = ..., damaged: _Optional[_Iterable[str]] = ..., losses: _Optional[_Iterable[str]] = ..., directories: _Optional[int] = ..., verified_directories: _Optional[int] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class RestoreRequest(_message.Message):
-    __slots__ = ("url", "topics", "time_ms", "rename", "is_copy", "is_partial", "validate_only", "excluded_topics", "force")
+    __slots__ = ("url", "topics", "time_ms", "rename", "is_drill", "is_partial", "validate_only", "excluded_topics", "force")
     URL_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     RENAME_FIELD_NUMBER: _ClassVar[int]
-    IS_COPY_FIELD_NUMBER: _ClassVar[int]
+    IS_DRILL_FIELD_NUMBER: _ClassVar[int]
     IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -137,12 +137,12 @@ class RestoreRequest(_message.Message):
     topics: _containers.RepeatedScalarFieldContainer[str]
     time_ms: int
     rename: str
-    is_copy: bool
+    is_drill: bool
     is_partial: bool
     validate_only: bool
     excluded_topics: _containers.RepeatedScalarFieldContainer[str]
     force: bool
-    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_copy: bool = ..., is_partial: bool = ..., validate_only: bool = ..., excluded_topics: _Optional[_Iterable[str]] = ..., force: bool = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_drill: bool = ..., is_partial: bool = ..., validate_only: bool = ..., excluded_topics: _Optional[_Iterable[str]] = ..., force: bool = ...) -> None: ...
 
 class RestoreResponse(_message.Message):
     __slots__ = ("time_ms", "topics", "takes_over", "losses", "notes")
@@ -159,12 +159,12 @@ class RestoreResponse(_message.Message):
     def __init__(self, time_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[RestoredTopic, _Mapping]]] = ..., takes_over: bool = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RestoredTopic(_message.Message):
-    __slots__ = ("name", "partitions")
+    __slots__ = ("name", "partition_count")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     name: str
-    partitions: int
-    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ...) -> None: ...
+    partition_count: int
+    def __init__(self, name: _Optional[str] = ..., partition_count: _Optional[int] = ...) -> None: ...
 
 class CancelRestoreRequest(_message.Message):
     __slots__ = ()

@@ -476,7 +476,7 @@ class RecoverMetadataRequest(_message.Message):
     validate_only: bool
     def __init__(self, node_id: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
 
-class MetadataCopy(_message.Message):
+class MetadataReplica(_message.Message):
     __slots__ = ("node_id", "alive", "applied_index")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ALIVE_FIELD_NUMBER: _ClassVar[int]
@@ -487,14 +487,14 @@ class MetadataCopy(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., alive: bool = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class RecoverMetadataResponse(_message.Message):
-    __slots__ = ("copies", "topic_count", "partition_count")
-    COPIES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("candidates", "topic_count", "partition_count")
+    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOPIC_COUNT_FIELD_NUMBER: _ClassVar[int]
     PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
-    copies: _containers.RepeatedCompositeFieldContainer[MetadataCopy]
+    candidates: _containers.RepeatedCompositeFieldContainer[MetadataReplica]
     topic_count: int
     partition_count: int
-    def __init__(self, copies: _Optional[_Iterable[_Union[MetadataCopy, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ...) -> None: ...
+    def __init__(self, candidates: _Optional[_Iterable[_Union[MetadataReplica, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ...) -> None: ...
 
 class RebalanceRequest(_message.Message):
     __slots__ = ("action", "rate_bytes")
@@ -517,16 +517,16 @@ class ReplicaMove(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., from_node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ...) -> None: ...
 
 class RebalanceResponse(_message.Message):
-    __slots__ = ("moves", "reassigning_partitions", "running", "silent_nodes")
+    __slots__ = ("moves", "reassigning_partitions", "running", "silent_node_ids")
     MOVES_FIELD_NUMBER: _ClassVar[int]
     REASSIGNING_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
-    SILENT_NODES_FIELD_NUMBER: _ClassVar[int]
+    SILENT_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
     moves: _containers.RepeatedCompositeFieldContainer[ReplicaMove]
     reassigning_partitions: int
     running: bool
-    silent_nodes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., reassigning_partitions: _Optional[int] = ..., running: bool = ..., silent_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
+    silent_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., reassigning_partitions: _Optional[int] = ..., running: bool = ..., silent_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FinalizeUpgradeRequest(_message.Message):
     __slots__ = ()

@@ -193,7 +193,7 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecoverMetadata(self, request, context):
-        """Recovers the cluster from one node's copy of the metadata after a majority of the metadata
+        """Recovers the cluster from one node's replica of the metadata after a majority of the metadata
         replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
         leader or a majority of its replicas is running.
         """

@@ -550,7 +550,7 @@ class FetchOffsetsRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., find_delayed: bool = ...) -> None: ...
 
 class GroupOffset(_message.Message):
-    __slots__ = ("topic", "partition", "next_offset", "committed", "metadata", "leader_epoch", "generation", "member_id", "log_start_offset", "high_watermark", "lag", "lag_ms", "skipped_records", "error", "leased", "retrying", "dead_letters", "delayed", "full", "breaker_open", "skips")
+    __slots__ = ("topic", "partition", "next_offset", "committed", "metadata", "leader_epoch", "generation", "member_id", "log_start_offset", "high_watermark", "lag", "lag_ms", "missed_records", "error", "leased", "retrying", "dead_letters", "delayed", "full", "breaker_open", "skips")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -563,7 +563,7 @@ class GroupOffset(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
-    SKIPPED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MISSED_RECORDS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     LEASED_FIELD_NUMBER: _ClassVar[int]
     RETRYING_FIELD_NUMBER: _ClassVar[int]
@@ -584,7 +584,7 @@ class GroupOffset(_message.Message):
     high_watermark: int
     lag: int
     lag_ms: int
-    skipped_records: int
+    missed_records: int
     error: _error_pb2.ErrorDetail
     leased: int
     retrying: int
@@ -593,7 +593,7 @@ class GroupOffset(_message.Message):
     full: bool
     breaker_open: bool
     skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: bool = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., skipped_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: bool = ..., breaker_open: bool = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: bool = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., missed_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: bool = ..., breaker_open: bool = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class FetchOffsetsResponse(_message.Message):
     __slots__ = ("offsets", "next_page_token")

@@ -12,7 +12,7 @@ class MirrorState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     MIRROR_STATE_UNSPECIFIED: _ClassVar[MirrorState]
     MIRROR_STATE_LIVE: _ClassVar[MirrorState]
-    MIRROR_STATE_COPYING: _ClassVar[MirrorState]
+    MIRROR_STATE_BEHIND: _ClassVar[MirrorState]
     MIRROR_STATE_CONNECTING: _ClassVar[MirrorState]
     MIRROR_STATE_PAUSED: _ClassVar[MirrorState]
     MIRROR_STATE_STALLED: _ClassVar[MirrorState]
@@ -23,7 +23,7 @@ class MirrorState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MIRROR_STATE_DIVERGED: _ClassVar[MirrorState]
 MIRROR_STATE_UNSPECIFIED: MirrorState
 MIRROR_STATE_LIVE: MirrorState
-MIRROR_STATE_COPYING: MirrorState
+MIRROR_STATE_BEHIND: MirrorState
 MIRROR_STATE_CONNECTING: MirrorState
 MIRROR_STATE_PAUSED: MirrorState
 MIRROR_STATE_STALLED: MirrorState
@@ -274,7 +274,7 @@ class KeepRecordsResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class CopyProgress(_message.Message):
+class MirrorProgress(_message.Message):
     __slots__ = ("topic_id", "partition", "end_offset", "needed_offset")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -286,17 +286,17 @@ class CopyProgress(_message.Message):
     needed_offset: int
     def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., end_offset: _Optional[int] = ..., needed_offset: _Optional[int] = ...) -> None: ...
 
-class ReportCopiesRequest(_message.Message):
-    __slots__ = ("cluster_id", "copies", "renamed")
+class ReportMirrorsRequest(_message.Message):
+    __slots__ = ("cluster_id", "mirrors", "renamed")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    COPIES_FIELD_NUMBER: _ClassVar[int]
+    MIRRORS_FIELD_NUMBER: _ClassVar[int]
     RENAMED_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
-    copies: _containers.RepeatedCompositeFieldContainer[CopyProgress]
+    mirrors: _containers.RepeatedCompositeFieldContainer[MirrorProgress]
     renamed: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., renamed: bool = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., mirrors: _Optional[_Iterable[_Union[MirrorProgress, _Mapping]]] = ..., renamed: bool = ...) -> None: ...
 
-class CopyLag(_message.Message):
+class MirrorLag(_message.Message):
     __slots__ = ("high_watermark", "lag_ms", "error")
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
@@ -306,11 +306,11 @@ class CopyLag(_message.Message):
     error: _error_pb2.ErrorDetail
     def __init__(self, high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
 
-class ReportCopiesResponse(_message.Message):
+class ReportMirrorsResponse(_message.Message):
     __slots__ = ("lags",)
     LAGS_FIELD_NUMBER: _ClassVar[int]
-    lags: _containers.RepeatedCompositeFieldContainer[CopyLag]
-    def __init__(self, lags: _Optional[_Iterable[_Union[CopyLag, _Mapping]]] = ...) -> None: ...
+    lags: _containers.RepeatedCompositeFieldContainer[MirrorLag]
+    def __init__(self, lags: _Optional[_Iterable[_Union[MirrorLag, _Mapping]]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
     __slots__ = ("topic", "topic_id", "partition", "after", "end", "deleted_before")

@@ -68,7 +68,7 @@ class LinkServiceServicer(object):
 
     def CreateLink(self, request, context):
         """Creates a link. The cluster then copies all matching topics of the origin, with the same
-        offsets, append times and configuration. Their copies are read-only.
+        offsets, append times and configuration. Their mirrors are read-only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,10 +299,10 @@ class OriginServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_link__pb2.KeepRecordsRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_link__pb2.KeepRecordsResponse.FromString,
                 _registered_method=True)
-        self.ReportCopies = channel.unary_unary(
-                '/quipu.v1.OriginService/ReportCopies',
-                request_serializer=quipu_dot_v1_dot_link__pb2.ReportCopiesRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_link__pb2.ReportCopiesResponse.FromString,
+        self.ReportMirrors = channel.unary_unary(
+                '/quipu.v1.OriginService/ReportMirrors',
+                request_serializer=quipu_dot_v1_dot_link__pb2.ReportMirrorsRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_link__pb2.ReportMirrorsResponse.FromString,
                 _registered_method=True)
         self.Pull = channel.unary_stream(
                 '/quipu.v1.OriginService/Pull',
@@ -332,8 +332,8 @@ class OriginServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReportCopies(self, request, context):
-        """Reports the progress of another cluster's copies, and returns their lag.
+    def ReportMirrors(self, request, context):
+        """Reports the progress of another cluster's mirrors, and returns their lag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -359,10 +359,10 @@ def add_OriginServiceServicer_to_server(servicer, server):
                     request_deserializer=quipu_dot_v1_dot_link__pb2.KeepRecordsRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_link__pb2.KeepRecordsResponse.SerializeToString,
             ),
-            'ReportCopies': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReportCopies,
-                    request_deserializer=quipu_dot_v1_dot_link__pb2.ReportCopiesRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_link__pb2.ReportCopiesResponse.SerializeToString,
+            'ReportMirrors': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportMirrors,
+                    request_deserializer=quipu_dot_v1_dot_link__pb2.ReportMirrorsRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_link__pb2.ReportMirrorsResponse.SerializeToString,
             ),
             'Pull': grpc.unary_stream_rpc_method_handler(
                     servicer.Pull,
@@ -437,7 +437,7 @@ class OriginService(object):
             _registered_method=True)
 
     @staticmethod
-    def ReportCopies(request,
+    def ReportMirrors(request,
             target,
             options=(),
             channel_credentials=None,
@@ -450,9 +450,9 @@ class OriginService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quipu.v1.OriginService/ReportCopies',
-            quipu_dot_v1_dot_link__pb2.ReportCopiesRequest.SerializeToString,
-            quipu_dot_v1_dot_link__pb2.ReportCopiesResponse.FromString,
+            '/quipu.v1.OriginService/ReportMirrors',
+            quipu_dot_v1_dot_link__pb2.ReportMirrorsRequest.SerializeToString,
+            quipu_dot_v1_dot_link__pb2.ReportMirrorsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -82,7 +82,7 @@ class DescribeStandbyRequest(_message.Message):
     def __init__(self, is_brief: bool = ...) -> None: ...
 
 class DescribeStandbyResponse(_message.Message):
-    __slots__ = ("cluster", "peer", "is_serving", "state", "obstacles", "lag_ms", "lag_records", "silent_ms", "copying_topics")
+    __slots__ = ("cluster", "peer", "is_serving", "state", "obstacles", "lag_ms", "lag_records", "silent_ms", "incomplete_topics")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     IS_SERVING_FIELD_NUMBER: _ClassVar[int]
@@ -91,7 +91,7 @@ class DescribeStandbyResponse(_message.Message):
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
-    COPYING_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_TOPICS_FIELD_NUMBER: _ClassVar[int]
     cluster: ClusterStatus
     peer: ClusterStatus
     is_serving: bool
@@ -100,8 +100,8 @@ class DescribeStandbyResponse(_message.Message):
     lag_ms: int
     lag_records: int
     silent_ms: int
-    copying_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[_Union[ClusterStatus, _Mapping]] = ..., peer: _Optional[_Union[ClusterStatus, _Mapping]] = ..., is_serving: bool = ..., state: _Optional[_Union[StandbyState, str]] = ..., obstacles: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., silent_ms: _Optional[int] = ..., copying_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    incomplete_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster: _Optional[_Union[ClusterStatus, _Mapping]] = ..., peer: _Optional[_Union[ClusterStatus, _Mapping]] = ..., is_serving: bool = ..., state: _Optional[_Union[StandbyState, str]] = ..., obstacles: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., silent_ms: _Optional[int] = ..., incomplete_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ()
@@ -114,12 +114,12 @@ class SwitchoverResponse(_message.Message):
     def __init__(self, pause_ms: _Optional[int] = ...) -> None: ...
 
 class FailoverRequest(_message.Message):
-    __slots__ = ("partial", "validate_only")
-    PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("is_partial", "validate_only")
+    IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
-    partial: bool
+    is_partial: bool
     validate_only: bool
-    def __init__(self, partial: bool = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, is_partial: bool = ..., validate_only: bool = ...) -> None: ...
 
 class FailoverResponse(_message.Message):
     __slots__ = ("before", "aborted_partitions")

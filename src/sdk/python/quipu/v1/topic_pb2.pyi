@@ -15,22 +15,22 @@ class UnavailableReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     UNAVAILABLE_REASON_STOPPED: _ClassVar[UnavailableReason]
     UNAVAILABLE_REASON_BEHIND: _ClassVar[UnavailableReason]
 
-class CopyState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class ReplicaFilesState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    COPY_STATE_UNSPECIFIED: _ClassVar[CopyState]
-    COPY_STATE_RUNNING: _ClassVar[CopyState]
-    COPY_STATE_STOPPED: _ClassVar[CopyState]
-    COPY_STATE_QUARANTINED: _ClassVar[CopyState]
-    COPY_STATE_DIVERGED: _ClassVar[CopyState]
+    REPLICA_FILES_STATE_UNSPECIFIED: _ClassVar[ReplicaFilesState]
+    REPLICA_FILES_STATE_RUNNING: _ClassVar[ReplicaFilesState]
+    REPLICA_FILES_STATE_STOPPED: _ClassVar[ReplicaFilesState]
+    REPLICA_FILES_STATE_QUARANTINED: _ClassVar[ReplicaFilesState]
+    REPLICA_FILES_STATE_DIVERGED: _ClassVar[ReplicaFilesState]
 UNAVAILABLE_REASON_UNSPECIFIED: UnavailableReason
 UNAVAILABLE_REASON_NODE_DOWN: UnavailableReason
 UNAVAILABLE_REASON_STOPPED: UnavailableReason
 UNAVAILABLE_REASON_BEHIND: UnavailableReason
-COPY_STATE_UNSPECIFIED: CopyState
-COPY_STATE_RUNNING: CopyState
-COPY_STATE_STOPPED: CopyState
-COPY_STATE_QUARANTINED: CopyState
-COPY_STATE_DIVERGED: CopyState
+REPLICA_FILES_STATE_UNSPECIFIED: ReplicaFilesState
+REPLICA_FILES_STATE_RUNNING: ReplicaFilesState
+REPLICA_FILES_STATE_STOPPED: ReplicaFilesState
+REPLICA_FILES_STATE_QUARANTINED: ReplicaFilesState
+REPLICA_FILES_STATE_DIVERGED: ReplicaFilesState
 
 class CreateTopicRequest(_message.Message):
     __slots__ = ("name", "partition_count", "replication_factor", "config", "validate_only")
@@ -247,7 +247,7 @@ class DeleteAllRecordsResponse(_message.Message):
     records: int
     def __init__(self, records: _Optional[int] = ...) -> None: ...
 
-class DescribeCopyRequest(_message.Message):
+class DescribeReplicaFilesRequest(_message.Message):
     __slots__ = ("topic", "partition")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -255,15 +255,15 @@ class DescribeCopyRequest(_message.Message):
     partition: int
     def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
 
-class DescribeCopyResponse(_message.Message):
-    __slots__ = ("copy",)
-    COPY_FIELD_NUMBER: _ClassVar[int]
-    copy: PartitionCopy
-    def __init__(self, copy: _Optional[_Union[PartitionCopy, _Mapping]] = ...) -> None: ...
+class DescribeReplicaFilesResponse(_message.Message):
+    __slots__ = ("files",)
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    files: ReplicaFiles
+    def __init__(self, files: _Optional[_Union[ReplicaFiles, _Mapping]] = ...) -> None: ...
 
-class PartitionCopy(_message.Message):
-    __slots__ = ("node", "state", "is_leader", "leader_epoch", "log_start_offset", "log_end_offset", "end_time_ms", "missing", "checked_offset", "lost_entries", "end_leader_epoch", "end_index", "leader_node")
-    NODE_FIELD_NUMBER: _ClassVar[int]
+class ReplicaFiles(_message.Message):
+    __slots__ = ("node_id", "state", "is_leader", "leader_epoch", "log_start_offset", "log_end_offset", "end_time_ms", "missing", "checked_offset", "lost_entries", "end_leader_epoch", "end_index", "leader_id")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     IS_LEADER_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -275,9 +275,9 @@ class PartitionCopy(_message.Message):
     LOST_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     END_LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     END_INDEX_FIELD_NUMBER: _ClassVar[int]
-    LEADER_NODE_FIELD_NUMBER: _ClassVar[int]
-    node: int
-    state: CopyState
+    LEADER_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    state: ReplicaFilesState
     is_leader: bool
     leader_epoch: int
     log_start_offset: int
@@ -288,31 +288,31 @@ class PartitionCopy(_message.Message):
     lost_entries: int
     end_leader_epoch: int
     end_index: int
-    leader_node: int
-    def __init__(self, node: _Optional[int] = ..., state: _Optional[_Union[CopyState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_node: _Optional[int] = ...) -> None: ...
+    leader_id: int
+    def __init__(self, node_id: _Optional[int] = ..., state: _Optional[_Union[ReplicaFilesState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_id: _Optional[int] = ...) -> None: ...
 
 class RecoverPartitionRequest(_message.Message):
-    __slots__ = ("topic", "partition", "node", "validate_only", "allow_empty")
+    __slots__ = ("topic", "partition", "node_id", "validate_only", "allow_empty")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
     ALLOW_EMPTY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
-    node: int
+    node_id: int
     validate_only: bool
     allow_empty: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node: _Optional[int] = ..., validate_only: bool = ..., allow_empty: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node_id: _Optional[int] = ..., validate_only: bool = ..., allow_empty: bool = ...) -> None: ...
 
 class RecoverPartitionResponse(_message.Message):
-    __slots__ = ("copies", "silent_nodes", "replicas", "leader_epoch")
-    COPIES_FIELD_NUMBER: _ClassVar[int]
-    SILENT_NODES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("candidates", "silent_node_ids", "replicas", "leader_epoch")
+    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
+    SILENT_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    copies: _containers.RepeatedCompositeFieldContainer[PartitionCopy]
-    silent_nodes: _containers.RepeatedScalarFieldContainer[int]
+    candidates: _containers.RepeatedCompositeFieldContainer[ReplicaFiles]
+    silent_node_ids: _containers.RepeatedScalarFieldContainer[int]
     replicas: _containers.RepeatedScalarFieldContainer[int]
     leader_epoch: int
-    def __init__(self, copies: _Optional[_Iterable[_Union[PartitionCopy, _Mapping]]] = ..., silent_nodes: _Optional[_Iterable[int]] = ..., replicas: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, candidates: _Optional[_Iterable[_Union[ReplicaFiles, _Mapping]]] = ..., silent_node_ids: _Optional[_Iterable[int]] = ..., replicas: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...

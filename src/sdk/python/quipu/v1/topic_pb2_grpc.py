@@ -75,10 +75,10 @@ class TopicServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_topic__pb2.DeleteAllRecordsRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_topic__pb2.DeleteAllRecordsResponse.FromString,
                 _registered_method=True)
-        self.DescribeCopy = channel.unary_unary(
-                '/quipu.v1.TopicService/DescribeCopy',
-                request_serializer=quipu_dot_v1_dot_topic__pb2.DescribeCopyRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_topic__pb2.DescribeCopyResponse.FromString,
+        self.DescribeReplicaFiles = channel.unary_unary(
+                '/quipu.v1.TopicService/DescribeReplicaFiles',
+                request_serializer=quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesResponse.FromString,
                 _registered_method=True)
         self.RecoverPartition = channel.unary_unary(
                 '/quipu.v1.TopicService/RecoverPartition',
@@ -150,16 +150,17 @@ class TopicServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DescribeCopy(self, request, context):
-        """Describes the responding node's copy of a partition. The node reads the copy to verify it.
+    def DescribeReplicaFiles(self, request, context):
+        """Describes the files of a partition's replica on the responding node, even if the replica is
+        stopped. The node reads the files to verify them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecoverPartition(self, request, context):
-        """Recovers a partition from one node's copy after a majority of its replicas is lost. Records
-        stored only in other copies are lost. Fails if the partition has a leader.
+        """Recovers a partition from one node's replica after a majority of its replicas is lost. Records
+        stored only in other replicas are lost. Fails if the partition has a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -208,10 +209,10 @@ def add_TopicServiceServicer_to_server(servicer, server):
                     request_deserializer=quipu_dot_v1_dot_topic__pb2.DeleteAllRecordsRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_topic__pb2.DeleteAllRecordsResponse.SerializeToString,
             ),
-            'DescribeCopy': grpc.unary_unary_rpc_method_handler(
-                    servicer.DescribeCopy,
-                    request_deserializer=quipu_dot_v1_dot_topic__pb2.DescribeCopyRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_topic__pb2.DescribeCopyResponse.SerializeToString,
+            'DescribeReplicaFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeReplicaFiles,
+                    request_deserializer=quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesResponse.SerializeToString,
             ),
             'RecoverPartition': grpc.unary_unary_rpc_method_handler(
                     servicer.RecoverPartition,
@@ -447,7 +448,7 @@ class TopicService(object):
             _registered_method=True)
 
     @staticmethod
-    def DescribeCopy(request,
+    def DescribeReplicaFiles(request,
             target,
             options=(),
             channel_credentials=None,
@@ -460,9 +461,9 @@ class TopicService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quipu.v1.TopicService/DescribeCopy',
-            quipu_dot_v1_dot_topic__pb2.DescribeCopyRequest.SerializeToString,
-            quipu_dot_v1_dot_topic__pb2.DescribeCopyResponse.FromString,
+            '/quipu.v1.TopicService/DescribeReplicaFiles',
+            quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesRequest.SerializeToString,
+            quipu_dot_v1_dot_topic__pb2.DescribeReplicaFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,
