@@ -132,7 +132,7 @@ struct Selection {
 
 const AFTER_HELP: &str = "\
 Run all commands against the cluster that holds the mirrors. The other cluster needs no
-configuration. These mirror topics have the same offsets, timestamps and settings, and are
+configuration. The mirrors have the same offsets, timestamps and settings, and are
 read-only. To copy a topic again, delete its mirror. To stop copying it, exclude it. To survive
 the loss of a whole cluster, see `quipu standby --help` instead.
 

@@ -89,7 +89,7 @@ async fn producers_of(
             found
                 .ok()
                 .and_then(|mut found| found.topics.pop()?.partitions.pop())
-                .ok_or(Error::NoLeader)
+                .ok_or(Error::NotReady("the leader of the partition has not responded"))
         }
         _ => {
             let active_producers =

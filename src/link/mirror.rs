@@ -69,7 +69,7 @@ struct Job {
     role_version: u64,
 }
 
-/// Runs a mirror for each mirrored partition that this node leads.
+/// Runs a task for each mirror that this node leads.
 pub struct MirrorTasks {
     context: Context,
     states: watch::Receiver<Arc<State>>,
@@ -88,7 +88,7 @@ struct RunningMirror {
 }
 
 impl RunningMirror {
-    /// Returns true if the mirror uses the current addresses and credentials of this link.
+    /// Returns true if the task uses the current addresses and credentials of this link.
     fn is_for(&self, link: &Link) -> bool {
         Source::of(&self.link) == Source::of(link)
     }
@@ -119,7 +119,7 @@ impl MirrorTasks {
         }
     }
 
-    /// Starts the missing mirrors, and ends those of partitions that this node no longer leads.
+    /// Starts the missing tasks, and ends those of partitions that this node no longer leads.
     fn adjust(&mut self) -> Result<(), Failures> {
         let jobs = self.jobs();
         let mirrors = self.context.mirrors();
@@ -524,7 +524,8 @@ impl Mirror {
         MirrorStart { role_version: self.job.role_version, common_end, ..start }.check()
     }
 
-    /// Appends a start to a mirror at the position `before`, and returns the new position.
+    /// Appends a start entry to the mirror's log at the position `before`, and returns the new
+    /// position.
     async fn start(
         &self,
         start: MirrorStart,
@@ -632,7 +633,7 @@ impl Mirror {
             after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
             end,
             // The offset before which the mirror may lack tombstones. `open` sets it when it
-            // continues a mirror.
+            // resumes pulling.
             deleted_before: 0,
         }
     }

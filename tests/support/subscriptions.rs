@@ -79,7 +79,7 @@ pub async fn total(
 
 pub async fn wait_for_lag(client: &Client, group: &str, lag: u64) {
     wait_for(&format!("the lag {lag} of {group}"), async || {
-        let found = total(client, group, GroupOffset::lag).await;
+        let found = total(client, group, api::GroupOffset::lag).await;
         if found == Some(lag) { Ok(()) } else { Err(found) }
     })
     .await;
@@ -93,7 +93,7 @@ pub async fn drain(client: &Client, queue: &str) -> Vec<u64> {
             numbers.push(number(&delivery));
             ack(client, &delivery).await;
         }
-        total(client, queue, GroupOffset::lag).await == Some(0)
+        total(client, queue, api::GroupOffset::lag).await == Some(0)
     })
     .await;
     numbers

@@ -371,7 +371,7 @@ async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
                     clippy::let_underscore_must_use,
                     reason = "the caller repeats the transfer"
                 )]
-                let _ = peer::transfer_replica(channel, cluster, log, to).await;
+                let _ = peer::transfer_leadership(channel, cluster, log, to).await;
             }
         }
         Route::Unknown => {}

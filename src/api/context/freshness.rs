@@ -107,7 +107,8 @@ impl Context {
     /// Cancel safe: it has no effect but the wait.
     ///
     /// # Errors
-    /// [`Error::Starting`] for [`Freshness::SinceStart`], and [`Error::NoLeader`] otherwise.
+    /// [`Error::Starting`] for [`Freshness::SinceStart`], and otherwise [`Error::NoLeader`], or
+    /// [`Error::NotReady`] if this node is behind.
     pub async fn state(&self, freshness: Freshness) -> Result<Arc<State>, Error> {
         match freshness {
             Freshness::SinceStart => self.state_since_start().await,
@@ -191,8 +192,12 @@ impl Context {
         if !confirmations.is_confirmed(arrived, age_max) {
             // The answer covers only the changes from before the request, so its start counts.
             let began = Instant::now();
-            if self.proposer().catch_up(deadline).await != Ok(true) {
-                return Err(Error::NoLeader);
+            match self.proposer().catch_up(deadline).await {
+                Ok(true) => {}
+                Ok(false) => {
+                    return Err(Error::NotReady("this node is still applying the metadata"));
+                }
+                Err(_) => return Err(Error::NoLeader),
             }
             *confirmations.confirmed_at() = Some(began);
         }

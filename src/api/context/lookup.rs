@@ -233,18 +233,18 @@ impl Context {
     /// Follows the newest metadata, and runs `find` on it.
     ///
     /// # Errors
-    /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this
-    /// node cannot follow the newest metadata, which may have it.
+    /// Those of `find`. [`Error::Starting`] or those of [`Self::state`] if something is missing and
+    /// this node cannot follow the newest metadata, which may have it.
     pub(crate) async fn find_newest<T>(
         &self,
         find: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let is_newest = self.state(Freshness::Linearizable).await.is_ok();
-        match find() {
-            Err(error) if is_missing(&error) && !is_newest => {
-                Err(self.local_state().err().unwrap_or(Error::NoLeader))
+        let newest = self.state(Freshness::Linearizable).await;
+        match (find(), newest) {
+            (Err(error), Err(stale)) if is_missing(&error) => {
+                Err(self.local_state().err().unwrap_or(stale))
             }
-            found => found,
+            (found, _) => found,
         }
     }
 }

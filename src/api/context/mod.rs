@@ -506,10 +506,11 @@ impl Context {
     /// Returns the channel to another node.
     ///
     /// # Errors
-    /// [`Error::NoLeader`] if its address is unknown.
+    /// [`Error::NotReady`] if its address is unknown.
     pub fn channel(&self, node: NodeId) -> Result<Channel, Error> {
-        let address = self.node().peer_address(node).ok_or(Error::NoLeader)?;
-        self.channels().get(node, &address).map_err(|_| Error::NoLeader)
+        const UNKNOWN: Error = Error::NotReady("the responsible node has no valid address yet");
+        let address = self.node().peer_address(node).ok_or(UNKNOWN)?;
+        self.channels().get(node, &address).map_err(|_| UNKNOWN)
     }
 
     /// Sends a request to another node on behalf of a call.
@@ -528,6 +529,10 @@ impl Context {
 
     /// Returns the error that this node does not lead a partition, with the leader if it is known.
     pub fn not_leader(&self, log: LogId) -> Error {
+        if self.node().replica(log).is_some_and(|it| it.is_leader() && it.status().is_mirror) {
+            // See `route_for_groups`.
+            return Error::NotReady("the partition is changing its role");
+        }
         let leader = self
             .node()
             .live_leader_of(log)

@@ -87,7 +87,7 @@ impl Channels {
     ///
     /// # Errors
     /// [`PeerError`] if the address is invalid.
-    pub(crate) fn get(&self, node: NodeId, address: &str) -> Result<Channel, PeerError> {
+    pub fn get(&self, node: NodeId, address: &str) -> Result<Channel, PeerError> {
         let mut by_node = self.by_node.lock().expect("no thread panics with the lock");
         if let Some((_, channel)) = by_node.get(&node).filter(|(current, _)| current == address) {
             return Ok(channel.clone());

@@ -318,7 +318,7 @@ fn entry_of(copied: TransferredEntry) -> Option<Entry> {
 ///
 /// # Errors
 /// [`PeerError`].
-pub async fn transfer_replica(
+pub async fn transfer_leadership(
     channel: Channel,
     cluster: ClusterId,
     log: LogId,

@@ -25,7 +25,7 @@ pub use self::channels::{
 };
 pub use self::client::{
     Heartbeat, NodeIdentity, PeerError, ReplicaStatus, announce, identify, inspect_replica,
-    propose_at, send_bootstrap, supported_level, transfer_records, transfer_replica,
+    propose_at, send_bootstrap, supported_level, transfer_leadership, transfer_records,
 };
 pub use self::error::CallError;
 pub use self::produce_stream::{ForwardStream, ResponseReceiver};

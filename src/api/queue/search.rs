@@ -277,7 +277,7 @@ pub async fn serve(
         let FirstFound { partition, is_complete } = search.first().await;
         if partition.is_none() && !is_complete {
             // The caller must not conclude that the partitions have no records.
-            return Err(Error::NoLeader);
+            return Err(Error::NotReady("some partitions of the queue have not responded"));
         }
         partition
     } else {

@@ -182,10 +182,13 @@ async fn locate(
 ) -> Result<(BTreeMap<(Id, LogId), Deliveries>, Vec<String>), Error> {
     let parsed = parse(&receipts)?;
     let are_known = || parsed.iter().all(|receipt| find(context, receipt).is_some());
-    if !are_known() && context.state(Freshness::Linearizable).await.is_err() && !are_known() {
+    if !are_known()
+        && let Err(error) = context.state(Freshness::Linearizable).await
+        && !are_known()
+    {
         // The queue may be newer than the metadata of this node. If the response reported the
         // receipts as lost, the workers would give up records that they still hold.
-        return Err(Error::NoLeader);
+        return Err(error);
     }
     let mut lost = Vec::new();
     let mut by_log: BTreeMap<(Id, LogId), Deliveries> = BTreeMap::new();

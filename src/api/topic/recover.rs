@@ -261,7 +261,7 @@ fn check(
     Ok(files.log_end_offset)
 }
 
-/// Collects the replicas of all nodes. Returns the replicas, and the nodes that did not answer.
+/// Collects the replica files of all nodes. Returns them, and the nodes that did not answer.
 ///
 /// # Errors
 /// [`Error::Precondition`] if a node is still starting. Its replica may be the newest one.
@@ -296,7 +296,7 @@ async fn candidates(
     Ok((candidates, silent_nodes))
 }
 
-/// Asks a node for its replica. If the node is restarting, tries again until `until`.
+/// Asks a node to describe its replica files. If the node is restarting, tries again until `until`.
 ///
 /// DURABILITY: the recovery leaves out the replica of a node that does not answer, although it can
 /// be the newest one.
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_copy_is_preferably_a_whole_one() {
+    fn the_newest_replica_is_preferably_a_whole_one() {
         let request = api::RecoverPartitionRequest::default();
         let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
         assert_eq!(newest(&[files(1, 2, 9), files(2, 3, 5), files(3, 3, 4)]), Some(2));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_diverged_copy_is_never_chosen() {
+    fn a_diverged_replica_is_never_chosen() {
         let request = api::RecoverPartitionRequest::default();
         let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
         let diverged =

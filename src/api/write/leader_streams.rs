@@ -36,7 +36,7 @@ impl LeaderStreams {
     /// Returns the stream for a request to another node.
     ///
     /// # Errors
-    /// [`Error::NoLeader`] if the address of the node is unknown.
+    /// [`Error::NotReady`] if the address of the node is unknown.
     pub(super) fn stream(
         &mut self,
         context: &Context,

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_without_a_copy_are_reported_with_complete_commands() {
+    fn topics_without_a_mirror_are_reported_with_complete_commands() {
         let mut status = DescribeLinkResponse {
             link: Some(link()),
             partitions: vec![partition(MirrorState::OriginDeleted)],

@@ -35,9 +35,9 @@ pub struct MirrorStatus {
     pub high_watermark: u64,
     /// The age of the first missing record at the last measurement.
     pub lag_ms_then: u64,
-    /// The last measurement by the leader of the origin, or the start of the mirror.
+    /// The last measurement by the leader of the origin, or the start of the task.
     pub measured: Instant,
-    /// The time of the last contact, or of the start of the mirror.
+    /// The time of the last contact, or of the start of the task.
     pub contact: Instant,
     /// True once the leader of the origin has answered.
     pub has_contact: bool,
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn late_reports_do_not_undo_the_progress_of_a_copy() {
+    fn late_reports_do_not_undo_the_progress_of_a_mirror() {
         let mirrors = Mirrors::default();
         let log = LogId(uuid::Uuid::from_u128(1));
         mirrors.start(log, "hq");
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_whose_origin_is_silent_does_not_count_as_current() {
+    fn a_mirror_whose_origin_is_silent_does_not_count_as_current() {
         let mut status = MirrorStatus { is_open: true, ..MirrorStatus::new("hq") };
         status.note_lag(0, 0);
         status.contact -= SILENT_AFTER * 2;

@@ -772,7 +772,8 @@ impl State {
         self.check_nodes(&recover.nodes)?;
         self.unchanged_partition(recover.id, recover.partition, recover.partition_epoch)?;
         // DURABILITY: nodes that had replicas get new ids, too. Their replicas may have
-        // acknowledged entries that the files lack, and voted in terms that it does not know.
+        // acknowledged entries that the files lack, and voted in terms that the new replica does
+        // not know.
         let mut target: Vec<u64> =
             recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
         let replica = target[0];

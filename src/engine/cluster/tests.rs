@@ -511,7 +511,7 @@ fn a_recovered_partition_gets_replicas_on_live_nodes_first() {
     };
     assert_eq!(nodes(3, &[]), [3, 1, 2]);
     assert_eq!(nodes(3, &[1, 2]), [3, 4, 5]);
-    assert_eq!(nodes(5, &[1, 2]), [5, 3, 4], "the copy may be on a node without a replica");
+    assert_eq!(nodes(5, &[1, 2]), [5, 3, 4], "the files may be on a node without a replica");
     assert_eq!(nodes(3, &[1, 2, 4, 5]), [3, 1, 2], "they get replicas when they return");
     assert_eq!(nodes(3, &[1, 4, 5]), [3, 2, 1], "the partition keeps its number of replicas");
 }

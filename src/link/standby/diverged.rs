@@ -303,7 +303,8 @@ pub async fn resend(
         Error::Precondition(format!("create the topic {} in the primary first", past.name))
     })?;
     let led = Leader::all(context, topic, past).await;
-    let leader = led.iter().find(|it| it.partition == request.partition).ok_or(Error::NoLeader)?;
+    let leader = led.iter().find(|it| it.partition == request.partition);
+    let leader = leader.ok_or(Error::NotReady("the partition is changing its role"))?;
     let (records, next) = leader.next_batch(unsent.offset, call).await?;
     let count = records.len() as u64;
     if count > 0 {

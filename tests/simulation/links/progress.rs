@@ -259,10 +259,11 @@ async fn invalid_reports_of_other_clusters_have_no_effect() {
         needed_offset: Some(needed_offset),
     };
     let copies = vec![copy("", 0, 5), copy(&topic_id, 9, 5), copy(&topic_id, 0, u64::MAX)];
-    let report = ReportMirrorsRequest { cluster_id: keep.cluster_id, copies, renamed: false };
+    let report =
+        ReportMirrorsRequest { cluster_id: keep.cluster_id, mirrors: copies, renamed: false };
     let lags = client.report_mirrors(report.clone()).await.unwrap();
     assert!(lags.iter().all(|lag| lag.error.is_some()), "{lags:?}");
-    let many = ReportMirrorsRequest { copies: vec![copy("", 0, 5); 1_001], ..report.clone() };
+    let many = ReportMirrorsRequest { mirrors: vec![copy("", 0, 5); 1_001], ..report.clone() };
     assert!(matches!(client.report_mirrors(many).await, Err(Error::InvalidRequest(_))));
     let group = format!("link.{}", report.cluster_id);
     let offsets = client.fetch_offsets(&group, Vec::new()).await.unwrap();

@@ -322,7 +322,7 @@ async fn a_recovery_tells_a_diverged_copy_from_a_damaged_one() {
     let plan = RecoverPartitionRequest {
         topic,
         partition: 0,
-        node: leader,
+        node_id: leader,
         validate_only: true,
         allow_empty: false,
     };

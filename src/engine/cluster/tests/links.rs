@@ -35,7 +35,7 @@ fn create_mirror(log: &mut Log, n: u64) {
 }
 
 #[test]
-fn a_copy_keeps_its_own_settings_until_they_change_in_the_origin() {
+fn a_mirror_keeps_its_own_settings_until_they_change_in_the_origin() {
     let mut log = Log::of_nodes(&[""]);
     create_mirror(&mut log, 1);
     let id = topic_id(1);
@@ -84,7 +84,7 @@ fn no_mirror_outlives_its_link() {
 }
 
 #[test]
-fn the_gaps_of_a_copy_are_added_up_once_and_deleted_with_it() {
+fn the_gaps_of_a_mirror_are_added_up_once_and_deleted_with_it() {
     let mut log = Log::of_nodes(&[""]);
     create_mirror(&mut log, 1);
     let topic = topic_id(1);
