@@ -75,7 +75,7 @@ async fn records_expire_without_a_worker() {
     ack(&client, &next(&client, QUEUE).await).await;
     sleep(Duration::from_secs(25)).await;
     send_one(&client, TOPIC, "key", "young", Duration::ZERO).await;
-    assert_eq!(total(&client, "plain", |offset| offset.lag()).await, Some(5_001));
+    assert_eq!(total(&client, "plain", GroupOffset::lag).await, Some(5_001));
     for (name, ..) in queues {
         wait_for_lag(&client, name, 1).await;
     }
@@ -123,10 +123,7 @@ async fn deleting_records_also_deletes_the_copies_in_their_queues() {
     let (_cluster, client) = start_with_kept_letter().await;
     for (before, left) in [(0, 1), (1, 0)] {
         client.delete_records(TOPIC, 0, before).await.unwrap();
-        assert_eq!(
-            total(&client, QUEUE, quipu::proto::v1::GroupOffset::dead_letters).await,
-            Some(left)
-        );
+        assert_eq!(total(&client, QUEUE, GroupOffset::dead_letters).await, Some(left));
     }
 }
 

@@ -250,7 +250,7 @@ async fn a_trace_has_the_history_of_a_record_and_its_state_in_each_group() {
         commit: Commit::Manual,
         ..GroupConsumerConfig::new("stream")
     });
-    while total(&client, "stream", |offset| offset.lag()).await != Some(0) {
+    while total(&client, "stream", api::GroupOffset::lag).await != Some(0) {
         if let GroupEvent::Record(record) = member.next().await.unwrap() {
             member.commit(&record).await.unwrap();
         }
