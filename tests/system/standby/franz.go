@@ -29,6 +29,8 @@ func main() {
 		kgo.SeedBrokers(os.Getenv("PROXY")),
 		kgo.DialTLSConfig(&tls.Config{RootCAs: roots}),
 		kgo.SASL(plain.Auth{User: "shop", Pass: os.Getenv("TOKEN")}.AsMechanism()),
+		// A proxy without a primary closes new connections, which franz-go would not retry.
+		kgo.AlwaysRetryEOF(),
 		kgo.DefaultProduceTopic("franz"),
 		kgo.ConsumerGroup("franz"),
 		kgo.ConsumeTopics("franz"),
