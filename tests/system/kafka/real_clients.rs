@@ -479,10 +479,11 @@ async fn javascript_clients_survive_drains_and_a_rolling_restart() {
     for name in LIBRARIES {
         client.create_topic(NewTopic::new(name).partitions(6)).await.unwrap();
     }
-    let stop_file = nodes.root().join("stop");
+    let files = ["restart", "stop"].map(|name| nodes.root().join(name));
+    let [restart_file, stop_file] = files.each_ref().map(|file| file.to_str().unwrap());
     let program = |name| Program { name, run: r#"node "$SOURCES/maintenance.js""#, ..KAFKAJS };
     let work = join_all(LIBRARIES.map(async |name| {
-        program(name).run(&servers, &[name, name, stop_file.to_str().unwrap()]).await
+        program(name).run(&servers, &[name, name, restart_file, stop_file]).await
     }));
     let maintain = async {
         for name in LIBRARIES {
@@ -494,6 +495,7 @@ async fn javascript_clients_survive_drains_and_a_rolling_restart() {
             client.resume_node(id).await.unwrap();
             tokio::time::sleep(PAUSE).await;
         }
+        std::fs::write(restart_file, "").unwrap();
         for id in 1..=3 {
             nodes.node(id).terminate().unwrap();
             // Longer than the default retries of @platformatic/kafka.
@@ -502,7 +504,7 @@ async fn javascript_clients_survive_drains_and_a_rolling_restart() {
             nodes.wait_until_healthy().await;
             tokio::time::sleep(PAUSE).await;
         }
-        std::fs::write(&stop_file, "").unwrap();
+        std::fs::write(stop_file, "").unwrap();
     };
     let (printed, ()) = tokio::join!(work, maintain);
     println!("{printed:?}");

@@ -76,9 +76,9 @@ async fn a_partition_can_continue_with_one_of_three_replicas() {
     }
     fs::remove_dir_all(&cluster.node(lost[0]).data_dir).unwrap();
     let other = cluster.ids().find(|id| !partition.replicas.contains(id)).unwrap();
-    wait_for("the rejection of a node without a copy", async || {
+    wait_for("the rejection of a node without a replica", async || {
         let (code, _, errors) = recover(&cluster, other, &["--yes"]);
-        (code == Some(5) && errors.contains("has no copy")).then_some(())
+        (code == Some(5) && errors.contains("has no replica")).then_some(())
     })
     .await;
     let done = recover_leaderless(&cluster, node).await;

@@ -1,13 +1,14 @@
-// Produces and consumes with a library until a file exists. Fails if the consumer stops, or misses
-// a record that the producer has confirmed. See `real_clients.rs`.
+// Produces and consumes with the default settings of a library, until STOP_FILE exists. Fails if the
+// consumer misses a record that the producer has confirmed, or stops before RESTART_FILE exists. See
+// `real_clients.rs`.
 //
-//   node maintenance.js kafkajs|platformatic TOPIC FILE
+//   node maintenance.js kafkajs|platformatic TOPIC RESTART_FILE STOP_FILE
 
 const { existsSync, readFileSync } = require('fs')
 const { setTimeout: sleep } = require('timers/promises')
 
 const { SERVERS, CA, USER_NAME, TOKEN } = process.env
-const [library, topic, stopFile] = process.argv.slice(2)
+const [library, topic, restartFile, stopFile] = process.argv.slice(2)
 const brokers = SERVERS.split(',')
 const tls = { ca: [readFileSync(CA)] }
 const login = { username: USER_NAME, password: TOKEN }
@@ -35,10 +36,20 @@ async function platformatic(receive) {
   const kafka = require('@platformatic/kafka')
   const sasl = { mechanism: 'PLAIN', ...login }
   const options = { clientId: topic, bootstrapBrokers: brokers, tls, sasl }
-  // The consumer retries a fetch only at the same node, so its retries must outlast a restart.
-  const consumer = new kafka.Consumer({ ...options, groupId: topic, retries: 60 })
-  const stream = await consumer.consume({ topics: [topic], mode: 'earliest', autocommit: true })
-  stream.on('data', message => receive(`${message.value}`)).on('error', fail)
+  const consumer = new kafka.Consumer({ ...options, groupId: topic })
+  const start = { mode: 'committed', fallbackMode: 'earliest' }
+  const consume = async () => {
+    const stream = await consumer.consume({ topics: [topic], ...start, autocommit: true })
+    stream.on('data', message => receive(`${message.value}`)).once('error', consumeAgain)
+    stream.on('error', console.error)
+  }
+  // The library retries a fetch only at the same node, so its stream ends if that node stays down.
+  const consumeAgain = async error => {
+    if (!existsSync(restartFile)) fail(error)
+    await sleep(1000)
+    await consume().catch(consumeAgain)
+  }
+  await consume()
   const producer = new kafka.Producer({ ...options, serializers: kafka.stringSerializers })
   return messages => producer.send({ messages: messages.map(message => ({ topic, ...message })) })
 }

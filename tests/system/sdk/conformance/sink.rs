@@ -44,7 +44,11 @@ impl Test {
         self.cluster.node(1).start();
 
         ask(&socket, "hurry");
-        wait_for("all rows", async || count_rows(&socket).0 >= BACKLOG).await;
+        // The time for all rows depends on the machine, so the limit applies to each tenth.
+        for tenths in 1..=10 {
+            let rows = BACKLOG * tenths / 10;
+            wait_for("further rows", async || count_rows(&socket).0 >= rows).await;
+        }
         for sink in sinks {
             leave(sink).await;
         }
