@@ -90,13 +90,12 @@ async fn a_client_that_may_not_describe_a_topic_is_told_both_permissions() {
     let mut producer = Client::connect_with_tls(address, &tls).await;
     producer.log_in(&create_user(&admin, "shop", &[]).await).await;
     assert!(REFUSED.contains(&try_request(&mut producer, Api::Metadata).await.0));
-    let problems = admin.call(api::FindProblemsRequest {}).await.unwrap();
-    let remedy = "`quipu user grant shop --write t` for a producer";
-    assert!(problems.findings.iter().any(|it| it.remedy.contains(remedy)), "{problems:?}");
-
     assert!(REFUSED.contains(&try_request(&mut producer, Api::CreateTopics).await.0));
+    // The node caches its findings, so one call covers both refusals.
     let problems = admin.call(api::FindProblemsRequest {}).await.unwrap();
-    assert!(problems.findings.iter().any(|it| it.remedy.contains("--create")), "{problems:?}");
+    for remedy in ["`quipu user grant shop --write t` for a producer", "--create"] {
+        assert!(problems.findings.iter().any(|it| it.remedy.contains(remedy)), "{problems:?}");
+    }
 }
 
 async fn call<R: Value>(client: &mut Client, api: Api, version: i16, request: &impl Value) -> R {

@@ -11,7 +11,7 @@ use crate::batch::{Scratch, verify, verify_stored};
 struct Owned {
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
-    headers: Vec<(String, Vec<u8>)>,
+    headers: Vec<(String, Option<Vec<u8>>)>,
     event_time_ms: Option<i64>,
 }
 
@@ -23,7 +23,7 @@ fn records(batch: &[u8]) -> Vec<Owned> {
         value: record.value.map(<[u8]>::to_vec),
         headers: record
             .headers()
-            .map(|(name, value)| (name.to_owned(), value.unwrap().to_vec()))
+            .map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec)))
             .collect(),
         event_time_ms: record.event_time_ms,
     };
@@ -86,7 +86,7 @@ fn batches_of_real_clients_are_read_in_every_codec() {
         for (record, time) in records(&converted.batch).into_iter().zip(1_700_000_000_000..) {
             assert_eq!(record.key.as_deref(), Some(&b"key"[..]));
             assert!(record.value.unwrap().starts_with(b"value"));
-            assert_eq!(record.headers[0], ("h".to_owned(), b"1".to_vec()));
+            assert_eq!(record.headers[0], ("h".to_owned(), Some(b"1".to_vec())));
             assert_eq!(record.event_time_ms, Some(time));
         }
         let again = convert(&batch).unwrap();
@@ -111,7 +111,7 @@ fn records_keep_their_parts_in_both_directions() {
     assert_eq!(found[0].key.as_deref(), Some(&b"key"[..]));
     assert_eq!(found[0].value.as_deref(), Some(&b""[..]));
     assert_eq!(found[0].headers.len(), 3);
-    assert_eq!(found[0].headers[1], ("a".to_owned(), Vec::new()));
+    assert_eq!(found[0].headers[1], ("a".to_owned(), Some(Vec::new())));
     let times: Vec<_> = found.iter().map(|record| record.event_time_ms).collect();
     assert_eq!(
         times,
