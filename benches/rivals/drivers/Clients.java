@@ -1,5 +1,9 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.ByteBuffer;
 import java.time.Duration;
 import java.util.ArrayDeque;
@@ -67,8 +71,14 @@ public class Clients {
             case "transactions" -> transactions(numbers[0], numbers[1]);
             case "table" -> table(numbers[0], numbers[1]);
             case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
-            case "flood" -> flood(numbers[0], numbers[1], Map.of());
-            case "flood-memory" -> flood(numbers[0], numbers[1], Map.of("durability", "memory"));
+            case "flood" -> {
+                createTopic(numbers[0], Map.of());
+                yield flood(numbers[0], numbers[1]);
+            }
+            case "flood-memory" -> {
+                createTopicWithoutSyncs(numbers[0]);
+                yield flood(numbers[0], numbers[1]);
+            }
             case "steady" -> steady(numbers[0], numbers[1], numbers[2]);
             default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
         };
@@ -104,6 +114,22 @@ public class Clients {
             admin.createTopics(
                     List.of(new NewTopic(topic, partitions, (short) 3).configs(settings)))
                     .all().get();
+        }
+    }
+
+    /** Uses Quipu's HTTP API, because Kafka's protocol accepts only Kafka's settings. */
+    static void createTopicWithoutSyncs(int partitions) throws Exception {
+        String json = """
+                {"name": "%s", "partition_count": %d, "config": {"durability": "memory"}}"""
+                .formatted(topic, partitions);
+        String url = "http://" + servers.split(",")[0] + "/quipu.v1.TopicService/CreateTopic";
+        var request = HttpRequest.newBuilder(URI.create(url))
+                .version(HttpClient.Version.HTTP_1_1)
+                .header("content-type", "application/json")
+                .POST(HttpRequest.BodyPublishers.ofString(json));
+        var response = HttpClient.newHttpClient().send(request.build(), BodyHandlers.ofString());
+        if (response.statusCode() != 200) {
+            throw new IllegalStateException(response.body());
         }
     }
 
@@ -190,9 +216,7 @@ public class Clients {
      * One producer sends as fast as its buffer allows. The latency ends at the acknowledgement, and
      * most of it is the time in that buffer.
      */
-    static Lap flood(int partitions, int recordBytes, Map<String, String> settings)
-            throws Exception {
-        createTopic(partitions, settings);
+    static Lap flood(int partitions, int recordBytes) throws Exception {
         byte[] value = randomBytes(recordBytes);
         var producer = defaultProducer(partitions);
         return (start, end) -> {
