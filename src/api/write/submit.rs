@@ -222,6 +222,9 @@ async fn outcome_of(
 }
 
 /// Returns true if a batch was not stored, only because it did not reach a leader that was ready.
+///
+/// DURABILITY: the node resends only these batches. After an unknown outcome, a second attempt
+/// would duplicate the records of a producer that is not idempotent.
 fn has_missed_leader(error: &Error) -> bool {
     use ErrorReason::{LeaderNotAvailable, NodeDraining, NodeStarting, NotLeader, NotReady};
     matches!(
