@@ -177,7 +177,8 @@ fn newest(
     silent_nodes: &[u64],
 ) -> Result<u64, Error> {
     if let ([only], []) = (candidates, silent_nodes) {
-        // There is nothing to choose from, whatever the replica lacks.
+        // DURABILITY: every node has responded, so whatever this replica lacks exists nowhere else.
+        // The plan shows the missing records before the operator confirms it.
         return Ok(only.node_id);
     }
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
@@ -359,33 +360,40 @@ mod tests {
         api::ReplicaFiles { node_id: node, end_leader_epoch, end_index, ..Default::default() }
     }
 
+    /// Returns the chosen node, or `None` if the operator is asked to select one.
+    fn chosen(candidates: &[api::ReplicaFiles]) -> Option<u64> {
+        match newest(&api::RecoverPartitionRequest::default(), candidates, &[]) {
+            Ok(node) => Some(node),
+            Err(error) => {
+                assert!(error.to_string().contains("select a node"), "{error}");
+                None
+            }
+        }
+    }
+
     #[test]
     fn the_newest_replica_is_preferably_a_whole_one() {
-        let request = api::RecoverPartitionRequest::default();
-        let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
-        assert_eq!(newest(&[files(1, 2, 9), files(2, 3, 5), files(3, 3, 4)]), Some(2));
+        assert_eq!(chosen(&[files(1, 2, 9), files(2, 3, 5), files(3, 3, 4)]), Some(2));
         let damaged = |of: api::ReplicaFiles| api::ReplicaFiles {
             missing: vec![api::OffsetRange { start: 0, end: 1 }],
             ..of
         };
-        assert_eq!(newest(&[files(1, 3, 5), damaged(files(2, 3, 5))]), Some(1));
+        assert_eq!(chosen(&[files(1, 3, 5), damaged(files(2, 3, 5))]), Some(1));
         assert_eq!(
-            newest(&[files(1, 3, 5), damaged(files(2, 3, 6))]),
+            chosen(&[files(1, 3, 5), damaged(files(2, 3, 6))]),
             None,
             "the operator decides"
         );
-        assert_eq!(newest(&[damaged(files(2, 3, 6))]), Some(2), "there is no choice");
+        assert_eq!(chosen(&[damaged(files(2, 3, 6))]), Some(2), "there is no choice");
     }
 
     #[test]
     fn a_diverged_replica_is_never_chosen() {
-        let request = api::RecoverPartitionRequest::default();
-        let newest = |candidates: &[api::ReplicaFiles]| newest(&request, candidates, &[]).ok();
         let diverged =
             api::ReplicaFiles { state: api::ReplicaFilesState::Diverged.into(), ..files(1, 3, 9) };
-        assert_eq!(newest(&[diverged.clone(), files(2, 3, 5)]), Some(2));
+        assert_eq!(chosen(&[diverged.clone(), files(2, 3, 5)]), Some(2));
         assert_eq!(
-            newest(&[diverged, files(2, 2, 5)]),
+            chosen(&[diverged, files(2, 2, 5)]),
             None,
             "the replica of the leader is missing"
         );
