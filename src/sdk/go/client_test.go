@@ -742,6 +742,25 @@ func TestATransactionStoresAllOrNothingAndANumberOnce(t *testing.T) {
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"row"})
 }
 
+func TestAChangeAfterTheEndOfATransactionPanics(t *testing.T) {
+	f := setUp(t)
+	var ended *quipu.Tx
+	f.must(f.client.Transact(f.ctx, func(tx *quipu.Tx) error {
+		ended = tx
+		return nil
+	}))
+	for _, change := range []func(){
+		func() { ended.Send(f.topic, text("late")) },
+		func() { ended.Ack(&quipu.Job{}) },
+		func() { ended.SetNumber(f.topic, 1) },
+	} {
+		func() {
+			defer func() { f.equal(strings.Contains(fmt.Sprint(recover()), "has ended"), true) }()
+			change()
+		}()
+	}
+}
+
 func TestATransformWhosePartitionMovesRepeatsNoResult(t *testing.T) {
 	f := setUp(t)
 	f.fill(20)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"math"
+	"sync/atomic"
 	"time"
 
 	pb "quipu/v1"
@@ -19,7 +20,7 @@ const transactionTime = time.Second
 
 // Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
 // ends. A Tx is not safe for concurrent use, and accepts changes only within the function to which
-// it is passed.
+// it is passed. A change after the transaction has been sent panics, because it would be lost.
 type Tx struct {
 	request pb.WriteRequest
 	// batches has the last batch for each topic, and sizes has its size.
@@ -29,13 +30,21 @@ type Tx struct {
 	jobs       []*Job
 	err        error
 	isRepeated bool
+	hasEnded   atomic.Bool
 }
 
 func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}} }
 
+func (tx *Tx) assertOpen() {
+	if tx.hasEnded.Load() {
+		panic("quipu: the transaction has ended: add all changes before its function returns")
+	}
+}
+
 // Send adds a record to the transaction, and copies its bytes. An invalid record fails the
 // transaction.
 func (tx *Tx) Send(topic string, record Record) {
+	tx.assertOpen()
 	size, err := record.prepare()
 	if err != nil {
 		tx.err = err
@@ -55,6 +64,7 @@ func (tx *Tx) Send(topic string, record Record) {
 // Ack acknowledges a job atomically with the other changes. If another worker has since leased the
 // job, the transaction fails with [ErrConflict].
 func (tx *Tx) Ack(job *Job) {
+	tx.assertOpen()
 	tx.request.Acks = append(tx.request.Acks, &pb.AckRequest{Receipts: []string{job.receipt}})
 	tx.jobs = append(tx.jobs, job)
 }
@@ -64,6 +74,7 @@ func (tx *Tx) Ack(job *Job) {
 // transaction. A transaction with the same number as the last one succeeds but has no effect, and
 // one with a lower number fails with [ErrConflict].
 func (tx *Tx) SetNumber(writer string, number uint64) {
+	tx.assertOpen()
 	if writer == "" {
 		tx.err = newError(ErrInvalidArgument, "the name of a writer must not be empty")
 	}
@@ -163,6 +174,7 @@ type writer struct {
 }
 
 func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
+	tx.hasEnded.Store(true)
 	request := &tx.request
 	if tx.err != nil || len(request.Records)+len(request.Acks)+len(request.Offsets) == 0 {
 		return tx.err
