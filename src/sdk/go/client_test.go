@@ -453,7 +453,7 @@ func TestARefusedRepetitionLeavesTheOutcomeUnknown(t *testing.T) {
 // connectThrough returns a client whose calls of one method reach the cluster only if intercept
 // forwards them.
 func (f *fixture) connectThrough(
-	intercepted string, intercept func(forward func() error) error,
+	intercepted string, intercept func(forward func() error) error, options ...quipu.Option,
 ) *quipu.Client {
 	proxy := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		// An empty message keeps all fields as unknown ones.
@@ -483,7 +483,7 @@ func (f *fixture) connectThrough(
 	f.Cleanup(proxy.Stop)
 	f.Setenv("QUIPU_CA", "")
 	f.Setenv("QUIPU_TOKEN", "")
-	client, err := quipu.Connect(f.ctx, listener.Addr().String())
+	client, err := quipu.Connect(f.ctx, listener.Addr().String(), options...)
 	f.must(err)
 	f.Cleanup(func() { f.must(client.Close(context.Background())) })
 	return client
@@ -647,6 +647,27 @@ func TestAHandlerThatHangsIsReported(t *testing.T) {
 		return nil
 	}))
 	f.must(f.ctx.Err())
+}
+
+func TestAJobThatATransactionHasFinishedIsNotReportedAsLost(t *testing.T) {
+	f := setUp(t)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	f.fill(1)
+	log := slog.NewTextHandler(lineWriter(func(line string) { t.Error(line) }), nil)
+	client := f.connectThrough(pb.QueueService_Extend_FullMethodName, func(func() error) error {
+		return status.Error(codes.PermissionDenied, "refused")
+	}, quipu.WithLogger(slog.New(log)))
+	running, stop := context.WithCancel(f.ctx)
+	defer stop()
+	config := quipu.WorkerConfig{Queue: f.topic, Lease: 15 * time.Second}
+	f.must(client.Work(running, config, func(ctx context.Context, job *quipu.Job) error {
+		defer stop()
+		<-ctx.Done()
+		return client.Transact(f.ctx, func(tx *quipu.Tx) error {
+			tx.Ack(job)
+			return nil
+		})
+	}))
 }
 
 func TestAStopLetsATransformFinishItsRecord(t *testing.T) {

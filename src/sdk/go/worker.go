@@ -178,9 +178,12 @@ func (w *worker) run(ctx context.Context, job *Job, leasedAt time.Time) {
 
 	failure := RetryAfter(0)
 	if ctx.Err() == nil {
+		failure = w.handle(leased, job)
+	}
+	if failure == nil && !job.isFinished.Load() {
 		// DURABILITY: after the end of the lease, the handler may return nil without having
 		// finished.
-		failure = cmp.Or(w.handle(leased, job), context.Cause(leased))
+		failure = context.Cause(leased)
 	}
 	if failure != nil && !errors.As(failure, new(postponement)) {
 		log.Warn("quipu: a job has failed", "attempt", job.Attempt, "error", failure)

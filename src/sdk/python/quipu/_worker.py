@@ -78,7 +78,11 @@ class Worker:
     def note_acknowledged(self, receipts: list[str]) -> None:
         """Notes that a transaction has finished jobs, which may be jobs of this worker."""
         with self._changed:
-            self._finished.update(receipt for receipt in receipts if receipt in self._running)
+            for receipt in self._running.keys() & receipts:
+                self._finished.add(receipt)
+                # An extension that overlapped the transaction has found no lease.
+                job, _ = self._running[receipt]
+                job.is_lost = False
 
     def _notify(self) -> None:
         with self._changed:

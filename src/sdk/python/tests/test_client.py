@@ -776,6 +776,18 @@ class WorkerTest(ClusterTest):
         printed = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
         self.assertEqual(printed, "-15\n")
 
+    def test_a_job_that_a_transaction_has_finished_is_not_reported_as_lost(self) -> None:
+        def handle(job: quipu.Job) -> None:
+            # An extension that overlaps the transaction has this effect.
+            job.is_lost = True
+            with self.client.transaction() as transaction:
+                transaction.ack(job)
+            self.client.stop()
+
+        self.fill(1)
+        with self.assertNoLogs("quipu", "WARNING"):
+            self.client.work(self.group, handle)
+
     def test_a_handler_that_hangs_is_reported(self) -> None:
         def handle(_: quipu.Job) -> None:
             wait_until(lambda: any("may hang" in line for line in logs.output))
