@@ -789,13 +789,19 @@ class WorkerTest(ClusterTest):
             self.client.work(self.group, handle)
 
     def test_a_handler_that_hangs_is_reported(self) -> None:
+        def is_reported() -> bool:
+            return any("may hang" in record.getMessage() for record in logs.records)
+
         def handle(_: quipu.Job) -> None:
-            wait_until(lambda: any("may hang" in line for line in logs.output))
-            self.client.stop()
+            try:
+                wait_until(is_reported)
+            finally:
+                self.client.stop()
 
         self.fill(1)
         with self.assertLogs("quipu", "WARNING") as logs:
             self.client.work(self.group, handle, lease=1)
+        self.assertTrue(is_reported())
 
     def test_a_worker_runs_after_the_end_of_the_main_thread(self) -> None:
         results = self.new_topic()
