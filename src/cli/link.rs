@@ -248,6 +248,9 @@ impl Create {
             "{}: {verb} {topics} with {partitions} of cluster {cluster}",
             self.name
         ))?;
+        if created.topic_count == 0 && created.existing_topics.is_empty() {
+            output.line("no topic matches yet; a link does not copy its origin's own mirrors")?;
+        }
         print_existing(&created.existing_topics, output)
     }
 }
