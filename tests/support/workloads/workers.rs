@@ -229,6 +229,12 @@ impl QueueWorkload {
         self.ledgers.iter().for_each(|ledger| ledger.is_calm.store(true, Ordering::SeqCst));
         let started = Instant::now();
         let client = self.shared.client();
+        // These ends cover all acknowledged records. The producer can still deliver further ones,
+        // even after the queues were empty and the workers have stopped.
+        let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
+        for end in client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
+            ends.insert(end.partition, end.offset);
+        }
         for Queue { name: queue, .. } in QUEUES {
             let wait = Wait::with_limit(&format!("queue {queue} to be empty"), 2 * TIMEOUT);
             wait.until(async || redrive_and_check(&client, queue).await).await?;
@@ -238,10 +244,6 @@ impl QueueWorkload {
             if thread.join().is_err() {
                 self.shared.history.report("queue: a worker panicked");
             }
-        }
-        let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
-        for end in client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
-            ends.insert(end.partition, end.offset);
         }
         let mut keys = HashMap::new();
         for (id, progress) in self.ledgers[0].records.lock().unwrap().iter() {
