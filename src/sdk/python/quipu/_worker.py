@@ -80,7 +80,7 @@ class Worker:
         with self._changed:
             for receipt in self._running.keys() & receipts:
                 self._finished.add(receipt)
-                # An extension that overlapped the transaction has found no lease.
+                # An extension that overlapped the transaction may have marked the job as lost.
                 job, _ = self._running[receipt]
                 job.is_lost = False
 
