@@ -229,8 +229,8 @@ impl QueueWorkload {
         self.ledgers.iter().for_each(|ledger| ledger.is_calm.store(true, Ordering::SeqCst));
         let started = Instant::now();
         let client = self.shared.client();
-        // These ends cover all acknowledged records. The producer can still deliver further ones,
-        // even after the queues were empty and the workers have stopped.
+        // The aborted producer may still store records after the workers have stopped. So the check
+        // covers only the records that are stored by now, which include all acknowledged ones.
         let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
         for end in client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
             ends.insert(end.partition, end.offset);
