@@ -123,7 +123,7 @@ def _exists(connection: Connection, request: CreateTopicRequest | CreateGroupReq
             find_layout(connection, request.name)
         else:
             _describe_group(connection, request.name)
-    except (NotFoundError, PermissionDeniedError):
+    except NotFoundError, PermissionDeniedError:
         return False
     return True
 

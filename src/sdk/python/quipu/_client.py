@@ -297,7 +297,7 @@ class Client:
 
         Args:
             topic: The name of the topic.
-            compression: "zstd" or None. Compression needs the package `zstandard`.
+            compression: "zstd" or None.
             buffer_bytes: The capacity of the send buffer. When it is full, `send` blocks.
             delivery_timeout: Seconds without progress until the producer gives up, at most 240.
 

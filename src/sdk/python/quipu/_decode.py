@@ -9,7 +9,6 @@ records have a field, the generated code decodes them instead.
 
 from __future__ import annotations
 
-import importlib.util
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, pairwise, repeat
@@ -137,7 +136,12 @@ class ConsumedData:
 
 def accepted_codecs() -> list[Codec]:
     """Returns the codecs that the node does not need to decompress for this process."""
-    return [CODEC_ZSTD] if importlib.util.find_spec("zstandard") else []
+    try:
+        from compression import zstd  # noqa: F401
+    except ImportError:
+        # The module is optional in a build of Python.
+        return []
+    return [CODEC_ZSTD]
 
 
 def parse_response(encoded: bytes) -> ConsumedData | ConsumeResponse:
@@ -182,9 +186,9 @@ def decode_record(topic: str, partition: int, encoded: bytes) -> Record:
 def _decompress(batch: bytes | RecordBatch) -> bytes:
     if isinstance(batch, bytes):
         return batch
-    import zstandard
+    from compression import zstd
 
-    return zstandard.decompress(batch.compressed, max_output_size=batch.uncompressed_bytes)
+    return zstd.decompress(batch.compressed)
 
 
 def _decode(plain: bytes, count: int) -> _Columns:

@@ -110,10 +110,10 @@ def compressor(compression: Compression) -> Compress | None:
     if compression != "zstd":
         raise InvalidArgumentError(f'compression must be "zstd" or None, not {compression!r}')
     try:
-        import zstandard
+        from compression import zstd
     except ImportError:
-        raise InvalidArgumentError("compression needs: pip install zstandard") from None
-    return zstandard.compress
+        raise InvalidArgumentError("compression needs a Python with compression.zstd") from None
+    return zstd.compress
 
 
 def fill_batch(batch: RecordBatch, records: list[bytes], compress: Compress | None = None) -> None:

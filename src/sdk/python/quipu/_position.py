@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from ._errors import InvalidArgumentError
@@ -101,7 +101,7 @@ def offset_spec(name: str, place: object) -> OffsetSpec:
     if isinstance(place, int) and place >= 0:
         return OffsetSpec(offset=place)
     if isinstance(place, timedelta):
-        place = datetime.now(timezone.utc) - place
+        place = datetime.now(UTC) - place
     if isinstance(place, datetime):
         return OffsetSpec(time_ms=to_milliseconds(name, place))
     raise InvalidArgumentError(

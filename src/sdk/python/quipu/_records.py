@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 Data = bytes | str
@@ -12,7 +12,7 @@ HeadersLike = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
 """Headers to send: a dict, the `Headers` of a record, or pairs of a name and a value."""
 Pairs = tuple[tuple[str, bytes | None], ...]
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
 

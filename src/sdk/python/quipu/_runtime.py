@@ -28,13 +28,12 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._errors import ClosedError
 
 log = logging.getLogger("quipu")
 
-T = TypeVar("T")
 Action = Callable[[], object]
 
 EVENT_THREAD = "quipu-events"
@@ -47,7 +46,7 @@ _CHECK_INTERVAL = 0.5
 _IDLE_THREADS = 2
 
 
-class Future(Generic[T]):
+class Future[T]:
     """A result that a thread of the library sets once. Any thread or task can wait for it."""
 
     __slots__ = ("_outcome", "_runtime", "_waiters")
@@ -174,13 +173,13 @@ class Runtime:
         self.post(event, future, *arguments)
         return future
 
-    def ready(self, result: T) -> Future[T]:
+    def ready[T](self, result: T) -> Future[T]:
         """Returns a future that is done."""
         future: Future[T] = Future(self)
         future.set_result(result)
         return future
 
-    def submit(self, task: Callable[..., T], *arguments: object) -> Future[T]:
+    def submit[T](self, task: Callable[..., T], *arguments: object) -> Future[T]:
         """Calls a function that may block in a thread of the pool."""
         future: Future[T] = Future(self)
         context = contextvars.copy_context()

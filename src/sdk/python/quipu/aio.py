@@ -26,7 +26,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.message import Message
 
@@ -73,11 +73,8 @@ class _Closeable(Protocol):
     async def close(self, timeout: float | None = None) -> None: ...
 
 
-C = TypeVar("C", bound=_Closeable)
-
-
 @asynccontextmanager
-async def _closing(opened: C) -> AsyncIterator[C]:
+async def _closing[C: _Closeable](opened: C) -> AsyncIterator[C]:
     error = None
     try:
         yield opened
@@ -330,7 +327,7 @@ class Client:
         try:
             session.start(worker)
             await worker.done.wait_async()
-        except (asyncio.CancelledError, KeyboardInterrupt):
+        except asyncio.CancelledError, KeyboardInterrupt:
             worker.stop()
             await worker.done.wait_async()
             raise

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, islice, repeat
 from pathlib import Path
@@ -253,7 +253,7 @@ class ConnectionTest(ClusterTest):
 
 class ProducerTest(ClusterTest):
     def test_a_record_comes_back_as_it_was_sent(self) -> None:
-        when = datetime(2020, 1, 2, tzinfo=timezone.utc)
+        when = datetime(2020, 1, 2, tzinfo=UTC)
         headers = [("a", b"1"), ("null", None), ("a", b"")]
         self.client.send(self.topic, "ä", key=b"", headers=headers, event_time=when)
         self.assertEqual(self.client.send(self.topic, None), (0, 1))
@@ -661,7 +661,7 @@ class ConsumerTest(ClusterTest):
     def test_a_replay_has_a_start_and_an_end(self) -> None:
         self.fill(5)
         time.sleep(0.01)
-        middle = datetime.now(timezone.utc)
+        middle = datetime.now(UTC)
         self.fill(5)
 
         def offsets(**bounds):

@@ -3,10 +3,9 @@
 import json
 import random
 import unittest
-from datetime import datetime, timedelta, timezone
+from compression import zstd
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-
-import zstandard
 
 import quipu
 from quipu._decode import parse_response
@@ -15,7 +14,7 @@ from quipu._position import parse_position
 from quipu.v1.log_pb2 import ConsumeResponse
 from quipu.v1.record_pb2 import LogRecord, RecordBatch
 
-EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def random_records(chance: random.Random) -> list[quipu.Record]:
@@ -69,7 +68,7 @@ class CodecTest(unittest.TestCase):
                 stored = data.batches.add(
                     base_offset=data.next_offset, record_count=count, append_time_ms=count - 1
                 )
-                compress = chance.choice([None, zstandard.compress])
+                compress = chance.choice([None, zstd.compress])
                 fill_batch(stored.batch, [generated.SerializeToString()], compress)
                 for offset, record in enumerate(batch, data.next_offset):
                     record.topic, record.partition = data.topic, data.partition

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -56,7 +57,7 @@ class RestoreProgress(_message.Message):
     error: str
     losses: _containers.RepeatedScalarFieldContainer[str]
     is_partial: bool
-    def __init__(self, time_ms: _Optional[int] = ..., partition_count: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ..., losses: _Optional[_Iterable[str]] = ..., is_partial: bool = ...) -> None: ...
+    def __init__(self, time_ms: _Optional[int] = ..., partition_count: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ..., losses: _Optional[_Iterable[str]] = ..., is_partial: _Optional[bool] = ...) -> None: ...
 
 class SetBucketRequest(_message.Message):
     __slots__ = ("url", "history_ms", "is_paused", "force")
@@ -68,7 +69,7 @@ class SetBucketRequest(_message.Message):
     history_ms: int
     is_paused: bool
     force: bool
-    def __init__(self, url: _Optional[str] = ..., history_ms: _Optional[int] = ..., is_paused: bool = ..., force: bool = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., history_ms: _Optional[int] = ..., is_paused: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class SetBucketResponse(_message.Message):
     __slots__ = ("bucket",)
@@ -80,7 +81,7 @@ class DescribeBucketRequest(_message.Message):
     __slots__ = ("with_details",)
     WITH_DETAILS_FIELD_NUMBER: _ClassVar[int]
     with_details: bool
-    def __init__(self, with_details: bool = ...) -> None: ...
+    def __init__(self, with_details: _Optional[bool] = ...) -> None: ...
 
 class DescribeBucketResponse(_message.Message):
     __slots__ = ("bucket", "oldest_ms", "newest_ms", "excluded_topics", "problems")
@@ -142,7 +143,7 @@ class RestoreRequest(_message.Message):
     validate_only: bool
     excluded_topics: _containers.RepeatedScalarFieldContainer[str]
     force: bool
-    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_drill: bool = ..., is_partial: bool = ..., validate_only: bool = ..., excluded_topics: _Optional[_Iterable[str]] = ..., force: bool = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_drill: _Optional[bool] = ..., is_partial: _Optional[bool] = ..., validate_only: _Optional[bool] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class RestoreResponse(_message.Message):
     __slots__ = ("time_ms", "topics", "takes_over", "losses", "notes")
@@ -156,7 +157,7 @@ class RestoreResponse(_message.Message):
     takes_over: bool
     losses: _containers.RepeatedScalarFieldContainer[str]
     notes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, time_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[RestoredTopic, _Mapping]]] = ..., takes_over: bool = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, time_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[RestoredTopic, _Mapping]]] = ..., takes_over: _Optional[bool] = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RestoredTopic(_message.Message):
     __slots__ = ("name", "partition_count")
@@ -174,4 +175,4 @@ class CancelRestoreResponse(_message.Message):
     __slots__ = ("was_running",)
     WAS_RUNNING_FIELD_NUMBER: _ClassVar[int]
     was_running: bool
-    def __init__(self, was_running: bool = ...) -> None: ...
+    def __init__(self, was_running: _Optional[bool] = ...) -> None: ...

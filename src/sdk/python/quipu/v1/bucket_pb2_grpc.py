@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import bucket_pb2 as quipu_dot_v1_dot_bucket__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/bucket_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/bucket_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class BucketServiceStub(object):
+class BucketServiceStub:
     """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
     its environment.
     """
@@ -63,7 +63,7 @@ class BucketServiceStub(object):
                 _registered_method=True)
 
 
-class BucketServiceServicer(object):
+class BucketServiceServicer:
     """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
     its environment.
     """
@@ -144,7 +144,7 @@ def add_BucketServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BucketService(object):
+class BucketService:
     """Configures the bucket and restores topics from it. Each node reads the bucket credentials from
     its environment.
     """

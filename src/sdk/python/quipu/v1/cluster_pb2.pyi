@@ -5,7 +5,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -78,7 +79,7 @@ class Node(_message.Message):
     clock_ahead_ms: int
     last_seen_ms: int
     silence: Silence
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., peer_address: _Optional[str] = ..., rack: _Optional[str] = ..., version: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., alive: bool = ..., replica_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., last_seen_ms: _Optional[int] = ..., silence: _Optional[_Union[Silence, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., peer_address: _Optional[str] = ..., rack: _Optional[str] = ..., version: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., alive: _Optional[bool] = ..., replica_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., last_seen_ms: _Optional[int] = ..., silence: _Optional[_Union[Silence, _Mapping]] = ...) -> None: ...
 
 class Silence(_message.Message):
     __slots__ = ("cause", "error")
@@ -128,7 +129,7 @@ class DescribeClusterResponse(_message.Message):
     retention_delay_ms: int
     upgrade: Upgrade
     is_standby: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., metadata_leader_id: _Optional[int] = ..., metadata_voter_ids: _Optional[_Iterable[int]] = ..., responding_node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ..., offline_partitions: _Optional[int] = ..., reassigning_partitions: _Optional[int] = ..., under_replicated_partitions: _Optional[int] = ..., retention_delay_ms: _Optional[int] = ..., upgrade: _Optional[_Union[Upgrade, _Mapping]] = ..., is_standby: bool = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., metadata_leader_id: _Optional[int] = ..., metadata_voter_ids: _Optional[_Iterable[int]] = ..., responding_node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ..., offline_partitions: _Optional[int] = ..., reassigning_partitions: _Optional[int] = ..., under_replicated_partitions: _Optional[int] = ..., retention_delay_ms: _Optional[int] = ..., upgrade: _Optional[_Union[Upgrade, _Mapping]] = ..., is_standby: _Optional[bool] = ...) -> None: ...
 
 class DescribeNodeRequest(_message.Message):
     __slots__ = ()
@@ -144,7 +145,7 @@ class StoppedReplica(_message.Message):
     partition: int
     reason: str
     lost: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., reason: _Optional[str] = ..., lost: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., reason: _Optional[str] = ..., lost: _Optional[bool] = ...) -> None: ...
 
 class QuarantinedLog(_message.Message):
     __slots__ = ("name", "topic", "partition", "missing_records")
@@ -228,7 +229,7 @@ class DescribeNodeResponse(_message.Message):
     full_users: _containers.RepeatedScalarFieldContainer[str]
     certificate_is_for_other_host: bool
     duplicate_nodes: _containers.ScalarMap[int, str]
-    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_free_limit_bytes: _Optional[int] = ..., disk_failed: bool = ..., replica_count: _Optional[int] = ..., replicas_blocked_by_disk_space: _Optional[int] = ..., corrupt_logs: _Optional[int] = ..., open_files: _Optional[int] = ..., open_files_max: _Optional[int] = ..., memory_maps: _Optional[int] = ..., memory_maps_max: _Optional[int] = ..., stopped_replicas: _Optional[_Iterable[_Union[StoppedReplica, _Mapping]]] = ..., quarantined_logs: _Optional[_Iterable[_Union[QuarantinedLog, _Mapping]]] = ..., silent_nodes: _Optional[_Mapping[int, Silence]] = ..., disk_hanging: bool = ..., refused_calls: _Optional[_Iterable[_Union[RefusedCall, _Mapping]]] = ..., tls_error: _Optional[str] = ..., certificate_expires_ms: _Optional[int] = ..., uncompacted_partitions: _Optional[_Iterable[_Union[UncompactedPartition, _Mapping]]] = ..., task_failures: _Optional[_Iterable[_Union[TaskFailure, _Mapping]]] = ..., replica_limit: _Optional[str] = ..., revocation_list_expires_ms: _Optional[int] = ..., full_users: _Optional[_Iterable[str]] = ..., certificate_is_for_other_host: bool = ..., duplicate_nodes: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_free_limit_bytes: _Optional[int] = ..., disk_failed: _Optional[bool] = ..., replica_count: _Optional[int] = ..., replicas_blocked_by_disk_space: _Optional[int] = ..., corrupt_logs: _Optional[int] = ..., open_files: _Optional[int] = ..., open_files_max: _Optional[int] = ..., memory_maps: _Optional[int] = ..., memory_maps_max: _Optional[int] = ..., stopped_replicas: _Optional[_Iterable[_Union[StoppedReplica, _Mapping]]] = ..., quarantined_logs: _Optional[_Iterable[_Union[QuarantinedLog, _Mapping]]] = ..., silent_nodes: _Optional[_Mapping[int, Silence]] = ..., disk_hanging: _Optional[bool] = ..., refused_calls: _Optional[_Iterable[_Union[RefusedCall, _Mapping]]] = ..., tls_error: _Optional[str] = ..., certificate_expires_ms: _Optional[int] = ..., uncompacted_partitions: _Optional[_Iterable[_Union[UncompactedPartition, _Mapping]]] = ..., task_failures: _Optional[_Iterable[_Union[TaskFailure, _Mapping]]] = ..., replica_limit: _Optional[str] = ..., revocation_list_expires_ms: _Optional[int] = ..., full_users: _Optional[_Iterable[str]] = ..., certificate_is_for_other_host: _Optional[bool] = ..., duplicate_nodes: _Optional[_Mapping[int, str]] = ...) -> None: ...
 
 class TaskFailure(_message.Message):
     __slots__ = ("task", "subject", "error", "effect", "duration_ms")
@@ -266,7 +267,7 @@ class RefusedCall(_message.Message):
     error: _error_pb2.ErrorDetail
     count: int
     accepted: bool
-    def __init__(self, client: _Optional[str] = ..., method: _Optional[str] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., count: _Optional[int] = ..., accepted: bool = ...) -> None: ...
+    def __init__(self, client: _Optional[str] = ..., method: _Optional[str] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., count: _Optional[int] = ..., accepted: _Optional[bool] = ...) -> None: ...
 
 class FindProblemsRequest(_message.Message):
     __slots__ = ()
@@ -282,7 +283,7 @@ class Finding(_message.Message):
     about: _containers.RepeatedScalarFieldContainer[str]
     what: str
     remedy: str
-    def __init__(self, is_problem: bool = ..., about: _Optional[_Iterable[str]] = ..., what: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
+    def __init__(self, is_problem: _Optional[bool] = ..., about: _Optional[_Iterable[str]] = ..., what: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class FindProblemsResponse(_message.Message):
     __slots__ = ("ok", "summary", "findings")
@@ -292,7 +293,7 @@ class FindProblemsResponse(_message.Message):
     ok: bool
     summary: str
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
-    def __init__(self, ok: bool = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
+    def __init__(self, ok: _Optional[bool] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
 
 class GetMetricsRequest(_message.Message):
     __slots__ = ("node_id", "names", "history_of_group")
@@ -460,7 +461,7 @@ class RemoveNodeRequest(_message.Message):
     PERMANENTLY_LOST_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     permanently_lost: bool
-    def __init__(self, node_id: _Optional[int] = ..., permanently_lost: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., permanently_lost: _Optional[bool] = ...) -> None: ...
 
 class RemoveNodeResponse(_message.Message):
     __slots__ = ("replicas_remaining",)
@@ -474,7 +475,7 @@ class RecoverMetadataRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     validate_only: bool
-    def __init__(self, node_id: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class MetadataReplica(_message.Message):
     __slots__ = ("node_id", "alive", "applied_index")
@@ -484,7 +485,7 @@ class MetadataReplica(_message.Message):
     node_id: int
     alive: bool
     applied_index: int
-    def __init__(self, node_id: _Optional[int] = ..., alive: bool = ..., applied_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., alive: _Optional[bool] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class RecoverMetadataResponse(_message.Message):
     __slots__ = ("candidates", "topic_count", "partition_count")
@@ -526,7 +527,7 @@ class RebalanceResponse(_message.Message):
     reassigning_partitions: int
     running: bool
     silent_node_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., reassigning_partitions: _Optional[int] = ..., running: bool = ..., silent_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., reassigning_partitions: _Optional[int] = ..., running: _Optional[bool] = ..., silent_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FinalizeUpgradeRequest(_message.Message):
     __slots__ = ()

@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import cluster_pb2 as quipu_dot_v1_dot_cluster__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/cluster_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/cluster_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ClusterServiceStub(object):
+class ClusterServiceStub:
     """Describes and administers the cluster. Any node accepts any call.
     """
 
@@ -107,7 +107,7 @@ class ClusterServiceStub(object):
                 _registered_method=True)
 
 
-class ClusterServiceServicer(object):
+class ClusterServiceServicer:
     """Describes and administers the cluster. Any node accepts any call.
     """
 
@@ -298,7 +298,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ClusterService(object):
+class ClusterService:
     """Describes and administers the cluster. Any node accepts any call.
     """
 

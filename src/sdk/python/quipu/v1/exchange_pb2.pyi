@@ -4,7 +4,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -37,7 +38,7 @@ class Exchange(_message.Message):
     internal: bool
     auto_delete: bool
     transient: bool
-    def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExchangeType, str]] = ..., alternate: _Optional[str] = ..., delayed: bool = ..., internal: bool = ..., auto_delete: bool = ..., transient: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExchangeType, str]] = ..., alternate: _Optional[str] = ..., delayed: _Optional[bool] = ..., internal: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., transient: _Optional[bool] = ...) -> None: ...
 
 class Binding(_message.Message):
     __slots__ = ("source", "destination", "to_exchange", "key", "arguments")
@@ -58,7 +59,7 @@ class Binding(_message.Message):
     to_exchange: bool
     key: str
     arguments: _containers.ScalarMap[str, str]
-    def __init__(self, source: _Optional[str] = ..., destination: _Optional[str] = ..., to_exchange: bool = ..., key: _Optional[str] = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, source: _Optional[str] = ..., destination: _Optional[str] = ..., to_exchange: _Optional[bool] = ..., key: _Optional[str] = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class CreateExchangeRequest(_message.Message):
     __slots__ = ("exchange",)
@@ -96,7 +97,7 @@ class DeleteExchangeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     force: bool
-    def __init__(self, name: _Optional[str] = ..., force: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class DeleteExchangeResponse(_message.Message):
     __slots__ = ()
@@ -112,7 +113,7 @@ class BindResponse(_message.Message):
     __slots__ = ("changed",)
     CHANGED_FIELD_NUMBER: _ClassVar[int]
     changed: bool
-    def __init__(self, changed: bool = ...) -> None: ...
+    def __init__(self, changed: _Optional[bool] = ...) -> None: ...
 
 class UnbindRequest(_message.Message):
     __slots__ = ("binding",)
@@ -124,7 +125,7 @@ class UnbindResponse(_message.Message):
     __slots__ = ("changed",)
     CHANGED_FIELD_NUMBER: _ClassVar[int]
     changed: bool
-    def __init__(self, changed: bool = ...) -> None: ...
+    def __init__(self, changed: _Optional[bool] = ...) -> None: ...
 
 class ListBindingsRequest(_message.Message):
     __slots__ = ("source", "destination", "page_size", "page_token")

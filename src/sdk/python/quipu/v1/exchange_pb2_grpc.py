@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import exchange_pb2 as quipu_dot_v1_dot_exchange__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/exchange_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/exchange_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ExchangeServiceStub(object):
+class ExchangeServiceStub:
     """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 
@@ -77,7 +77,7 @@ class ExchangeServiceStub(object):
                 _registered_method=True)
 
 
-class ExchangeServiceServicer(object):
+class ExchangeServiceServicer:
     """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 
@@ -183,7 +183,7 @@ def add_ExchangeServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ExchangeService(object):
+class ExchangeService:
     """Administers exchanges, and publishes records to them. Any node accepts any call. AMQP clients use
     the same exchanges.
 

@@ -6,7 +6,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -117,7 +118,7 @@ class CreateGroupRequest(_message.Message):
     max_length: MaxLength
     dead_letter_route: DeadLetterRoute
     own_topic: OwnTopic
-    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., own_topic: _Optional[_Union[OwnTopic, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: _Optional[bool] = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., own_topic: _Optional[_Union[OwnTopic, _Mapping]] = ...) -> None: ...
 
 class OwnTopic(_message.Message):
     __slots__ = ("partition_count", "config")
@@ -140,7 +141,7 @@ class MaxLength(_message.Message):
     REJECT_NEW_FIELD_NUMBER: _ClassVar[int]
     records: int
     reject_new: bool
-    def __init__(self, records: _Optional[int] = ..., reject_new: bool = ...) -> None: ...
+    def __init__(self, records: _Optional[int] = ..., reject_new: _Optional[bool] = ...) -> None: ...
 
 class DeadLetterRoute(_message.Message):
     __slots__ = ("exchange", "routing_key")
@@ -169,7 +170,7 @@ class Declaration(_message.Message):
     exclusive: bool
     auto_delete: bool
     arguments: _containers.ScalarMap[str, str]
-    def __init__(self, virtual_host: _Optional[str] = ..., name: _Optional[str] = ..., exclusive: bool = ..., auto_delete: bool = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, virtual_host: _Optional[str] = ..., name: _Optional[str] = ..., exclusive: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Webhook(_message.Message):
     __slots__ = ("url", "secrets", "concurrency", "timeout_ms")
@@ -212,7 +213,7 @@ class Subscription(_message.Message):
     filter: str
     config: _containers.ScalarMap[str, str]
     ending: bool
-    def __init__(self, topic: _Optional[str] = ..., filter: _Optional[str] = ..., config: _Optional[_Mapping[str, str]] = ..., ending: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., filter: _Optional[str] = ..., config: _Optional[_Mapping[str, str]] = ..., ending: _Optional[bool] = ...) -> None: ...
 
 class CreateGroupResponse(_message.Message):
     __slots__ = ("group",)
@@ -264,7 +265,7 @@ class Group(_message.Message):
     dead_letter_route: DeadLetterRoute
     declaration: Declaration
     own_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ..., own_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ..., own_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "rack", "node_id", "partition_count", "address", "lag", "stalled_since_ms")
@@ -346,7 +347,7 @@ class GroupSummary(_message.Message):
     lag: int
     lag_ms: int
     lag_is_lower_bound: bool
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., member_count: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., lag_is_lower_bound: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., member_count: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., lag_is_lower_bound: _Optional[bool] = ...) -> None: ...
 
 class ListGroupsResponse(_message.Message):
     __slots__ = ("groups", "next_page_token")
@@ -376,7 +377,7 @@ class AlterGroupRequest(_message.Message):
     returned_first: bool
     max_length: MaxLength
     dead_letter_route: DeadLetterRoute
-    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: bool = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
 
 class AlterGroupResponse(_message.Message):
     __slots__ = ("group",)
@@ -419,7 +420,7 @@ class UnsubscribeRequest(_message.Message):
     group: str
     topic: str
     force: bool
-    def __init__(self, group: _Optional[str] = ..., topic: _Optional[str] = ..., force: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., topic: _Optional[str] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class UnsubscribeResponse(_message.Message):
     __slots__ = ("group",)
@@ -481,7 +482,7 @@ class DeleteGroupRequest(_message.Message):
     group: str
     force: bool
     with_shared_topics: bool
-    def __init__(self, group: _Optional[str] = ..., force: bool = ..., with_shared_topics: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., force: _Optional[bool] = ..., with_shared_topics: _Optional[bool] = ...) -> None: ...
 
 class DeleteGroupResponse(_message.Message):
     __slots__ = ("group_id",)
@@ -547,7 +548,7 @@ class FetchOffsetsRequest(_message.Message):
     page_size: int
     page_token: str
     find_delayed: bool
-    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., find_delayed: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., find_delayed: _Optional[bool] = ...) -> None: ...
 
 class GroupOffset(_message.Message):
     __slots__ = ("topic", "partition", "next_offset", "committed", "metadata", "leader_epoch", "generation", "member_id", "log_start_offset", "high_watermark", "lag", "lag_ms", "missed_records", "error", "leased", "retrying", "dead_letters", "delayed", "full", "breaker_open", "skips")
@@ -593,7 +594,7 @@ class GroupOffset(_message.Message):
     full: bool
     breaker_open: bool
     skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: bool = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., missed_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: bool = ..., breaker_open: bool = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[bool] = ..., metadata: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., generation: _Optional[int] = ..., member_id: _Optional[str] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., lag: _Optional[int] = ..., lag_ms: _Optional[int] = ..., missed_records: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., leased: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letters: _Optional[int] = ..., delayed: _Optional[int] = ..., full: _Optional[bool] = ..., breaker_open: _Optional[bool] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class FetchOffsetsResponse(_message.Message):
     __slots__ = ("offsets", "next_page_token")
@@ -619,7 +620,7 @@ class ResetOffsetsRequest(_message.Message):
     page_token: str
     keep_dead_letters: bool
     keep_leased: bool
-    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., target: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., validate_only: bool = ..., page_token: _Optional[str] = ..., keep_dead_letters: bool = ..., keep_leased: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., target: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., validate_only: _Optional[bool] = ..., page_token: _Optional[str] = ..., keep_dead_letters: _Optional[bool] = ..., keep_leased: _Optional[bool] = ...) -> None: ...
 
 class OffsetReset(_message.Message):
     __slots__ = ("topic", "partition", "old_offset", "new_offset", "error", "unfinished", "skips")

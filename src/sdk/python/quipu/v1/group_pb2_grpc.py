@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import group_pb2 as quipu_dot_v1_dot_group__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/group_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/group_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class GroupServiceStub(object):
+class GroupServiceStub:
     """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 
@@ -97,7 +97,7 @@ class GroupServiceStub(object):
                 _registered_method=True)
 
 
-class GroupServiceServicer(object):
+class GroupServiceServicer:
     """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 
@@ -256,7 +256,7 @@ def add_GroupServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class GroupService(object):
+class GroupService:
     """Administers consumer groups and their offsets. Any node accepts any call. Members read records
     with LogService.Consume.
 

@@ -4,7 +4,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -51,7 +52,7 @@ class Link(_message.Message):
     paused: bool
     rename: str
     rate_bytes: int
-    def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: _Optional[bool] = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ...) -> None: ...
 
 class CreateLinkRequest(_message.Message):
     __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access")
@@ -71,7 +72,7 @@ class CreateLinkRequest(_message.Message):
     rename: str
     rate_bytes: int
     access: OriginAccess
-    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: _Optional[bool] = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
 
 class OriginAccess(_message.Message):
     __slots__ = ("ca", "token")
@@ -125,7 +126,7 @@ class AlterLinkRequest(_message.Message):
     paused: bool
     rate_bytes: int
     access: OriginAccess
-    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., add_excluded_topics: _Optional[_Iterable[str]] = ..., remove_excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., add_excluded_topics: _Optional[_Iterable[str]] = ..., remove_excluded_topics: _Optional[_Iterable[str]] = ..., paused: _Optional[bool] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
 
 class AlterLinkResponse(_message.Message):
     __slots__ = ("link",)
@@ -139,7 +140,7 @@ class DeleteLinkRequest(_message.Message):
     DETACH_FIELD_NUMBER: _ClassVar[int]
     name: str
     detach: bool
-    def __init__(self, name: _Optional[str] = ..., detach: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., detach: _Optional[bool] = ...) -> None: ...
 
 class DeleteLinkResponse(_message.Message):
     __slots__ = ("origin_error", "group")
@@ -268,7 +269,7 @@ class KeepRecordsRequest(_message.Message):
     topics: _containers.RepeatedScalarFieldContainer[str]
     excluded_topics: _containers.RepeatedScalarFieldContainer[str]
     renamed: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., renamed: bool = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., renamed: _Optional[bool] = ...) -> None: ...
 
 class KeepRecordsResponse(_message.Message):
     __slots__ = ()
@@ -294,7 +295,7 @@ class ReportMirrorsRequest(_message.Message):
     cluster_id: str
     mirrors: _containers.RepeatedCompositeFieldContainer[MirrorProgress]
     renamed: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., mirrors: _Optional[_Iterable[_Union[MirrorProgress, _Mapping]]] = ..., renamed: bool = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., mirrors: _Optional[_Iterable[_Union[MirrorProgress, _Mapping]]] = ..., renamed: _Optional[bool] = ...) -> None: ...
 
 class MirrorLag(_message.Message):
     __slots__ = ("high_watermark", "lag_ms", "error")
@@ -338,7 +339,7 @@ class LogEnd(_message.Message):
     last_batch: bytes
     log_id: str
     is_settled: bool
-    def __init__(self, offset: _Optional[int] = ..., last_batch: _Optional[bytes] = ..., log_id: _Optional[str] = ..., is_settled: bool = ...) -> None: ...
+    def __init__(self, offset: _Optional[int] = ..., last_batch: _Optional[bytes] = ..., log_id: _Optional[str] = ..., is_settled: _Optional[bool] = ...) -> None: ...
 
 class PullStart(_message.Message):
     __slots__ = ("position", "state", "is_complete", "log_start_offset")
@@ -350,7 +351,7 @@ class PullStart(_message.Message):
     state: bytes
     is_complete: bool
     log_start_offset: int
-    def __init__(self, position: _Optional[bytes] = ..., state: _Optional[bytes] = ..., is_complete: bool = ..., log_start_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, position: _Optional[bytes] = ..., state: _Optional[bytes] = ..., is_complete: _Optional[bool] = ..., log_start_offset: _Optional[int] = ...) -> None: ...
 
 class PullEntry(_message.Message):
     __slots__ = ("header", "payload")

@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import link_pb2 as quipu_dot_v1_dot_link__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/link_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/link_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class LinkServiceStub(object):
+class LinkServiceStub:
     """Administers links to other clusters. Any node accepts any call.
     """
 
@@ -62,7 +62,7 @@ class LinkServiceStub(object):
                 _registered_method=True)
 
 
-class LinkServiceServicer(object):
+class LinkServiceServicer:
     """Administers links to other clusters. Any node accepts any call.
     """
 
@@ -138,7 +138,7 @@ def add_LinkServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class LinkService(object):
+class LinkService:
     """Administers links to other clusters. Any node accepts any call.
     """
 
@@ -278,7 +278,7 @@ class LinkService(object):
             _registered_method=True)
 
 
-class OriginServiceStub(object):
+class OriginServiceStub:
     """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
     partition serves Pull.
     """
@@ -311,7 +311,7 @@ class OriginServiceStub(object):
                 _registered_method=True)
 
 
-class OriginServiceServicer(object):
+class OriginServiceServicer:
     """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
     partition serves Pull.
     """
@@ -377,7 +377,7 @@ def add_OriginServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class OriginService(object):
+class OriginService:
     """Serves the links of other clusters. Any node accepts any call, except that only the leader of a
     partition serves Pull.
     """

@@ -5,7 +5,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -96,7 +97,7 @@ class ProduceRequest(_message.Message):
     unchanged_since: Position
     is_lookup: bool
     if_absent: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[Position, _Mapping]] = ..., is_lookup: bool = ..., if_absent: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[Position, _Mapping]] = ..., is_lookup: _Optional[bool] = ..., if_absent: _Optional[bool] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("offsets", "topic_id", "key", "includes_lost_records")
@@ -115,7 +116,7 @@ class Position(_message.Message):
     topic_id: str
     key: bytes
     includes_lost_records: bool
-    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ..., includes_lost_records: bool = ...) -> None: ...
+    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ..., includes_lost_records: _Optional[bool] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("topic_id", "base_offset", "record_count", "durability", "positions", "is_duplicate", "scanned_bytes")
@@ -133,7 +134,7 @@ class ProduceResponse(_message.Message):
     positions: _containers.RepeatedCompositeFieldContainer[RecordPosition]
     is_duplicate: bool
     scanned_bytes: int
-    def __init__(self, topic_id: _Optional[str] = ..., base_offset: _Optional[int] = ..., record_count: _Optional[int] = ..., durability: _Optional[_Union[Durability, str]] = ..., positions: _Optional[_Iterable[_Union[RecordPosition, _Mapping]]] = ..., is_duplicate: bool = ..., scanned_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic_id: _Optional[str] = ..., base_offset: _Optional[int] = ..., record_count: _Optional[int] = ..., durability: _Optional[_Union[Durability, str]] = ..., positions: _Optional[_Iterable[_Union[RecordPosition, _Mapping]]] = ..., is_duplicate: _Optional[bool] = ..., scanned_bytes: _Optional[int] = ...) -> None: ...
 
 class RecordPosition(_message.Message):
     __slots__ = ("partition", "offset")
@@ -161,7 +162,7 @@ class ProduceStreamResponse(_message.Message):
     produced: ProduceResponse
     error: _error_pb2.ErrorDetail
     throttled: bool
-    def __init__(self, request_id: _Optional[int] = ..., produced: _Optional[_Union[ProduceResponse, _Mapping]] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., throttled: bool = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., produced: _Optional[_Union[ProduceResponse, _Mapping]] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., throttled: _Optional[bool] = ...) -> None: ...
 
 class OffsetSpec(_message.Message):
     __slots__ = ("boundary", "offset", "time_ms", "group", "end_time_ms", "allow_future_time")
@@ -177,7 +178,7 @@ class OffsetSpec(_message.Message):
     group: str
     end_time_ms: int
     allow_future_time: bool
-    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., allow_future_time: bool = ...) -> None: ...
+    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., allow_future_time: _Optional[bool] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches")
@@ -199,7 +200,7 @@ class FetchRequest(_message.Message):
     leader_only: bool
     end_offset: int
     stored_batches: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: bool = ..., end_offset: _Optional[int] = ..., stored_batches: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: _Optional[bool] = ..., end_offset: _Optional[int] = ..., stored_batches: _Optional[bool] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip", "compacted_end")
@@ -219,7 +220,7 @@ class FetchResponse(_message.Message):
     log_start_offset: int
     is_skip: bool
     compacted_end: int
-    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: bool = ..., compacted_end: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: _Optional[bool] = ..., compacted_end: _Optional[int] = ...) -> None: ...
 
 class PartitionStart(_message.Message):
     __slots__ = ("partition", "start", "end")
@@ -261,7 +262,7 @@ class ConsumeJoin(_message.Message):
     decompress: bool
     accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
     manual_start: bool
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: bool = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: bool = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., manual_start: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., rack: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[ResumePosition, _Mapping]]] = ..., processing_timeout_ms: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., stored_batches: _Optional[bool] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., decompress: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., manual_start: _Optional[bool] = ...) -> None: ...
 
 class ResumePosition(_message.Message):
     __slots__ = ("topic_id", "partition", "generation", "next_offset")
@@ -301,7 +302,7 @@ class ConsumeAssign(_message.Message):
     key: bytes
     position: Position
     allow_gaps: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., decompress: bool = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., allow_gaps: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: _Optional[bool] = ..., decompress: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., allow_gaps: _Optional[bool] = ...) -> None: ...
 
 class ConsumeStart(_message.Message):
     __slots__ = ("assignment_id", "next_offset")
@@ -427,7 +428,7 @@ class Assignment(_message.Message):
     high_watermark: int
     log_start_offset: int
     end_offset: int
-    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: bool = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: _Optional[bool] = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssigned(_message.Message):
     __slots__ = ("assignments",)
@@ -483,7 +484,7 @@ class ConsumeGap(_message.Message):
     to_offset: int
     is_skip: bool
     follows_lost_records: bool
-    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ..., is_skip: bool = ..., follows_lost_records: bool = ...) -> None: ...
+    def __init__(self, assignment_id: _Optional[int] = ..., from_offset: _Optional[int] = ..., to_offset: _Optional[int] = ..., is_skip: _Optional[bool] = ..., follows_lost_records: _Optional[bool] = ...) -> None: ...
 
 class AssignmentCommitOutcome(_message.Message):
     __slots__ = ("assignment_id", "next_offset", "error")

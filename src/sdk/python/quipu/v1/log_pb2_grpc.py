@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import log_pb2 as quipu_dot_v1_dot_log__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/log_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/log_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class LogServiceStub(object):
+class LogServiceStub:
     """Appends records to partitions and reads them. This is the service that most clients need.
 
     * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,
@@ -84,7 +84,7 @@ class LogServiceStub(object):
                 _registered_method=True)
 
 
-class LogServiceServicer(object):
+class LogServiceServicer:
     """Appends records to partitions and reads them. This is the service that most clients need.
 
     * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,
@@ -213,7 +213,7 @@ def add_LogServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class LogService(object):
+class LogService:
     """Appends records to partitions and reads them. This is the service that most clients need.
 
     * Connections. Any node accepts any call and forwards it if necessary, so one address is enough,

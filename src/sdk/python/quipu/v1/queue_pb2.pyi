@@ -4,7 +4,8 @@ from quipu.v1 import record_pb2 as _record_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -26,7 +27,7 @@ class ReceiveRequest(_message.Message):
     is_repeated: bool
     repetition: int
     dead_letters: bool
-    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: bool = ..., repetition: _Optional[int] = ..., dead_letters: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: _Optional[bool] = ..., repetition: _Optional[int] = ..., dead_letters: _Optional[bool] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "record", "attempt", "topic", "partition", "offset", "append_time_ms", "redelivered")
@@ -46,7 +47,7 @@ class Delivery(_message.Message):
     offset: int
     append_time_ms: int
     redelivered: bool
-    def __init__(self, receipt: _Optional[str] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., attempt: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., redelivered: bool = ...) -> None: ...
+    def __init__(self, receipt: _Optional[str] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., attempt: _Optional[int] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., redelivered: _Optional[bool] = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
     __slots__ = ("deliveries", "queue_full")
@@ -80,7 +81,7 @@ class NackRequest(_message.Message):
     retry_after_ms: int
     postpone: bool
     dead_letter: bool
-    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., error: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., postpone: bool = ..., dead_letter: bool = ...) -> None: ...
+    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., error: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., postpone: _Optional[bool] = ..., dead_letter: _Optional[bool] = ...) -> None: ...
 
 class NackResponse(_message.Message):
     __slots__ = ("lost",)
@@ -96,7 +97,7 @@ class ExtendRequest(_message.Message):
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_ms: int
     may_shorten: bool
-    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., may_shorten: bool = ...) -> None: ...
+    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., may_shorten: _Optional[bool] = ...) -> None: ...
 
 class ExtendResponse(_message.Message):
     __slots__ = ("lost",)
@@ -152,7 +153,7 @@ class FailedRecordFilter(_message.Message):
     offset: int
     failed_until_ms: int
     exact_error: bool
-    def __init__(self, group: _Optional[str] = ..., error: _Optional[str] = ..., retrying: bool = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., failed_until_ms: _Optional[int] = ..., exact_error: bool = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., error: _Optional[str] = ..., retrying: _Optional[bool] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., failed_until_ms: _Optional[int] = ..., exact_error: _Optional[bool] = ...) -> None: ...
 
 class FailedRecord(_message.Message):
     __slots__ = ("topic", "partition", "offset", "failures", "error", "failed_ms", "is_dead", "record", "first_failed_ms")
@@ -174,7 +175,7 @@ class FailedRecord(_message.Message):
     is_dead: bool
     record: _record_pb2.LogRecord
     first_failed_ms: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., failures: _Optional[int] = ..., error: _Optional[str] = ..., failed_ms: _Optional[int] = ..., is_dead: bool = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., first_failed_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., failures: _Optional[int] = ..., error: _Optional[str] = ..., failed_ms: _Optional[int] = ..., is_dead: _Optional[bool] = ..., record: _Optional[_Union[_record_pb2.LogRecord, _Mapping]] = ..., first_failed_ms: _Optional[int] = ...) -> None: ...
 
 class ListFailedRecordsRequest(_message.Message):
     __slots__ = ("filter", "page_size", "page_token", "with_records")
@@ -186,7 +187,7 @@ class ListFailedRecordsRequest(_message.Message):
     page_size: int
     page_token: str
     with_records: bool
-    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_records: bool = ...) -> None: ...
+    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., with_records: _Optional[bool] = ...) -> None: ...
 
 class ListFailedRecordsResponse(_message.Message):
     __slots__ = ("records", "next_page_token")
@@ -204,7 +205,7 @@ class RedriveRecordsRequest(_message.Message):
     filter: FailedRecordFilter
     max_records: int
     validate_only: bool
-    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., max_records: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., max_records: _Optional[int] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class RedriveRecordsResponse(_message.Message):
     __slots__ = ("records", "deleted", "expired")
@@ -224,7 +225,7 @@ class DropRecordsRequest(_message.Message):
     filter: FailedRecordFilter
     max_records: int
     validate_only: bool
-    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., max_records: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., max_records: _Optional[int] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class DropRecordsResponse(_message.Message):
     __slots__ = ("records", "last_failed_ms")

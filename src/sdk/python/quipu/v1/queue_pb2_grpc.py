@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import queue_pb2 as quipu_dot_v1_dot_queue__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/queue_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/queue_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class QueueServiceStub(object):
+class QueueServiceStub:
     """Delivers the records of a queue to workers, each record to one worker at a time. Any node accepts
     any call, and all calls can be retried.
 
@@ -81,7 +81,7 @@ class QueueServiceStub(object):
                 _registered_method=True)
 
 
-class QueueServiceServicer(object):
+class QueueServiceServicer:
     """Delivers the records of a queue to workers, each record to one worker at a time. Any node accepts
     any call, and all calls can be retried.
 
@@ -213,7 +213,7 @@ def add_QueueServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class QueueService(object):
+class QueueService:
     """Delivers the records of a queue to workers, each record to one worker at a time. Any node accepts
     any call, and all calls can be retried.
 

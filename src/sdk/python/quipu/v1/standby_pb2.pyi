@@ -4,7 +4,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -75,13 +76,13 @@ class ClusterStatus(_message.Message):
     relies_on_bucket: bool
     diverged_topics: int
     finalize_after_ms: int
-    def __init__(self, cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., role: _Optional[_Union[ClusterRole, str]] = ..., pair_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., epoch: _Optional[int] = ..., takeovers: _Optional[int] = ..., switchover_token: _Optional[str] = ..., switchover_epoch: _Optional[int] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., skips_max: _Optional[int] = ..., level: _Optional[int] = ..., supported_level: _Optional[int] = ..., settings: _Optional[_Mapping[str, str]] = ..., relies_on_bucket: bool = ..., diverged_topics: _Optional[int] = ..., finalize_after_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., role: _Optional[_Union[ClusterRole, str]] = ..., pair_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., epoch: _Optional[int] = ..., takeovers: _Optional[int] = ..., switchover_token: _Optional[str] = ..., switchover_epoch: _Optional[int] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., skips_max: _Optional[int] = ..., level: _Optional[int] = ..., supported_level: _Optional[int] = ..., settings: _Optional[_Mapping[str, str]] = ..., relies_on_bucket: _Optional[bool] = ..., diverged_topics: _Optional[int] = ..., finalize_after_ms: _Optional[int] = ...) -> None: ...
 
 class DescribeStandbyRequest(_message.Message):
     __slots__ = ("is_brief",)
     IS_BRIEF_FIELD_NUMBER: _ClassVar[int]
     is_brief: bool
-    def __init__(self, is_brief: bool = ...) -> None: ...
+    def __init__(self, is_brief: _Optional[bool] = ...) -> None: ...
 
 class DescribeStandbyResponse(_message.Message):
     __slots__ = ("cluster", "peer", "is_serving", "state", "obstacles", "lag_ms", "lag_records", "silent_ms", "incomplete_topics")
@@ -103,7 +104,7 @@ class DescribeStandbyResponse(_message.Message):
     lag_records: int
     silent_ms: int
     incomplete_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[_Union[ClusterStatus, _Mapping]] = ..., peer: _Optional[_Union[ClusterStatus, _Mapping]] = ..., is_serving: bool = ..., state: _Optional[_Union[StandbyState, str]] = ..., obstacles: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., silent_ms: _Optional[int] = ..., incomplete_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[_Union[ClusterStatus, _Mapping]] = ..., peer: _Optional[_Union[ClusterStatus, _Mapping]] = ..., is_serving: _Optional[bool] = ..., state: _Optional[_Union[StandbyState, str]] = ..., obstacles: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., silent_ms: _Optional[int] = ..., incomplete_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ()
@@ -121,7 +122,7 @@ class FailoverRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
     is_partial: bool
     validate_only: bool
-    def __init__(self, is_partial: bool = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, is_partial: _Optional[bool] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class FailoverResponse(_message.Message):
     __slots__ = ("before", "aborted_partitions")
@@ -185,7 +186,7 @@ class ResendDivergedRequest(_message.Message):
     topic: str
     partition: int
     force: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., force: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class ResendDivergedResponse(_message.Message):
     __slots__ = ("records", "is_complete")
@@ -193,7 +194,7 @@ class ResendDivergedResponse(_message.Message):
     IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     records: int
     is_complete: bool
-    def __init__(self, records: _Optional[int] = ..., is_complete: bool = ...) -> None: ...
+    def __init__(self, records: _Optional[int] = ..., is_complete: _Optional[bool] = ...) -> None: ...
 
 class WatchPeerRequest(_message.Message):
     __slots__ = ("known",)

@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import standby_pb2 as quipu_dot_v1_dot_standby__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/standby_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/standby_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class StandbyServiceStub(object):
+class StandbyServiceStub:
     """Administers the pair of a primary and its standby. Any node of either cluster accepts any call.
     """
 
@@ -72,7 +72,7 @@ class StandbyServiceStub(object):
                 _registered_method=True)
 
 
-class StandbyServiceServicer(object):
+class StandbyServiceServicer:
     """Administers the pair of a primary and its standby. Any node of either cluster accepts any call.
     """
 
@@ -175,7 +175,7 @@ def add_StandbyServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class StandbyService(object):
+class StandbyService:
     """Administers the pair of a primary and its standby. Any node of either cluster accepts any call.
     """
 
@@ -369,7 +369,7 @@ class StandbyService(object):
             _registered_method=True)
 
 
-class PairServiceStub(object):
+class PairServiceStub:
     """Serves the other cluster of a pair, which logs in with the cluster key.
     """
 
@@ -391,7 +391,7 @@ class PairServiceStub(object):
                 _registered_method=True)
 
 
-class PairServiceServicer(object):
+class PairServiceServicer:
     """Serves the other cluster of a pair, which logs in with the cluster key.
     """
 
@@ -431,7 +431,7 @@ def add_PairServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PairService(object):
+class PairService:
     """Serves the other cluster of a pair, which logs in with the cluster key.
     """
 

@@ -4,7 +4,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -51,7 +52,7 @@ class CreateTopicRequest(_message.Message):
     replication_factor: int
     config: _containers.ScalarMap[str, str]
     validate_only: bool
-    def __init__(self, name: _Optional[str] = ..., partition_count: _Optional[int] = ..., replication_factor: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., partition_count: _Optional[int] = ..., replication_factor: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class CreateTopicResponse(_message.Message):
     __slots__ = ("topic",)
@@ -289,7 +290,7 @@ class ReplicaFiles(_message.Message):
     end_leader_epoch: int
     end_index: int
     leader_id: int
-    def __init__(self, node_id: _Optional[int] = ..., state: _Optional[_Union[ReplicaFilesState, str]] = ..., is_leader: bool = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., state: _Optional[_Union[ReplicaFilesState, str]] = ..., is_leader: _Optional[bool] = ..., leader_epoch: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., log_end_offset: _Optional[int] = ..., end_time_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., checked_offset: _Optional[int] = ..., lost_entries: _Optional[int] = ..., end_leader_epoch: _Optional[int] = ..., end_index: _Optional[int] = ..., leader_id: _Optional[int] = ...) -> None: ...
 
 class RecoverPartitionRequest(_message.Message):
     __slots__ = ("topic", "partition", "node_id", "validate_only", "allow_empty")
@@ -303,7 +304,7 @@ class RecoverPartitionRequest(_message.Message):
     node_id: int
     validate_only: bool
     allow_empty: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node_id: _Optional[int] = ..., validate_only: bool = ..., allow_empty: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., node_id: _Optional[int] = ..., validate_only: _Optional[bool] = ..., allow_empty: _Optional[bool] = ...) -> None: ...
 
 class RecoverPartitionResponse(_message.Message):
     __slots__ = ("candidates", "silent_node_ids", "replicas", "leader_epoch")

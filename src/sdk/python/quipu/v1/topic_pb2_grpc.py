@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import topic_pb2 as quipu_dot_v1_dot_topic__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/topic_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/topic_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class TopicServiceStub(object):
+class TopicServiceStub:
     """Administers topics. Any node accepts any call.
     """
 
@@ -87,7 +87,7 @@ class TopicServiceStub(object):
                 _registered_method=True)
 
 
-class TopicServiceServicer(object):
+class TopicServiceServicer:
     """Administers topics. Any node accepts any call.
     """
 
@@ -227,7 +227,7 @@ def add_TopicServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TopicService(object):
+class TopicService:
     """Administers topics. Any node accepts any call.
     """
 

@@ -5,7 +5,8 @@ from quipu.v1 import queue_pb2 as _queue_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -41,7 +42,7 @@ class WriteResponse(_message.Message):
     IS_REPEATED_FIELD_NUMBER: _ClassVar[int]
     batches: _containers.RepeatedCompositeFieldContainer[WrittenBatch]
     is_repeated: bool
-    def __init__(self, batches: _Optional[_Iterable[_Union[WrittenBatch, _Mapping]]] = ..., is_repeated: bool = ...) -> None: ...
+    def __init__(self, batches: _Optional[_Iterable[_Union[WrittenBatch, _Mapping]]] = ..., is_repeated: _Optional[bool] = ...) -> None: ...
 
 class ListTransactionsRequest(_message.Message):
     __slots__ = ("page_size", "page_token")
@@ -65,7 +66,7 @@ class Transaction(_message.Message):
     age_ms: int
     timeout_ms: int
     topics: _containers.RepeatedCompositeFieldContainer[_group_pb2.TopicPartitions]
-    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., is_open: bool = ..., age_ms: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[_group_pb2.TopicPartitions, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., is_open: _Optional[bool] = ..., age_ms: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[_group_pb2.TopicPartitions, _Mapping]]] = ...) -> None: ...
 
 class ListTransactionsResponse(_message.Message):
     __slots__ = ("transactions", "next_page_token")

@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import transaction_pb2 as quipu_dot_v1_dot_transaction__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/transaction_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/transaction_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class TransactionServiceStub(object):
+class TransactionServiceStub:
     """Writes to several partitions in one transaction. Any node accepts any call.
 
     Readers see only committed records. Until a transaction ends, they wait at its first record.
@@ -54,7 +54,7 @@ class TransactionServiceStub(object):
                 _registered_method=True)
 
 
-class TransactionServiceServicer(object):
+class TransactionServiceServicer:
     """Writes to several partitions in one transaction. Any node accepts any call.
 
     Readers see only committed records. Until a transaction ends, they wait at its first record.
@@ -116,7 +116,7 @@ def add_TransactionServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TransactionService(object):
+class TransactionService:
     """Writes to several partitions in one transaction. Any node accepts any call.
 
     Readers see only committed records. Until a transaction ends, they wait at its first record.

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -34,7 +35,7 @@ class Token(_message.Message):
     created_ms: int
     expires_ms: int
     has_scram_keys: bool
-    def __init__(self, id: _Optional[str] = ..., created_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ..., has_scram_keys: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., created_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ..., has_scram_keys: _Optional[bool] = ...) -> None: ...
 
 class Quota(_message.Message):
     __slots__ = ("write_bytes_per_second", "read_bytes_per_second", "connections", "calls", "partitions", "groups", "stored_bytes")

@@ -5,7 +5,7 @@ import warnings
 
 from quipu.v1 import user_pb2 as quipu_dot_v1_dot_user__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quipu/v1/user_pb2_grpc.py depends on'
+        + ' but the generated code in quipu/v1/user_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class UserServiceStub(object):
+class UserServiceStub:
     """Manages users. A user is a person or a service.
 
     Nodes that use TLS accept only authenticated calls. A client authenticates with a client
@@ -63,7 +63,7 @@ class UserServiceStub(object):
                 _registered_method=True)
 
 
-class UserServiceServicer(object):
+class UserServiceServicer:
     """Manages users. A user is a person or a service.
 
     Nodes that use TLS accept only authenticated calls. A client authenticates with a client
@@ -133,7 +133,7 @@ def add_UserServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class UserService(object):
+class UserService:
     """Manages users. A user is a person or a service.
 
     Nodes that use TLS accept only authenticated calls. A client authenticates with a client
