@@ -17,7 +17,7 @@
 #
 # Tested with Podman 4.3, but with a binary that was not built on Alpine.
 
-FROM rust:1.95-alpine AS build
+FROM rust:1.100-alpine AS build
 # zstd and mimalloc need a C compiler. With musl the binary is static.
 RUN apk add --no-cache gcc musl-dev
 WORKDIR /src

@@ -6,3 +6,7 @@ lint:
   use:
     - STANDARD
     - COMMENTS
+  ignore_only:
+    # The zero value of `OpenRecordKind` is stored, and has a meaning.
+    ENUM_ZERO_VALUE_SUFFIX:
+      - quipu/internal/v1/group.proto

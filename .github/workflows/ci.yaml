@@ -22,19 +22,16 @@ jobs:
     timeout-minutes: 90
     # The tests install Debian's packages, mount disks and create networks.
     container:
-      image: rust:1.95.0-trixie
+      image: rust:1.100.1-trixie
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
-        with:
-          go-version-file: src/sdk/go/go.mod
-          cache: false
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/languages
       - run: git config --global --add safe.directory "$PWD"
       - run: rustup component add clippy rustfmt
       - run: bash .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: target/*.log
@@ -43,7 +40,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check

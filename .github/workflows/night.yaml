@@ -17,7 +17,7 @@ jobs:
     outputs:
       jobs: ${{ steps.list.outputs.jobs }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: echo "jobs=$(bash tests/run jobs | jq --raw-input . | jq --slurp -c .)" >>"$GITHUB_OUTPUT"
 
@@ -42,20 +42,16 @@ jobs:
     timeout-minutes: 60
     # The tests install Debian's packages, mount disks and create networks.
     container:
-      image: rust:1.95.0-trixie
+      image: rust:1.100.1-trixie
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
-        with:
-          go-version-file: src/sdk/go/go.mod
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/languages
       - run: git config --global --add safe.directory "$PWD"
       - run: bash tests/run setup night
       - run: bash tests/run night ${{ matrix.job }}
       - if: failure() || cancelled()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.job }}-${{ matrix.round }}
           path: target/*.log

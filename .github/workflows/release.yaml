@@ -14,10 +14,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
       - run: bash deploy/release-portable "$GITHUB_REF_NAME"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: files-portable
           path: target/release-portable/
@@ -36,13 +39,13 @@ jobs:
     timeout-minutes: 90
     # The script tries each file in an empty root directory, for which it needs mounts.
     container:
-      image: rust:1.95.0-trixie
+      image: rust:1.100.1-trixie
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: apt-get update && apt-get install --yes --no-install-recommends buildah python3-venv
       - run: bash deploy/release && rm target/release-files/SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: files-${{ matrix.runner }}
           path: target/release-files/

@@ -1,0 +1,24 @@
+// The dependencies for `go vet` of the Go programs that belong to no module. Add one with `go get`.
+// The programs are elsewhere, so `go mod tidy` would remove all of them.
+module tools
+
+go 1.27.0
+
+require (
+	github.com/twmb/franz-go v1.22.6
+	quipu v0.0.0
+)
+
+require (
+	github.com/klauspost/compress v1.21.1 // indirect
+	github.com/pierrec/lz4/v4 v4.2.1 // indirect
+	github.com/twmb/franz-go/pkg/kmsg v1.15.3 // indirect
+	golang.org/x/net v0.65.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
+	golang.org/x/text v0.45.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5 // indirect
+	google.golang.org/grpc v1.86.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)
+
+replace quipu => ../../src/sdk/go
