@@ -1,4 +1,4 @@
-//! An ext4 file system in an image file.
+//! A file system in an image file.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -15,6 +15,15 @@ use crate::temp_dir;
 
 const BUSY_TRIES: usize = 200;
 
+/// The type of an image's file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileSystem {
+    /// ext4.
+    Ext4,
+    /// XFS, which needs at least 300 MiB.
+    Xfs,
+}
+
 /// A mounted image. Dropping it unmounts and removes the image.
 pub struct Image {
     /// Also contains files of the tests that are not part of the file system.
@@ -25,15 +34,17 @@ pub struct Image {
 impl Image {
     /// Creates an image of `bytes` bytes with blocks of `block_bytes` bytes, and checks that this
     /// machine can mount it and cut its power.
-    pub fn make(bytes: u64, block_bytes: u32) -> Result<Self> {
+    pub fn make(kind: FileSystem, bytes: u64, block_bytes: u32) -> Result<Self> {
         ensure!(rustix::process::geteuid().is_root(), "only root can mount a file system");
         let dir = temp_dir();
         let mut image = Self { dir, is_mounted: false };
         fs::create_dir(image.mount_point())?;
         File::create(image.file())?.set_len(bytes)?;
-        let block = block_bytes.to_string();
-        let mut make = Command::new("mkfs.ext4");
-        run(make.args(["-q", "-F", "-m", "0", "-b", &block]).arg(image.file()))?;
+        let (program, options) = match kind {
+            FileSystem::Ext4 => ("mkfs.ext4", format!("-q -F -m 0 -b {block_bytes}")),
+            FileSystem::Xfs => ("mkfs.xfs", format!("-q -b size={block_bytes}")),
+        };
+        run(Command::new(program).args(options.split(' ')).arg(image.file()))?;
         image.mount("defaults")?;
         kernel::cut_power(&File::open(image.mount_point())?, Cut::Nothing)?;
         image.unmount()?;
@@ -62,7 +73,7 @@ impl Image {
         // Another process may take the free loop device first.
         retry(|| {
             let mut mount = Command::new("mount");
-            mount.args(["-t", "ext4", "-o", &options]).arg(&file).arg(&mount_point);
+            mount.args(["-o", &options]).arg(&file).arg(&mount_point);
             run(&mut mount)
         })?;
         self.is_mounted = true;

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 
-/// `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, __u32)`.
+/// `EXT4_IOC_SHUTDOWN` and `XFS_IOC_GOINGDOWN`, `_IOR('X', 125, __u32)`.
 const SHUTDOWN: u64 = 0x8004_587D;
 
 /// The part of the file system's journal that reaches the disk in a power failure.
@@ -17,7 +17,7 @@ pub enum Cut {
     Nothing = 2,
 }
 
-/// Stops the ext4 file system of `mount` like a power failure. Data that is not on the disk is
+/// Stops the file system of `mount` like a power failure. Data that is not on the disk is
 /// lost. Every later write or sync fails.
 pub fn cut_power(mount: &File, cut: Cut) -> io::Result<()> {
     let flags = cut as u32;

@@ -15,7 +15,7 @@ use quipu_protocol::types::LogId;
 
 use super::config::Config;
 use super::error::{Error, IoContext as _, Result};
-use super::fs::{Fs, Lock};
+use super::fs::{File, Fs, Lock};
 use crate::telemetry::DurationHistogram;
 
 /// Name of the reserve file.
@@ -35,8 +35,9 @@ pub(super) struct Context {
     /// Counts changes to the known and suspected corruption of all logs.
     pub(super) corruption_changes: Arc<AtomicU64>,
     pub(super) syncs: DurationHistogram,
-    /// Held during [`Self::sync_filesystem`].
-    pub(super) syncing_filesystem: Mutex<()>,
+    /// Any file of the directory, whose sync flushes the disk's cache. Locked during
+    /// [`Self::sync_filesystem`].
+    pub(super) flushed_file: Mutex<Arc<dyn File>>,
     /// Lock of the data directory. Released when the directory is closed.
     pub(super) lock: Mutex<Option<Box<dyn Lock>>>,
 }
@@ -104,12 +105,17 @@ impl Context {
     /// DURABILITY: Linux reports a write error to only one of two concurrent calls. So the calls
     /// run one after the other, and none succeeds after a failed one.
     ///
+    /// DURABILITY: `syncfs` can leave data in the disk's volatile cache. On XFS with Linux 6.1, it
+    /// flushes that cache only if the journal has changes, and overwriting a reused segment leaves
+    /// none. `fdatasync` of a regular file flushes it even if that file is clean.
+    ///
     /// # Errors
     /// Any error is final: the data directory takes no more writes.
     pub(super) fn sync_filesystem(&self) -> Result<()> {
-        let _syncing = self.syncing_filesystem.lock().expect("no thread panics with the lock");
+        let file = self.flushed_file.lock().expect("no thread panics with the lock");
         self.failure.check()?;
-        self.fs.sync_filesystem(&self.root).map_err(|error| self.fail("sync", &self.root, error))
+        let synced = self.fs.sync_filesystem(&self.root).and_then(|()| file.sync());
+        synced.map_err(|error| self.fail("sync", &self.root, error))
     }
 
     /// Renames a file or directory, and makes the change durable in both parent directories. After

@@ -84,11 +84,8 @@ impl DataDir {
             write_marker(&*fs, root, level)?;
         }
         let class = start_boot(&*fs, &journal)?;
-        if class == ShutdownKind::ProcessCrash {
-            // DURABILITY: the previous process may have left names and data only in the page cache.
-            // They are synced before new writes depend on them.
-            fs.sync_filesystem(root).at("sync", root)?;
-        }
+        let marker = root.join(MARKER);
+        let flushed_file = Mutex::new(fs.open(&marker, OpenMode::Write).at("open", &marker)?);
         let has_threads = config.has_threads();
         let context = Arc::new(Context {
             fs,
@@ -98,9 +95,14 @@ impl DataDir {
             failure,
             corruption_changes: Arc::default(),
             syncs: DurationHistogram::default(),
-            syncing_filesystem: Mutex::default(),
+            flushed_file,
             lock: Mutex::new(Some(lock)),
         });
+        if class == ShutdownKind::ProcessCrash {
+            // DURABILITY: the previous process may have left names and data only in the page cache.
+            // They are synced before new writes depend on them.
+            context.sync_filesystem()?;
+        }
         let segments = Arc::new(SegmentStore::new(&context, &journal)?);
         let store = Arc::new(LogStore::new(segments, Arc::new(journal)));
         let directory = Self {

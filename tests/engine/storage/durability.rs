@@ -571,6 +571,27 @@ fn a_failed_directory_sync_during_a_repair_stops_all_writes() {
 }
 
 #[test]
+fn a_sync_of_the_file_system_leaves_no_overwritten_sector_in_the_cache_of_the_disk() {
+    let fs = SimFs::new();
+    let config = Config { syncfs_threshold: 1, redo_append_bytes_max: 0, ..Config::tiny() };
+    let dir = open_dir_with(&fs, config).unwrap();
+    let mut log = dir.create_log(LOG, Tip::EMPTY, b"").unwrap();
+    fill(&mut log, 1);
+    let syncer = dir.start_syncer(Box::new(|_| {})).unwrap();
+    fs.sync_all();
+    append(&mut log, 1, 10).unwrap();
+    let is_overwritten = |pending: &Pending| matches!(pending, Pending::Sector { .. });
+    assert!(fs.pending().iter().all(is_overwritten), "the journal would flush the cache");
+    syncer.submit(SyncRequest { log: Some(log.syncer_handle()), token: 1 });
+    syncer.run_round();
+    assert_eq!(log.synced_index(), 2, "the entry must be acknowledged");
+    drop((syncer, dir, log));
+    fs.power_cut(|_| false);
+    let (_dir, log, report) = reopen(&fs);
+    assert_eq!(log.tip().index, 2, "{report:?}");
+}
+
+#[test]
 fn segment_names_become_durable_in_order() {
     let fs = SimFs::new();
     let config = Config { syncfs_threshold: 1, ..Config::tiny() };

@@ -262,7 +262,7 @@ fn a_missing_or_corrupt_index_is_rebuilt() {
     assert!(indices.len() > 3, "sealed segments must have an index file");
     remove(&fs, &indices[0]);
     for (number, byte) in [(1, 40), (2, 3)] {
-        fs.sync_filesystem(Path::new(ROOT)).unwrap();
+        fs.sync_all();
         fs.damage(&indices[number], |bytes| bytes[byte] ^= 1);
     }
     let (_dir, log, report) = reopen(&fs);

@@ -347,7 +347,7 @@ fn a_full_disk_fails_no_round() {
 fn a_replay_on_a_full_disk_uses_the_reserve() {
     let mut node = Node::with_config(2, Config { emergency_reserve_bytes: 10_000, ..config() });
     node.fs.open(Path::new("/data/reserve"), OpenMode::Read).unwrap();
-    node.fs.sync_filesystem(Path::new(ROOT)).unwrap();
+    node.fs.sync_all();
     node.fill_first_file();
     let fs = node.after_power_failure();
     fs.set_capacity(Some(fs.used_bytes()));

@@ -26,7 +26,7 @@ pub fn has_state(
 /// Overwrites the record `100` in a log.
 fn damage(node: &Node, log_id: &str) {
     // The disk may have the record only in the redo log so far.
-    node.disk.files.sync_filesystem(Path::new("/")).unwrap();
+    node.disk.files.sync_all();
     node.disk.files.corrupt_silently(&node.segments(log_id)[0], |bytes| {
         let at = bytes.windows(3).position(|found| found == b"100").unwrap();
         bytes[at..at + 3].fill(0xEE);

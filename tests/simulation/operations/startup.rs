@@ -163,7 +163,7 @@ async fn a_node_with_a_corrupt_metadata_checkpoint_names_a_remedy_that_works() {
     let node = cluster.node(2);
     let segments = node.segments(&node.engine().metadata_log().to_string());
     node.stop().await;
-    node.disk.files.sync_filesystem(Path::new("/")).unwrap();
+    node.disk.files.sync_all();
     node.disk.files.corrupt_silently(&segments[0], |bytes| bytes[CHECKPOINT_POSITION] ^= 1);
     node.may_fail = true;
     node.start();

@@ -11,7 +11,7 @@ use quipu::storage::fs::os::OsFs;
 use quipu::storage::{
     Change, Config, DataDir, Error, Log, RecordKind, Result, SyncRequest, TailState, Tip,
 };
-use quipu_testing::image::Image;
+use quipu_testing::image::{FileSystem, Image};
 use quipu_testing::kernel::Cut;
 use quipu_testing::logs::{append, next_entry, read_all};
 
@@ -32,7 +32,7 @@ fn config() -> Config {
 }
 
 fn disk() -> (Image, PathBuf) {
-    let mut image = Image::make(IMAGE_BYTES, BLOCK_BYTES).unwrap();
+    let mut image = Image::make(FileSystem::Ext4, IMAGE_BYTES, BLOCK_BYTES).unwrap();
     image.mount("defaults").unwrap();
     let root = image.mount_point().join("data");
     (image, root)

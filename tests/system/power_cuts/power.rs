@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use quipu::storage::fs::Fs;
 use quipu::storage::{self, ShutdownKind};
-use quipu_testing::image::Image;
+use quipu_testing::image::{FileSystem, Image};
 use quipu_testing::kernel::{self, Cut};
 use quipu_testing::logs::Random;
 use quipu_testing::{files_in, number_variable, seed};
@@ -21,9 +21,8 @@ use super::machine::{InjectedFault, Machine};
 use super::worker::{self, Assignment};
 
 const CYCLES: u64 = 200;
-const IMAGE_BYTES: u64 = 48 << 20;
 const PAGE_BYTES: u64 = 4096;
-/// Mount options. They affect which unsynced data the kernel writes.
+/// Mount options of ext4. They affect which unsynced data the kernel writes.
 const ORDERED: [&str; 3] = ["data=ordered", "data=ordered,nodelalloc", "data=ordered,commit=1"];
 const WRITEBACK: [&str; 2] = ["data=writeback", "data=writeback,nodelalloc"];
 
@@ -35,40 +34,46 @@ enum End {
 }
 
 #[test]
-fn a_power_failure_loses_no_synced_data() {
-    run_and_report(End::PowerCut);
+fn a_power_failure_loses_no_synced_data_on_ext4() {
+    run_and_report(FileSystem::Ext4, End::PowerCut);
+}
+
+#[test]
+fn a_power_failure_loses_no_synced_data_on_xfs() {
+    run_and_report(FileSystem::Xfs, End::PowerCut);
 }
 
 #[test]
 fn a_killed_process_loses_no_synced_data() {
-    run_and_report(End::Kill);
+    run_and_report(FileSystem::Ext4, End::Kill);
 }
 
 #[test]
 fn a_skipped_segment_sync_is_detected() {
-    check_detected(InjectedFault::SkipSegmentSync);
+    check_detected(FileSystem::Ext4, InjectedFault::SkipSegmentSync);
+    check_detected(FileSystem::Xfs, InjectedFault::SkipSegmentSync);
 }
 
 #[test]
 fn a_skipped_journal_sync_is_detected() {
-    check_detected(InjectedFault::SkipJournalSync);
+    check_detected(FileSystem::Ext4, InjectedFault::SkipJournalSync);
 }
 
 #[test]
 fn a_skipped_directory_sync_is_detected() {
-    check_detected(InjectedFault::SkipDirectorySync);
+    check_detected(FileSystem::Ext4, InjectedFault::SkipDirectorySync);
 }
 
 #[test]
 fn a_rename_before_the_sync_is_detected() {
-    check_detected(InjectedFault::RenameBeforeSync);
+    check_detected(FileSystem::Ext4, InjectedFault::RenameBeforeSync);
 }
 
-fn run_and_report(end: End) {
+fn run_and_report(kind: FileSystem, end: End) {
     let seed = seed();
     let cycles = number_variable("QUIPU_POWER_CUTS").unwrap_or(CYCLES);
     println!("QUIPU_SEED={seed} QUIPU_POWER_CUTS={cycles}");
-    let mut run = Run::start(seed, end, InjectedFault::None);
+    let mut run = Run::start(kind, seed, end, InjectedFault::None);
     let started = Instant::now();
     for cycle in 0..cycles {
         let result = run.cycle();
@@ -81,10 +86,10 @@ fn run_and_report(end: End) {
 }
 
 /// Injects a fault and checks that a cycle detects lost data.
-fn check_detected(fault: InjectedFault) {
+fn check_detected(kind: FileSystem, fault: InjectedFault) {
     let seed = seed();
     println!("QUIPU_SEED={seed}");
-    let mut run = Run::start(seed, End::PowerCut, fault);
+    let mut run = Run::start(kind, seed, End::PowerCut, fault);
     for cycle in 1..=CYCLES {
         // Only the check of the directory detects the fault. Any other error is one of the test.
         let class = run.crash().unwrap_or_else(|error| panic!("cycle {cycle}: {error:#}"));
@@ -112,6 +117,8 @@ fn is_of_environment(error: &storage::Error) -> bool {
 /// A data directory that survives many crashes.
 struct Run {
     image: Image,
+    /// The mount options, of which each boot chooses one.
+    options: &'static [&'static str],
     end: End,
     fault: InjectedFault,
     /// True if the kernel may write names before content.
@@ -127,14 +134,20 @@ struct Run {
 }
 
 impl Run {
-    fn start(seed: u64, end: End, fault: InjectedFault) -> Self {
+    fn start(kind: FileSystem, seed: u64, end: End, fault: InjectedFault) -> Self {
         let mut random = Random::new(seed);
         let block_bytes = if random.chance(50) { 1024 } else { 4096 };
-        let mut image = Image::make(IMAGE_BYTES, block_bytes).unwrap();
-        image.mount(ORDERED[0]).unwrap();
         let writeback = std::env::var_os("QUIPU_CRASH_WRITEBACK").is_some();
+        let (image_bytes, options): (u64, &[&str]) = match kind {
+            FileSystem::Ext4 if writeback => (48 << 20, &WRITEBACK),
+            FileSystem::Ext4 => (48 << 20, &ORDERED),
+            FileSystem::Xfs => (300 << 20, &["defaults"]),
+        };
+        let mut image = Image::make(kind, image_bytes, block_bytes).unwrap();
+        image.mount(options[0]).unwrap();
         let mut run = Self {
             image,
+            options,
             end,
             fault,
             writeback,
@@ -239,9 +252,8 @@ impl Run {
         if self.end == End::PowerCut {
             self.image.unmount()?;
             self.boot += 1;
-            let options = if self.writeback { &WRITEBACK[..] } else { &ORDERED[..] };
-            let at = self.random.below(options.len() as u64) as usize;
-            self.image.mount(options[at])?;
+            let at = self.random.below(self.options.len() as u64) as usize;
+            self.image.mount(self.options[at])?;
         }
         Ok(cut)
     }

@@ -64,7 +64,8 @@ pub trait Fs: Send + Sync + fmt::Debug {
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
     /// Makes the names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes everything on the file system of `path` durable.
+    /// Writes everything on the file system of `path` to the disk. It is durable only after a later
+    /// [`File::sync`] has flushed the disk's cache.
     fn sync_filesystem(&self, path: &Path) -> io::Result<()>;
     /// Returns the bytes that an unprivileged process can still allocate on the file system of
     /// `path`.
@@ -115,8 +116,9 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Extends the file from `from` to `to`, and allocates the disk space. The new bytes are zeros,
     /// which are not written if the system supports that.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
-    /// Makes the file's bytes and length durable. After an error, the state of all writes since the
-    /// last successful sync is unknown, even if a later call succeeds.
+    /// Makes the file's bytes and length durable, and flushes the disk's cache. After an error, the
+    /// state of all writes since the last successful sync is unknown, even if a later call
+    /// succeeds.
     fn sync(&self) -> io::Result<()>;
     /// Returns false if the file was removed. Its contents are then lost after a restart.
     fn has_name(&self) -> io::Result<bool>;

@@ -38,7 +38,10 @@ pub(super) struct Inode {
     /// Copies of the disk share unchanged content.
     pub(super) seen: Arc<Vec<u8>>,
     pub(super) durable: Arc<Vec<u8>>,
+    /// The sectors that a power failure can lose.
     pub(super) dirty: BTreeSet<u64>,
+    /// Those of them that are in the disk's volatile cache.
+    pub(super) cached: BTreeSet<u64>,
     pub(super) unreadable: BTreeSet<u64>,
 }
 
@@ -174,7 +177,8 @@ impl Disk {
         Ok(())
     }
 
-    pub(super) fn sync(&mut self, id: usize) -> io::Result<()> {
+    /// Writes the dirty sectors of a file to the disk's cache, unless the call has to fail.
+    pub(super) fn write_back(&mut self, id: usize) -> io::Result<()> {
         let failed = match &mut self.faults.sync {
             Some(0) => {
                 self.faults.sync = None;
@@ -188,11 +192,30 @@ impl Disk {
         };
         let file = &mut self.files[id];
         if failed {
-            file.dirty.clear();
+            file.dirty.clone_from(&file.cached);
             return Err(io::Error::other("injected sync error"));
         }
-        file.persist();
+        file.write_back();
         Ok(())
+    }
+
+    /// Makes the sectors in the disk's cache durable.
+    pub(super) fn flush_cache(&mut self) {
+        for file in self.files.iter_mut().filter(|file| !file.cached.is_empty()) {
+            for sector in std::mem::take(&mut file.cached) {
+                file.dirty.remove(&sector);
+                file.persist_sector(sector);
+            }
+        }
+    }
+
+    /// Makes all names and lengths durable, and the sectors in the disk's cache.
+    pub(super) fn commit_journal(&mut self) {
+        self.flush_cache();
+        self.files.iter_mut().for_each(Inode::persist_length);
+        for change in std::mem::take(&mut self.name_changes) {
+            self.apply_durably(&change);
+        }
     }
 }
 
@@ -211,12 +234,16 @@ impl Inode {
         self.dirty.extend((start / SECTOR_BYTES) as u64..=((end - 1) / SECTOR_BYTES) as u64);
     }
 
-    /// Makes all writes durable.
-    fn persist(&mut self) {
-        for sector in std::mem::take(&mut self.dirty) {
-            self.persist_sector(sector);
-        }
-        if self.seen.len() > self.durable.len() {
+    pub(super) fn write_back(&mut self) {
+        self.cached.clone_from(&self.dirty);
+    }
+
+    pub(super) fn has_grown(&self) -> bool {
+        self.seen.len() > self.durable.len()
+    }
+
+    pub(super) fn persist_length(&mut self) {
+        if self.has_grown() {
             Arc::make_mut(&mut self.durable).resize(self.seen.len(), 0);
         }
     }
@@ -238,9 +265,9 @@ impl Inode {
                 self.persist_sector(sector);
             }
         }
-        let grew = self.seen.len() > self.durable.len();
-        if grew && keep(&Pending::Length(self.path.clone())) {
-            Arc::make_mut(&mut self.durable).resize(self.seen.len(), 0);
+        self.cached.clear();
+        if self.has_grown() && keep(&Pending::Length(self.path.clone())) {
+            self.persist_length();
         }
         self.seen = self.durable.clone();
     }

@@ -4,6 +4,9 @@
 //! sync makes all written sectors of a file durable. A sync of a directory makes its names durable.
 //! In a power failure, the caller chooses which unsynced sectors and names survive.
 //!
+//! A sync of the whole file system behaves as on XFS with Linux 6.1. Unless a name or a length has
+//! changed, its sectors reach only the disk's volatile cache, which the sync of any file flushes.
+//!
 //! The simulation is deterministic: salts are counters, and the caller chooses what survives a
 //! crash.
 
@@ -98,6 +101,7 @@ impl SimFs {
         change(Arc::make_mut(&mut file.durable));
         file.seen = file.durable.clone();
         file.dirty.clear();
+        file.cached.clear();
     }
 
     /// Changes bytes of a file in memory and on disk, and keeps unsynced writes unsynced.
@@ -135,7 +139,7 @@ impl SimFs {
             let sector =
                 |sector: &u64| Pending::Sector { path: file.path.clone(), sector: *sector };
             pending.extend(file.dirty.iter().map(sector));
-            if file.seen.len() > file.durable.len() {
+            if file.has_grown() {
                 pending.push(Pending::Length(file.path.clone()));
             }
         }
@@ -154,6 +158,13 @@ impl SimFs {
         disk.seen = disk.durable.clone();
         disk.locks.clear();
         disk.boots += 1;
+    }
+
+    /// Makes everything durable, as a clean shutdown of the machine does.
+    pub fn sync_all(&self) {
+        let mut disk = self.lock_disk();
+        disk.files.iter_mut().for_each(Inode::write_back);
+        disk.commit_journal();
     }
 
     /// Simulates a process crash. Written data stays in the page cache, and locks are released.
@@ -291,10 +302,10 @@ impl Fs for SimFs {
         let mut disk = self.lock_disk();
         disk.note(|| "sync-filesystem".to_owned());
         for id in 0..disk.files.len() {
-            disk.sync(id)?;
+            disk.write_back(id)?;
         }
-        for change in std::mem::take(&mut disk.name_changes) {
-            disk.apply_durably(&change);
+        if !disk.name_changes.is_empty() || disk.files.iter().any(Inode::has_grown) {
+            disk.commit_journal();
         }
         Ok(())
     }
@@ -399,7 +410,10 @@ impl File for SimFile {
     fn sync(&self) -> io::Result<()> {
         self.with(|disk, id| {
             disk.note_file(id, |name| format!("sync {name}"));
-            disk.sync(id)
+            disk.write_back(id)?;
+            disk.flush_cache();
+            disk.files[id].persist_length();
+            Ok(())
         })
     }
 

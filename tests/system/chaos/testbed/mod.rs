@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use quipu_testing::image::Image;
+use quipu_testing::image::{FileSystem, Image};
 use quipu_testing::kernel::{self, Cut};
 use quipu_testing::preload::Control;
 use quipu_testing::{Addresses, Node, Rng, files_in};
@@ -63,7 +63,7 @@ impl Testbed {
     }
 
     fn create_host(&self, host: usize) -> Result<Host> {
-        let mut image = Image::make(DISK_BYTES, BLOCK_BYTES)?;
+        let mut image = Image::make(FileSystem::Ext4, DISK_BYTES, BLOCK_BYTES)?;
         image.mount("defaults")?;
         let disk = image.mount_point();
         let addresses = self.network.addresses(host);
