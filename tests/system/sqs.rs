@@ -40,7 +40,7 @@ const PIP_INSTALL: &str = r#"
 const NPM_INSTALL: &str = r#"
     npm_install() {
         test -e done ||
-            npm install --prefix . --before 2026-12-19 --loglevel error --no-fund --no-audit "$@"
+            npm install --prefix . --before 2026-12-24 --loglevel error --no-fund --no-audit "$@"
         touch done
     }
 "#;
@@ -122,7 +122,7 @@ const GO: Program = Program {
     build: r#"
         cp "$SOURCES/worker.go" .
         test -e go.mod || go mod init worker
-        go get github.com/aws/aws-sdk-go-v2/{config@v1.33.26,service/sqs@v1.53.0}
+        go get github.com/aws/aws-sdk-go-v2/{config@v1.34.9,service/sqs@v1.55.6}
         go mod tidy
         go build -o worker .
     "#,
@@ -132,7 +132,7 @@ const JAVASCRIPT: Program = Program {
     name: "sqs-javascript",
     has_tls: true,
     build: r#"
-        npm_install @aws-sdk/client-sqs@3.1193.0
+        npm_install @aws-sdk/client-sqs@3.1197.0
         cp "$SOURCES/worker.mjs" .
     "#,
     run: "exec node worker.mjs $1",
@@ -159,7 +159,7 @@ const SPRING: Program = Program {
 const CELERY: Program = Program {
     name: "sqs-celery",
     has_tls: false,
-    build: "pip_install 'celery[sqs]==5.5.3'",
+    build: "pip_install 'celery[sqs]==5.7.0'",
     run: r#"
         export PYTHONPATH="$SOURCES"
         bin/python "$SOURCES/tasks.py" $1

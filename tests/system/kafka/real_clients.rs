@@ -73,7 +73,7 @@ const FRANZ: Program = Program {
     build: r#"
         cp "$SOURCES/franz.go" .
         test -e go.mod || go mod init clients
-        go get github.com/twmb/franz-go@v1.22.3
+        go get github.com/twmb/franz-go@v1.22.6
         go mod tidy
         go build -o franz .
     "#,

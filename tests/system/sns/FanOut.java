@@ -1,4 +1,3 @@
-import com.fasterxml.jackson.databind.ObjectMapper;
 import io.awspring.cloud.sns.core.SnsTemplate;
 import java.util.List;
 import java.util.Map;
@@ -7,6 +6,7 @@ import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import software.amazon.awssdk.services.sns.SnsClient;
 import software.amazon.awssdk.services.sns.model.MessageAttributeValue;
 import software.amazon.awssdk.services.sqs.SqsClient;
+import tools.jackson.databind.ObjectMapper;
 
 /** Publishes with the SDK for Java, or with Spring Cloud AWS if the argument is `spring`. */
 @EnableAutoConfiguration
@@ -44,7 +44,7 @@ public class FanOut {
             String envelope = sqs.receiveMessage(r -> r.queueUrl(url).waitTimeSeconds(20))
                     .messages().get(0).body();
             System.out.println(
-                    name + " " + new ObjectMapper().readTree(envelope).get("Message").asText());
+                    name + " " + new ObjectMapper().readTree(envelope).get("Message").asString());
         }
         System.exit(0);
     }

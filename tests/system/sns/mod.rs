@@ -39,7 +39,7 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
         cp "$SOURCES/../sns/fan_out.go" .
         test -e go.mod || go mod init fanout
         go get \
-            github.com/aws/aws-sdk-go-v2/{config@v1.33.26,service/sqs@v1.53.0,service/sns@v1.50.2}
+            github.com/aws/aws-sdk-go-v2/{config@v1.34.9,service/sqs@v1.55.6,service/sns@v1.50.6}
         go mod tidy
         go build -o fan_out .
     "#;
@@ -47,7 +47,7 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
     fan_out("sns-go", "./fan_out").await;
 
     let javascript = r#"
-        npm_install @aws-sdk/client-{sns@3.1183.0,sqs@3.1193.0}
+        npm_install @aws-sdk/client-{sns@3.1197.0,sqs@3.1197.0}
         cp "$SOURCES/../sns/fan_out.mjs" .
     "#;
     build("sns-javascript", javascript).await;
@@ -57,7 +57,6 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
         cp "$SOURCES"/java/pom.xml "$SOURCES/../sns/FanOut.java" .
         test -e done || mvn --quiet --batch-mode dependency:copy-dependencies -DoutputDirectory=libs
         touch done
-        rm -f libs/commons-logging*.jar
         javac -d classes -cp 'libs/*' FanOut.java
         rm -f trusted
         keytool -importcert -file "$CA" -keystore trusted -storepass trusted -noprompt

@@ -74,7 +74,7 @@ const PROGRAMS: [Program; 8] = [
         build: r#"
             cp "$SOURCES/franz.go" .
             test -e go.mod || go mod init clients
-            go get github.com/twmb/franz-go@v1.22.3
+            go get github.com/twmb/franz-go@v1.22.6
             go mod tidy
             go build -o franz .
         "#,

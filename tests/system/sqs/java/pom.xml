@@ -5,13 +5,13 @@
   <version>1</version>
   <dependencies>
     <dependency>
-      <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sns</artifactId><version>3.3.0</version>
+      <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sns</artifactId><version>4.1.0</version>
     </dependency>
     <dependency>
-      <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sqs</artifactId><version>3.3.0</version>
+      <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sqs</artifactId><version>4.1.0</version>
     </dependency>
     <dependency>
-      <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter</artifactId><version>3.4.0</version>
+      <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jackson</artifactId><version>4.2.1</version>
     </dependency>
   </dependencies>
 </project>
