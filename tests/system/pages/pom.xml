@@ -5,13 +5,13 @@
   <version>1</version>
   <dependencies>
     <dependency>
-      <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>4.3.1</version>
+      <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>4.4.0</version>
     </dependency>
     <dependency>
-      <groupId>org.apache.kafka</groupId><artifactId>connect-mirror</artifactId><version>4.3.1</version>
+      <groupId>org.apache.kafka</groupId><artifactId>connect-mirror</artifactId><version>4.4.0</version>
     </dependency>
     <dependency>
-      <groupId>org.apache.kafka</groupId><artifactId>connect-file</artifactId><version>4.3.1</version>
+      <groupId>org.apache.kafka</groupId><artifactId>connect-file</artifactId><version>4.4.0</version>
     </dependency>
   </dependencies>
 </project>
