@@ -6,10 +6,10 @@
 
 JOBS=(
     replicas simulation scripts power-cuts chaos chaos-bucket chaos-pair tls operations kafka
-    clients pages release planted-engine planted-nodes
+    clients pages release planted-engine planted-nodes fuzz-storage fuzz-wire
 )
 # The Debian packages that the jobs need in addition. They also need micromamba.
-NIGHT_PACKAGES=(buildah default-jdk-headless iptables maven podman postgresql runc)
+NIGHT_PACKAGES=(buildah iptables podman postgresql runc)
 
 job_replicas() {
     PROPTEST_RNG_SEED=$QUIPU_SEED step 'unit tests' cargo test --locked --lib
@@ -91,6 +91,22 @@ job_planted-engine() {
 job_planted-nodes() {
     QUIPU_PLANTED_PROGRAMS='simulation|system' step 'bugs in whole nodes' \
         bash tests/planted_bugs/run
+}
+
+# Two jobs, because ten targets and their build would take more than an hour.
+STORAGE_TARGETS=(entry_decode index_parse journal_open log_open segment_open)
+
+job_fuzz-storage() {
+    step 'fuzzing of stored formats' bash tests/fuzz/run "${STORAGE_TARGETS[@]}"
+}
+
+# Runs all other targets, so that no new one is forgotten.
+job_fuzz-wire() {
+    local corpus targets=()
+    for corpus in tests/fuzz/corpus/*; do
+        [[ " ${STORAGE_TARGETS[*]} " == *" ${corpus##*/} "* ]] || targets+=("${corpus##*/}")
+    done
+    step 'fuzzing of requests' bash tests/fuzz/run "${targets[@]}"
 }
 
 # Runs some jobs, or all of them: `night [JOB...]`.
