@@ -432,6 +432,8 @@ fn put_text(text: &str, out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::Index;
     use prost::Message as _;
     use prost_reflect::{DynamicMessage, MapKey, ReflectMessage as _, Value};
 
@@ -557,5 +559,36 @@ mod tests {
         }
         let deep = [vec![b'['; 100_000], vec![b']'; 100_000]].concat();
         assert!(encode(&produce, &[b"{\"topic\":", &*deep, b"}"].concat()).is_err());
+    }
+
+    proptest! {
+        /// `decode` trusts its input, so whatever `encode` accepts must be a valid message.
+        #[test]
+        fn an_edited_text_is_refused_or_gives_a_valid_message(
+            message: Index,
+            number: u64,
+            edits in prop::collection::vec(
+                (
+                    any::<Index>(),
+                    0..6usize,
+                    r#"[\[\]{}:,"\\]|-?[0-9]{1,21}|1e[0-9]{1,3}|null|true|.?"#,
+                ),
+                0..3,
+            ),
+        ) {
+            let is_own = |kind: &MessageDescriptor| kind.package_name() == "quipu.v1";
+            let kinds = Vec::from_iter(DESCRIPTORS.all_messages().filter(is_own));
+            let kind = message.get(&kinds);
+            let mut text = json(kind, &filled(kind, number).encode_to_vec()).into_bytes();
+            for (place, removed, inserted) in edits {
+                let start = place.index(text.len() + 1);
+                text.splice(start..text.len().min(start + removed), inserted.bytes());
+            }
+            if let Ok(encoded) = encode(kind, &text) {
+                let read = DynamicMessage::decode(kind.clone(), &*encoded).unwrap();
+                let again = encode(kind, json(kind, &encoded).as_bytes()).unwrap();
+                prop_assert_eq!(DynamicMessage::decode(kind.clone(), &*again).unwrap(), read);
+            }
+        }
     }
 }

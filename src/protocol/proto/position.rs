@@ -97,6 +97,7 @@ fn number<T: FromStr>(digits: &str) -> Result<T, InvalidPosition> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
     use serde_json::{Value, from_value, json};
 
     use super::*;
@@ -117,6 +118,33 @@ mod tests {
         }
         for invalid in vectors["invalid"].as_array().unwrap() {
             assert!(from_value::<Position>(invalid.clone()).is_err(), "{invalid}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_position_survives_its_text(
+            offsets in prop::collection::hash_map(any::<u32>(), 0..=i64::MAX as u64, 0..4),
+            topic_id in "([0-9a-f-]{36})?",
+            key: Option<Vec<u8>>,
+            includes_lost_records: bool,
+        ) {
+            let offsets = offsets.into_iter().collect();
+            let key = key.map(Into::into);
+            let position = Position { offsets, topic_id, key, includes_lost_records };
+            prop_assert_eq!(position.to_string().parse(), Ok(position));
+        }
+
+        #[test]
+        fn any_text_is_refused_or_has_one_meaning(
+            text in concat!(
+                r"([0-9]{1,20}:[-+]?[0-9]{1,20},?|@[0-9a-fé-]{35,36}|",
+                r"\.key-[0-9a-fé]{0,4}|\.lost|.){0,5}",
+            ),
+        ) {
+            if let Ok(position) = text.parse::<Position>() {
+                prop_assert_eq!(position.to_string().parse(), Ok(position));
+            }
         }
     }
 }

@@ -168,3 +168,50 @@ fn escape(text: &str) -> Cow<'_, str> {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     text.replace('\r', "&#13;").into()
 }
+
+#[cfg(test)]
+mod tests {
+    use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const COLLECTIONS: &[Collection] = &[
+        ("Names", "Name", Shape::List),
+        ("Entries", "{operation}Entry", Shape::Entries),
+        ("Tags", "Tag", Shape::Map("Key")),
+    ];
+
+    proptest! {
+        #[test]
+        fn any_texts_arrive_unchanged_and_in_order(
+            names in prop::collection::vec(".*", 1..12),
+            tags in prop::collection::btree_map(".*", ".*", 1..4),
+            body in ".*",
+        ) {
+            let encode =
+                |text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string().replace("%20", "+");
+            let mut form = format!("SendEntry.1.Body={}", encode(&body));
+            for (number, name) in (1..).zip(&names) {
+                form += &format!("&Name.{number}={}", encode(name));
+            }
+            for (number, (key, value)) in (1..).zip(&tags) {
+                let (key, value) = (encode(key), encode(value));
+                form += &format!("&Tag.{number}.Key={key}&Tag.{number}.Value={value}");
+            }
+            let parsed = parse(COLLECTIONS, &Uri::from_static("/?Action=Send"), form.as_bytes());
+            let request = json!({"Names": names, "Tags": tags, "Entries": [{"Body": body}]});
+            prop_assert_eq!(parsed, ("Send".to_owned(), request));
+        }
+
+        #[test]
+        fn any_form_gives_an_object(
+            form in concat!(
+                "(Name|Tag|Entry|member|entry|Key|Value|",
+                "[0-9]{1,11}|[.=&%+]|%[0-9a-f]{2}|.){0,30}",
+            ),
+        ) {
+            prop_assert!(parse(COLLECTIONS, &Uri::from_static("/"), form.as_bytes()).1.is_object());
+        }
+    }
+}

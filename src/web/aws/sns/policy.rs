@@ -162,6 +162,9 @@ fn unsupported(rule: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -214,6 +217,51 @@ mod tests {
             r#"[{"numeric": [">", 5, "<", 0]}]"#,
         ] {
             assert!(translate(&format!(r#"{{"a": {rules}}}"#), false).is_err(), "{rules}");
+        }
+    }
+
+    /// Returns any JSON value, with the words of policies among its texts.
+    fn any_json() -> impl Strategy<Value = Value> {
+        let word = r#"\$or|exists|numeric|anything-but|prefix|wildcard|[<>]=?|[a'"%\\*.]{0,3}"#;
+        let scalar = prop_oneof![
+            word.prop_map(Value::from),
+            any::<f64>().prop_map(Value::from),
+            any::<bool>().prop_map(Value::from),
+        ];
+        scalar.prop_recursive(4, 24, 4, move |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..5).prop_map(Value::from),
+                prop::collection::btree_map(word, inner, 0..3).prop_map(Value::from_iter),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn any_rules_are_refused_or_become_a_filter(rules in any_json(), is_for_body: bool) {
+            if let Ok(filter) = translate(&json!({"a": [rules]}).to_string(), is_for_body) {
+                prop_assert!(filter.parse::<Filter>().is_ok());
+            }
+        }
+
+        #[test]
+        fn the_texts_of_a_policy_stay_texts(
+            name in r#"[a'"%_\\ é]{1,4}"#,
+            wanted in r#"[a'"%_\\ é]{0,3}"#,
+            value in r#"[a'"%_\\ é]{0,4}"#,
+        ) {
+            let body = json!({&name: value}).to_string();
+            for (rule, is_selected) in [
+                (json!(wanted), value == wanted),
+                (json!({"anything-but": wanted}), value != wanted),
+                (json!({"prefix": wanted}), value.starts_with(&wanted)),
+                (json!({"suffix": wanted}), value.ends_with(&wanted)),
+            ] {
+                let filter = translate(&json!({&name: [rule]}).to_string(), true).unwrap();
+                let parsed: Filter = filter.parse().unwrap();
+                let found = parsed.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+                prop_assert_eq!(found, is_selected, "{} with {}", filter, body);
+            }
         }
     }
 }

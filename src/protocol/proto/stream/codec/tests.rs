@@ -1,6 +1,7 @@
 use futures_util::FutureExt as _;
 use http_body::{Body as HttpBody, Frame};
-use prost::Message as _;
+use proptest::prelude::*;
+use proptest::sample::Index;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status, Streaming};
@@ -154,6 +155,29 @@ fn messages_decode_unchanged_however_they_are_split() {
     let each: Vec<&[u8]> = bytes.chunks(1).collect();
     let found = received(of_request(body(&each), MESSAGE_BYTES_MAX, None));
     assert_eq!(found, (requests.to_vec(), Code::Ok));
+}
+
+proptest! {
+    #[test]
+    fn the_places_of_the_cuts_change_neither_messages_nor_errors(
+        sizes in prop::collection::vec(prop_oneof![0..300usize, 0..MESSAGE_BYTES_MAX / 2], 0..5),
+        damage in prop::option::of((0..12usize, any::<u8>())),
+        cuts in prop::collection::vec(any::<Index>(), 0..8),
+    ) {
+        let requests = Vec::from_iter((0..).zip(sizes).map(|(id, bytes)| request(id, bytes)));
+        let mut bytes = sent(&requests, None).0.concat();
+        // The first bytes are the prefix of a message, and the keys and lengths of its fields.
+        if let Some((place, value)) = damage && let Some(byte) = bytes.get_mut(place) {
+            *byte = value;
+        }
+        let mut places = Vec::from_iter(cuts.iter().map(|cut| cut.index(bytes.len() + 1)));
+        places.extend([0, bytes.len()]);
+        places.sort_unstable();
+        let pieces = Vec::from_iter(places.windows(2).map(|ends| &bytes[ends[0]..ends[1]]));
+        let found = received(of_request(body(&pieces), MESSAGE_BYTES_MAX, None));
+        prop_assert!(found == received(of_request(body(&[&bytes]), MESSAGE_BYTES_MAX, None)));
+        prop_assert!(damage.is_some() || found == (requests, Code::Ok));
+    }
 }
 
 #[test]
