@@ -300,6 +300,7 @@ async fn jobs_are_read_through_a_symbolic_link() {
     std::os::unix::fs::symlink(file, &link).unwrap();
     cluster.run(&["queue", "create", "mails"]);
     cluster.run(&["produce", "mails", "--file", link.to_str().unwrap()]);
+    assert_eq!(cluster.try_run(&["consume", "--queue", "mails", "--until-end"]).stdout, b"hello\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

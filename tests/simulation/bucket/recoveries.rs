@@ -107,9 +107,14 @@ async fn a_queue_gets_all_new_records_after_a_recovery() {
 
     let client = site.cluster.client();
     produce(&client, TOPIC, 50..70).await;
+    let mut delivered = Vec::new();
     for _ in 0..20 {
-        queues::ack(&client, &queues::next(&client, "jobs").await).await;
+        let job = queues::next(&client, "jobs").await;
+        delivered.push(queues::value(&job).parse::<u32>().unwrap());
+        queues::ack(&client, &job).await;
     }
+    delivered.sort_unstable();
+    assert_eq!(delivered, Vec::from_iter(50..70));
 }
 
 #[apply(simulated)]

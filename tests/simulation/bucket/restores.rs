@@ -653,7 +653,7 @@ async fn a_deleted_topic_returns_as_it_was_at_its_deletion() {
 }
 
 #[apply(simulated)]
-async fn the_bucket_of_an_unreleased_build_is_refused_and_left_untouched() {
+async fn the_bucket_of_a_newer_version_is_refused_and_left_untouched() {
     let mut site = Site::start(1).await;
     produce(&site.client, TOPIC, 0..3).await;
     wait_for_backup(&site.client).await;
@@ -663,15 +663,15 @@ async fn the_bucket_of_an_unreleased_build_is_refused_and_left_untouched() {
         let (owner, _) =
             store.objects.iter_mut().find(|(path, _)| path.ends_with("owner")).unwrap().1;
         let mut fields: serde_json::Value = serde_json::from_slice(owner).unwrap();
-        fields["level"] = 2.into();
+        fields["level"] = (quipu::types::Level::NEWEST.0 + 1).into();
         *owner = fields.to_string().into();
         store.objects.clone()
     };
     let cluster = start_cluster(1).await;
     sleep(Duration::from_secs(30)).await;
-    expect_refusal(cluster.client().call(whole()).await, "quipu topic export");
+    expect_refusal(cluster.client().call(whole()).await, "upgrade this cluster");
     let take = SetBucketRequest { url: URL.to_owned(), ..Default::default() };
-    expect_refusal(cluster.client().call(take).await, "quipu topic export");
+    expect_refusal(cluster.client().call(take).await, "upgrade this cluster");
     assert_eq!(site.store.state().objects, objects);
 }
 

@@ -12,6 +12,13 @@ fn later() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
+/// Waits as the shard's thread does, and fails if nothing ends the wait before its time.
+fn wait_for_wakeup<T>(queue: &CommandQueue<T>) {
+    let due = later();
+    queue.wait(due);
+    assert!(Instant::now() < due, "the wake-up was lost");
+}
+
 /// Waits until a thread sleeps in `wait`.
 fn sleeps<T>(queue: &CommandQueue<T>) {
     while queue.lock().sleeps_until.is_none() {
@@ -35,7 +42,7 @@ fn commands_are_taken_all_at_once_and_in_order() {
 fn only_one_caller_may_run_a_sleeping_shard() {
     let queue = CommandQueue::new(9);
     thread::scope(|scope| {
-        let sleeper = scope.spawn(|| queue.wait(later()));
+        let sleeper = scope.spawn(|| wait_for_wakeup(&queue));
         sleeps(&queue);
         assert_eq!(queue.try_put(1), Ok(Put::ShardIdle));
         assert_eq!(queue.try_put(2), Ok(Put::Queued));
@@ -62,7 +69,7 @@ fn the_thread_is_woken_for_work_that_a_caller_leaves() {
     for leave in leave {
         let queue = CommandQueue::new(9);
         thread::scope(|scope| {
-            let sleeper = scope.spawn(|| queue.wait(later()));
+            let sleeper = scope.spawn(|| wait_for_wakeup(&queue));
             sleeps(&queue);
             assert_eq!(queue.try_put(1), Ok(Put::ShardIdle));
             assert_eq!(taken(&queue), [1]);
@@ -76,8 +83,8 @@ fn the_thread_is_woken_for_work_that_a_caller_leaves() {
 fn the_thread_checks_again_if_a_run_ended_while_it_was_awake() {
     let queue = CommandQueue::<u32>::new(9);
     queue.release(Some(later()));
-    queue.wait(later());
-    queue.wait(Instant::now());
+    wait_for_wakeup(&queue);
+    assert!(!queue.lock().wake_pending, "the next wait would not sleep");
 }
 
 #[test]
@@ -85,7 +92,7 @@ fn the_thread_does_not_sleep_with_commands_or_due_work() {
     let queue = CommandQueue::new(9);
     queue.wait(Instant::now());
     assert_eq!(queue.try_put(1), Ok(Put::Queued));
-    queue.wait(later());
+    wait_for_wakeup(&queue);
     assert_eq!(taken(&queue), [1]);
 }
 
