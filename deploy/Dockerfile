@@ -1,8 +1,8 @@
 # An image with only the static binary. Run this in the root directory of the project:
 #
 #   docker build -f deploy/Dockerfile --build-arg QUIPU_COMMIT=$(git rev-parse --short=12 HEAD) \
-#       -t quipu:0.1.0 .
-#   docker run --rm -p 127.0.0.1:7401:7401 -p 127.0.0.1:7601:7601 quipu:0.1.0 serve \
+#       -t quipu:0.2.0 .
+#   docker run --rm -p 127.0.0.1:7401:7401 -p 127.0.0.1:7601:7601 quipu:0.2.0 serve \
 #       --node-id 1 --data-dir /var/lib/quipu --seeds 1@127.0.0.1:7501 \
 #       --listen 0.0.0.0:7401 --http-listen 0.0.0.0:7601 --advertise localhost:7401 --tls-mode off
 #

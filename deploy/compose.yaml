@@ -15,7 +15,7 @@
 # Tested with podman-compose, but with a binary that was not built on Alpine. It has no command `cp`: use `podman cp`.
 
 x-node: &node
-  image: quipu:0.1.0
+  image: quipu:0.2.0
   build:
     context: ..
     dockerfile: deploy/Dockerfile
@@ -45,7 +45,7 @@ x-environment: &environment
 
 services:
   keygen:
-    image: quipu:0.1.0
+    image: quipu:0.2.0
     build:
       context: ..
       dockerfile: deploy/Dockerfile

@@ -1,4 +1,4 @@
-# Turns a tag such as v0.1.0 into a release. deploy/README.md lists its files.
+# Turns a tag such as v0.2.0 into a release. deploy/README.md lists its files.
 name: Release
 
 on:

@@ -3,7 +3,7 @@
 # The number of nodes. Change it with `helm upgrade`, which also moves the replicas. Do not use `kubectl scale`.
 replicas: 3
 
-image: quipu:0.1.0
+image: quipu:0.2.0
 imagePullSecrets: []
 
 # Server settings by their names in the configuration file. Quote sizes and other texts that begin with a digit.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use prost::Message;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind, Topic};
+use quipu_engine::migration;
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, seal};
 use quipu_engine::storage::{Entry, Kind};
 
@@ -27,9 +28,9 @@ struct Change {
     index: u64,
     #[prost(int64, tag = "2")]
     time_ms: i64,
-    /// Missing for the entries that Raft writes for itself.
-    #[prost(message, optional, tag = "3")]
-    command: Option<Command>,
+    /// An encoded [`Command`]. Missing for the entries that Raft writes for itself.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    command: Option<Bytes>,
 }
 
 /// Applies changes to a checkpoint, up to a time.
@@ -46,10 +47,15 @@ pub(super) struct MetadataReplay {
 impl Changes {
     /// Returns the time at which a client began to delete a topic, if that is among the changes.
     pub(super) fn deletion_of(&self, topic: &Topic) -> Option<i64> {
-        self.entries.iter().find_map(|change| match change.command.as_ref()?.kind.as_ref()? {
-            CommandKind::DeleteTopic(delete) if delete.id == topic.id => delete.began_ms,
-            CommandKind::DeleteGroup(delete) if Some(delete.id) == topic.owner => delete.began_ms,
-            _ => None,
+        let commands = self.entries.iter().filter_map(|change| change.command.clone());
+        commands.filter_map(|command| Command::decode(command).ok()?.kind).find_map(|kind| {
+            match kind {
+                CommandKind::DeleteTopic(delete) if delete.id == topic.id => delete.began_ms,
+                CommandKind::DeleteGroup(delete) if Some(delete.id) == topic.owner => {
+                    delete.began_ms
+                }
+                _ => None,
+            }
         })
     }
 
@@ -58,17 +64,7 @@ impl Changes {
     pub(super) fn of(entries: &[Entry]) -> Self {
         let mut changes = Self::default();
         for Entry { header, payload } in entries {
-            let mut command = None;
-            if header.kind == Kind::Control {
-                let applied = Command::from_payload(payload);
-                command = Some(applied.expect("this node has applied the command"));
-            }
-            if let Some(Command { kind: Some(CommandKind::SetLink(set)), .. }) = &mut command {
-                // `access` has the token for the other cluster, which must stay out of the bucket.
-                for link in std::iter::once(&mut set.link).chain(&mut set.previous) {
-                    link.access = None;
-                }
-            }
+            let command = (header.kind == Kind::Control).then(|| without_link_access(payload));
             changes.entries.push(Change {
                 index: header.index,
                 time_ms: header.append_time_ms,
@@ -112,8 +108,11 @@ impl MetadataReplay {
             }
             match &change.command {
                 None => self.state.skip(change.index),
-                // A command that the cluster has rejected is rejected here, too.
-                Some(command) => drop(self.state.apply(change.index, change.time_ms, command)),
+                // A command that the cluster has rejected is rejected here, too. One that this
+                // version cannot apply ends the replay, which then stays incomplete.
+                Some(command) => {
+                    drop(self.state.apply_payload(change.index, change.time_ms, command))
+                }
             }
         }
     }
@@ -123,6 +122,20 @@ impl MetadataReplay {
         if applied_index <= self.state.applied_index() {
             self.known_ms = self.known_ms.max(time_ms);
         }
+    }
+}
+
+/// Returns a command without the token for another cluster, which must stay out of the bucket.
+fn without_link_access(payload: &Bytes) -> Bytes {
+    match Command::from_payload(payload) {
+        Ok(Command { kind: Some(CommandKind::SetLink(mut set)) }) => {
+            for link in std::iter::once(&mut set.link).chain(&mut set.previous) {
+                link.access = None;
+            }
+            Command::from(CommandKind::SetLink(set)).to_payload()
+        }
+        Ok(_) => payload.clone(),
+        Err(_) => migration::without_link_access(payload).into(),
     }
 }
 

@@ -13,7 +13,7 @@ use quipu_api::bucket::store::{Store, damaged};
 use quipu_api::error::BucketError;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Recovery, Topic, topic_of};
-use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};
+use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, sealed_bytes, unseal};
 use quipu_engine::storage::Entry;
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, Id, LogId};
@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::changes::{Changes, MetadataReplay};
 use super::is_uploaded;
 use super::order::Tails;
-use super::tail::{Index, LEADERSHIP_DELAY_MS, TailName, TailRow, decode_metadata};
+use super::tail::{Index, LEADERSHIP_DELAY_MS, TailName, TailRow};
 
 /// The number of indexes that are requested at a time, and that stay in memory.
 const REQUESTS_MAX: usize = 8;
@@ -626,9 +626,13 @@ impl History {
         tail: TailName,
         index: &Index,
     ) -> Result<Option<Metadata>, BucketError> {
-        let state =
-            self.read(tail, 0, index.metadata_bytes, |bytes| decode_metadata(&bytes)).await?;
-        Ok(state.map(|state| Metadata { tail, cluster: index.cluster, state }))
+        let decode = |bytes: Bytes| sealed_bytes(&bytes).map(State::from_checkpoint);
+        let Some(decoded) = self.read(tail, 0, index.metadata_bytes, decode).await? else {
+            return Ok(None);
+        };
+        // The checksum is right, so skipping the tail as damaged would hide the cause.
+        let state = decoded.map_err(BucketError::Incompatible)?;
+        Ok(Some(Metadata { tail, cluster: index.cluster, state }))
     }
 
     async fn changes(&self, tail: TailName, index: &Index) -> Result<Option<Changes>, BucketError> {

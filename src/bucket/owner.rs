@@ -202,15 +202,9 @@ impl Owner {
             read => read?,
         };
         let Ok(owner) = serde_json::from_slice::<Self>(&text) else { return Ok(None) };
-        if Level(owner.level) < Level::FIRST {
-            let reason = "an unreleased build of Quipu has written it, and this version cannot \
-                          read it; restore it with that build, save each topic with `quipu topic \
-                          export`, and give this cluster an empty bucket";
-            return Err(BucketError::Unavailable(reason.to_owned()));
-        }
         if Level(owner.level) > Level::NEWEST {
             let reason = "a newer version has written it; upgrade this cluster";
-            return Err(BucketError::Unavailable(reason.to_owned()));
+            return Err(BucketError::Incompatible(reason.to_owned()));
         }
         Ok(Some(owner))
     }

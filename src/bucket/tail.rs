@@ -16,8 +16,7 @@ use std::fmt;
 use bytes::Bytes;
 use prost::Message;
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::Checkpoint;
-use quipu_engine::partition::archive::{Archive, decode_entries, unseal};
+use quipu_engine::partition::archive::{Archive, decode_entries, sealed_bytes, unseal};
 use quipu_protocol::types::{Id, LogId};
 
 use super::changes::Changes;
@@ -146,14 +145,6 @@ impl TailRow {
     }
 }
 
-/// Decodes the checkpoint of the metadata in a tail.
-///
-/// # Errors
-/// The reason why the bytes are no checkpoint.
-pub(super) fn decode_metadata(bytes: &[u8]) -> Result<State, String> {
-    State::from_checkpoint(&unseal::<Checkpoint>(bytes)?.encode_to_vec())
-}
-
 /// Verifies all checksums of a whole tail.
 ///
 /// # Errors
@@ -165,7 +156,7 @@ pub(super) fn verify(name: TailName, bytes: &Bytes) -> Result<(), String> {
     };
     let index: Index = unseal(&part(0, name.index_bytes)?)?;
     if index.metadata_bytes > 0 {
-        decode_metadata(&part(name.index_bytes, index.metadata_bytes)?)?;
+        State::from_checkpoint(sealed_bytes(&part(name.index_bytes, index.metadata_bytes)?)?)?;
     }
     if index.changes_bytes > 0 {
         let start = name.index_bytes.saturating_add(index.metadata_bytes);

@@ -6,6 +6,7 @@
 
 pub mod cluster;
 pub mod group;
+pub mod migration;
 pub mod partition;
 pub mod raft;
 pub mod shutdown;

@@ -52,7 +52,7 @@ impl Unread {
 
     fn read(&self, bytes: usize) {
         let take = |unread: usize| Some(unread.saturating_sub(bytes));
-        let unread = self.bytes.fetch_update(SeqCst, SeqCst, take).unwrap_or(0);
+        let unread = self.bytes.try_update(SeqCst, SeqCst, take).unwrap_or(0);
         self.client.give_back(bytes.min(unread));
     }
 }

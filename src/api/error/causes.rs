@@ -75,6 +75,9 @@ pub enum BucketError {
     /// The store is down, or refuses the node.
     #[error("cannot use the bucket: {0}")]
     Unavailable(String),
+    /// The bucket has formats that this version cannot read.
+    #[error("cannot use the bucket: {0}")]
+    Incompatible(String),
     /// The store says that an object does not exist.
     #[error("the bucket lacks {0}")]
     Missing(String),

@@ -179,6 +179,7 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::Bucket(BucketError::Loading | BucketError::Unavailable(_)) => {
             (Reason::BucketUnavailable, vec![])
         }
+        Error::Bucket(BucketError::Incompatible(_)) => (Reason::FailedPrecondition, vec![]),
         Error::Bucket(BucketError::Missing(_) | BucketError::Damaged { .. }) => {
             (Reason::DataLoss, vec![])
         }

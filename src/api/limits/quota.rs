@@ -303,8 +303,7 @@ impl Throttle {
         }
         let max = u64::from(quota.connections);
         let increment = |open: u64| if max == 0 || open < max { Some(open + 1) } else { None };
-        let counted =
-            usage.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+        let counted = usage.connections.try_update(Ordering::Relaxed, Ordering::Relaxed, increment);
         counted.map_err(|_| usage.above("connections", max))?;
         slots.push(Slot { usage: usage.clone(), gauge: |usage| &usage.connections, _permit: None });
         Ok(())

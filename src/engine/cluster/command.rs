@@ -26,6 +26,7 @@ pub use super::sync::{
 };
 pub use super::timeline::RecordTime;
 use super::timeline::Timeline;
+pub(crate) use super::topic::root_of;
 pub use super::topic::{
     ADDITIONS_MAX, CLEANUP_POLICY, INTERNAL_PREFIX, Partition, PartitionAddition, RETIRED,
     Recovery, Retention, Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id,
@@ -438,13 +439,11 @@ macro_rules! commands {
             pub kind: Option<CommandKind>,
         }
 
-        impl Command {
-            /// Returns the level to which the command belongs. A new field belongs to a new level
-            /// if it is set.
-            pub fn level(&self) -> Level {
-                match self.kind {
-                    $(Some($(CommandKind::$name(_))|+) => $level,)+
-                    None => Level::FIRST,
+        impl CommandKind {
+            /// Returns the level that introduced this kind of command.
+            fn first_level(&self) -> Level {
+                match self {
+                    $($(Self::$name(_))|+ => $level,)+
                 }
             }
         }
@@ -506,7 +505,20 @@ commands! {
     }
 }
 
+/// A test for a field that a command gained after its first level, or for a new effect of it.
+type Addition = fn(&CommandKind) -> bool;
+
+/// The additions of each level. A node of the version before would stop at such a command.
+const ADDITIONS: &[(Level, Addition)] = &[];
+
 impl Command {
+    /// Returns the lowest level at which a cluster may store the command.
+    pub fn level(&self) -> Level {
+        let Some(kind) = &self.kind else { return Level::FIRST };
+        let used = ADDITIONS.iter().filter(|(_, is_used)| is_used(kind));
+        used.map(|(level, _)| *level).fold(kind.first_level(), Level::max)
+    }
+
     /// Encodes the command for the log, or for another node.
     pub fn to_payload(&self) -> Bytes {
         self.encode_to_vec().into()

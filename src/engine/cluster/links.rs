@@ -181,7 +181,7 @@ impl State {
         Ok(0)
     }
 
-    pub(super) fn set_link(&mut self, set: &SetLink) -> Result<CommandResult, Rejection> {
+    pub(crate) fn set_link(&mut self, set: &SetLink) -> Result<CommandResult, Rejection> {
         self.check_link(&set.link, set.previous.as_ref())?;
         self.links.insert(set.link.name.clone(), set.link.clone());
         Ok(0)

@@ -12,6 +12,7 @@ use quipu_protocol::types::ReplicaId;
 use super::command::Command;
 use super::error::Rejection;
 use super::state::{CommandResult, State};
+use crate::migration;
 use crate::raft::{
     Clock, Fault, Group, NotProposed, Pending, Read, Reads, RequestId, Responses, Role,
     StateMachine, Waiter, proposal,
@@ -92,6 +93,11 @@ impl Metadata {
         if bytes.len() > COMMAND_BYTES_MAX {
             let text = "the command is too large; split it into several ones".to_owned();
             return Some(Response::Rejected(Rejection::Invalid(text)));
+        }
+        if let Some(end) = migration::end_of_earlier_commands(&self.state)
+            && group.propose(proposal(Kind::Control, end.to_payload()), now).is_err()
+        {
+            return Some(not_leader(group));
         }
         match group.propose(proposal(Kind::Control, bytes), now) {
             Ok(entry) => {
@@ -234,14 +240,7 @@ fn apply(
         }
         return Ok(None);
     }
-    let command = Command::from_payload(&entry.payload).ok();
-    let result = command.and_then(|command| state.apply(index, time_ms, &command));
-    result.map(Some).ok_or_else(|| {
-        Fault::Machine(format!(
-            "entry {index} of the metadata has a command that this version does not know; \
-             upgrade this node"
-        ))
-    })
+    state.apply_payload(index, time_ms, &entry.payload).map(Some).map_err(Fault::Machine)
 }
 
 fn not_leader(group: &Group) -> Response {

@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Deletes a group, and the bindings that lead to it.
-    pub(super) fn delete_group(&mut self, delete: DeleteGroup) -> Result<CommandResult, Rejection> {
+    pub(crate) fn delete_group(&mut self, delete: DeleteGroup) -> Result<CommandResult, Rejection> {
         let own = self.groups.get(delete.id).into_iter().flat_map(|group| self.own_topics(group));
         let own: Vec<_> = own.map(|topic| (topic.id, topic.name.clone())).collect();
         let group = self.groups.delete(delete)?;

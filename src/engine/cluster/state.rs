@@ -39,6 +39,7 @@ use super::users::Users;
 use crate::cluster::command::topic_of;
 use crate::group::subscription::is_abandoned;
 use crate::group::{DeleteGroup, Group, Groups, to_groups};
+use crate::migration;
 use crate::partition::DueSkips;
 
 /// Incarnation of the first nodes of a cluster.
@@ -66,20 +67,21 @@ const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 pub struct State {
     applied_index: u64,
     nodes: BTreeMap<u64, Node>,
-    pub(super) topics: Topics,
+    pub(crate) topics: Topics,
     /// Data directories of removed nodes. They must not be used again, because other groups have
     /// forgotten their votes.
     gone: BTreeSet<Id>,
-    pub(super) groups: Groups,
+    pub(crate) groups: Groups,
     pub(super) exchanges: Exchanges,
-    pub(super) links: BTreeMap<String, Link>,
+    pub(crate) links: BTreeMap<String, Link>,
     /// The gaps of copied partitions, merged for each partition.
     pub(super) gaps: BTreeMap<(Id, u32), Gap>,
     next_incarnation: u64,
     /// See [`Checkpoint::lost_incarnations`].
     lost_incarnations: Vec<IncarnationRange>,
     next_producer_id: u64,
-    level: Level,
+    /// Below [`Level::FIRST`] only while a [migration](crate::migration) is incomplete.
+    pub(crate) level: Level,
     upgrade: Option<SetLevel>,
     pub(super) timeline: Timeline,
     rebalance: Option<Rebalance>,
@@ -218,7 +220,7 @@ impl State {
 
     /// Returns the level that the cluster uses.
     pub fn level(&self) -> Level {
-        self.level
+        self.level.max(Level::FIRST)
     }
 
     /// Returns the highest level that all nodes of this cluster support.
@@ -299,6 +301,32 @@ impl State {
     /// Sets the idle time of groups with an impossible one to `time_ms`.
     pub fn correct_clock(&mut self, time_ms: i64) {
         self.groups.correct_clock(time_ms);
+    }
+
+    /// Like [`Self::apply`], for a command as it is stored.
+    ///
+    /// # Errors
+    /// The reason why this version cannot apply the command. The state is unchanged.
+    pub fn apply_payload(
+        &mut self,
+        index: u64,
+        time_ms: i64,
+        payload: &[u8],
+    ) -> Result<Result<CommandResult, Rejection>, String> {
+        let decoded = Command::from_payload(payload).ok();
+        let applied = match decoded {
+            Some(command) if !migration::is_earlier(self, &command) => {
+                self.apply(index, time_ms, &command)
+            }
+            _ => migration::apply_command(self, index, time_ms, payload)
+                .map_err(|refusal| format!("entry {index} of the metadata: {refusal}"))?,
+        };
+        applied.ok_or_else(|| {
+            format!(
+                "entry {index} of the metadata has a command that this version does not know; \
+                 upgrade this node"
+            )
+        })
     }
 
     /// Applies the command in entry `index`, appended at `time_ms`. Returns `None` if this version
@@ -638,7 +666,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn create_topic(
+    pub(crate) fn create_topic(
         &mut self,
         create: &CreateTopic,
     ) -> Result<CommandResult, Rejection> {
@@ -670,7 +698,7 @@ impl State {
         Ok(Topic { id, root, name, config, partitions, settings, owner, ..Topic::default() })
     }
 
-    fn alter_topic(&mut self, alter: &AlterTopic) -> Result<CommandResult, Rejection> {
+    pub(crate) fn alter_topic(&mut self, alter: &AlterTopic) -> Result<CommandResult, Rejection> {
         let topic = self.topics.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
         if topic.config.is_memory != alter.config.is_memory {
             return Err(Rejection::Invalid("the durability of a topic cannot be changed".into()));
@@ -684,7 +712,10 @@ impl State {
         Ok(0)
     }
 
-    fn add_partitions(&mut self, add: &AddPartitions) -> Result<CommandResult, Rejection> {
+    pub(crate) fn add_partitions(
+        &mut self,
+        add: &AddPartitions,
+    ) -> Result<CommandResult, Rejection> {
         let topic = self.topics.get(&add.id).ok_or_else(|| unknown(add.id))?;
         let count = topic.partitions.len();
         if count != add.from as usize {
@@ -895,8 +926,20 @@ impl State {
     /// # Errors
     /// The reason why the bytes are invalid.
     pub fn from_checkpoint(bytes: &[u8]) -> Result<Self, String> {
-        let checkpoint: Checkpoint =
-            replicated::decode(bytes).map_err(|error| format!("the checkpoint: {error}"))?;
+        match replicated::decode::<Checkpoint>(bytes) {
+            Ok(checkpoint) => checkpoint.try_into(),
+            Err(error) => match migration::metadata_checkpoint(bytes) {
+                Some(converted) => converted.map_err(|refusal| refusal.to_string()),
+                None => Err(format!("the checkpoint: {error}")),
+            },
+        }
+    }
+}
+
+impl TryFrom<Checkpoint> for State {
+    type Error = String;
+
+    fn try_from(checkpoint: Checkpoint) -> Result<Self, String> {
         if checkpoint.next_incarnation <= INITIAL_INCARNATION || checkpoint.next_producer_id == 0 {
             return Err("the next incarnation or producer id in the checkpoint is invalid".into());
         }

@@ -345,7 +345,7 @@ pub fn topic_id(number: u64, random: Uuid) -> Id {
 
 /// Returns the [root](Topic::root) of a new topic. It differs from the id even in this cluster, so
 /// that code which confuses the two fails without a standby, too.
-pub(super) fn root_of(topic: Id) -> Id {
+pub(crate) fn root_of(topic: Id) -> Id {
     Id { low: topic.low | u64::from(u32::MAX), ..topic }
 }
 

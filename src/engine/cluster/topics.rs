@@ -25,7 +25,7 @@ const HISTORY_MAX: usize = 256;
 /// * Names, ids and roots are unique.
 /// * The numbers in the ids only increase, so no id is used twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Topics {
+pub(crate) struct Topics {
     by_id: RedBlackTreeMapSync<Id, Topic>,
     by_name: RedBlackTreeMapSync<String, Id>,
     by_root: RedBlackTreeMapSync<Id, Id>,
@@ -117,7 +117,7 @@ impl Topics {
     }
 
     /// Updates the totals at the end of a command. `earlier` are the topics before the command.
-    pub(super) fn update_totals(&mut self, earlier: &Self) {
+    pub(crate) fn update_totals(&mut self, earlier: &Self) {
         let changed = match self.changed_since(earlier) {
             Some(changed) => changed,
             None => self.by_id.keys().chain(earlier.by_id.keys()).copied().collect(),
@@ -153,7 +153,7 @@ impl Topics {
     }
 
     /// Returns a topic for changes that keep its name and its root.
-    pub(super) fn get_mut(&mut self, id: &Id) -> Option<&mut Topic> {
+    pub(crate) fn get_mut(&mut self, id: &Id) -> Option<&mut Topic> {
         self.history.note(*id);
         self.by_id.get_mut(id)
     }

@@ -351,7 +351,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn create_group(
+    pub(crate) fn create_group(
         &mut self,
         create: &CreateGroup,
         time_ms: i64,

@@ -162,7 +162,8 @@ impl State {
         }
         let checkpoint = Checkpoint::decode(data).map_err(|_| "the checkpoint is malformed")?;
         let state = Self::try_from(checkpoint)?;
-        if Checkpoint::from(&state).encode_to_vec() != data {
+        let encoded = Checkpoint::from(&state).encode_to_vec();
+        if encoded != data && crate::migration::partition_checkpoint(data) != Some(encoded) {
             return Err("the checkpoint has parts that this version does not know");
         }
         Ok(state)

@@ -303,7 +303,10 @@ impl Command {
     /// The command was written by a newer version, or is malformed.
     pub fn decode(payload: &[u8]) -> Result<Self, CommandError> {
         let malformed = |fault| CommandError::Malformed { position: 0, fault };
-        let decoded = replicated::decode(payload).map_err(|error| match error {
+        let decoded = replicated::decode(payload).or_else(|error| {
+            replicated::decode(&crate::migration::partition_command(payload).ok_or(error)?)
+        });
+        let decoded = decoded.map_err(|error| match error {
             DecodeError::Malformed => malformed("it is damaged"),
             DecodeError::Unknown => CommandError::UnknownCommand,
         });

@@ -34,7 +34,7 @@ pub struct State {
     pub(super) role: Role,
     pub(super) mirror: Option<Box<Mirror>>,
     pub(super) compaction: Compact,
-    pub(super) coordinator: Coordinator,
+    pub(crate) coordinator: Coordinator,
     pub(super) archive: Option<Box<Archive>>,
     pub(super) skips: Vec<OffsetRange>,
     /// The [`DueSkips::losses`](super::DueSkips::losses) of the last skip in this log.

@@ -29,7 +29,7 @@ use super::cleaner::{Cleaner, Maintenance};
 use super::config::Config;
 use super::context::{Context, MARKER, PoisonFlag, RESERVE};
 use super::error::{Error, IoContext as _, Result};
-use super::fs::{Fs, OpenMode, read_exact_at};
+use super::fs::{Fs, Lock, OpenMode, read_exact_at};
 use super::header::Tip;
 use super::journal::{Change, Journal, RecordKind};
 use super::log::Log;
@@ -67,10 +67,12 @@ impl DataDir {
         let level = read_marker(&*fs, root)?;
         let is_new = level.is_none();
         let level = level.unwrap_or(Level::FIRST);
+        if level < Level::FIRST {
+            let reason = "a build before 0.1.0 wrote it; `quipu serve` migrates it".to_owned();
+            return Err(Error::NotADataDirectory { path: root.to_path_buf(), reason });
+        }
         fs.create_dir_all(root).at("create", root)?;
-        let lock_path = root.join(LOCK);
-        let lock = fs.try_lock(&lock_path).at("lock", &lock_path)?;
-        let lock = lock.ok_or_else(|| Error::InUse { path: root.to_path_buf() })?;
+        let lock = lock(&*fs, root)?;
         check_one_mount(&*fs, root)?;
         for dir in ["logs", QUARANTINE] {
             let dir = root.join(dir);
@@ -447,6 +449,12 @@ impl DataDir {
     }
 }
 
+/// Takes the lock of a data directory.
+pub(super) fn lock(fs: &dyn Fs, root: &Path) -> Result<Box<dyn Lock>> {
+    let path = root.join(LOCK);
+    fs.try_lock(&path).at("lock", &path)?.ok_or_else(|| Error::InUse { path: root.to_path_buf() })
+}
+
 /// Returns the level of the data directory `root`. Returns `None` if `root` can become one.
 pub(super) fn read_marker(fs: &dyn Fs, root: &Path) -> Result<Option<Level>> {
     let marker = root.join(MARKER);
@@ -463,13 +471,6 @@ pub(super) fn read_marker(fs: &dyn Fs, root: &Path) -> Result<Option<Level>> {
     let text = std::str::from_utf8(&bytes[..len]).unwrap_or_default();
     let level = text.strip_prefix(MARKER_TEXT).and_then(|rest| rest.trim_end().parse().ok());
     match level.map(Level) {
-        Some(level) if level < Level::FIRST => {
-            let reason = "an unreleased build of Quipu wrote it, and this version cannot read it; \
-                          to keep its records, start that build, save each topic with `quipu \
-                          topic export`, and load the files into a new cluster with `quipu topic \
-                          import`";
-            Err(Error::NotADataDirectory { path: root.to_path_buf(), reason: reason.to_owned() })
-        }
         Some(level) if level <= Level::NEWEST => Ok(Some(level)),
         Some(Level(found)) => {
             Err(Error::FutureVersion { path: marker, found, supported: Level::NEWEST.0 })
@@ -509,7 +510,7 @@ fn check_empty(fs: &dyn Fs, root: &Path) -> Result<()> {
 }
 
 /// DURABILITY: the marker is synced before it gets its name, and the name before this returns.
-fn write_marker(fs: &dyn Fs, root: &Path, level: Level) -> Result<()> {
+pub(super) fn write_marker(fs: &dyn Fs, root: &Path, level: Level) -> Result<()> {
     let marker = root.join(MARKER);
     let temporary = root.join(format!("{MARKER}.tmp"));
     #[expect(clippy::let_underscore_must_use, reason = "if the file stays, its creation fails")]

@@ -67,6 +67,7 @@ mod context;
 mod corruption;
 mod cursor;
 mod dir;
+mod earlier_dir;
 mod entry;
 mod error;
 pub mod fs;
@@ -98,6 +99,7 @@ pub use self::config::Config;
 pub use self::context::PoisonFlag;
 pub use self::corruption::MissingEntries;
 pub use self::dir::DataDir;
+pub(crate) use self::earlier_dir::EarlierDir;
 pub use self::entry::{
     ABORTED, Entry, EntryHeader, HEADER_BYTES, HeaderError, Kind, PAYLOAD_BYTES_MAX, TRANSACTIONAL,
     frame_bytes,
@@ -105,6 +107,7 @@ pub use self::entry::{
 pub use self::error::{Corruption, Error, Result};
 pub use self::header::{Discontinuity, Origin, SegmentHeader, SegmentHeaderError, Tip};
 pub use self::index::{IndexEntry, SparseIndex};
+pub(crate) use self::inspect::Stored;
 pub use self::inspect::{
     EntryTotals, EntryView, Inspector, JournalReport, LogReport, Note, OnEntry, Report, Scope,
     SegmentReport, Start, Totals,

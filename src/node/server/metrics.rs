@@ -614,7 +614,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_published_copies",
-        "Mirrors of published records that this node has stored in queues, or could not store. A \
+        "Copies of published records that this node has stored in queues, or could not store. A \
          record that reaches no queue counts once, as unroutable",
         Read::Counters(&["outcome"], Snapshot::published_copies),
     ),

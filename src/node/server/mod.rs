@@ -37,6 +37,7 @@ use quipu_api::{Context, queue};
 use quipu_control::reassignment::ReassignmentTask;
 use quipu_control::{IsReady, Readiness, heartbeat, membership, readiness};
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
+use quipu_engine::migration::{MigrationError, migrate};
 use quipu_engine::partition::AppendBudget;
 use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
 use quipu_engine::storage::fs::Fs;
@@ -82,6 +83,9 @@ pub enum ServeError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Storage(#[from] storage::Error),
+    /// The data directory is from an earlier build, and cannot be converted.
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
     /// The data directory belongs to another node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -142,6 +146,7 @@ impl ServeError {
             | Self::Storage(_)
             | Self::Identity(_)
             | Self::Start(_)
+            | Self::Migration(_)
             | Self::Failed(_) => false,
         }
     }
@@ -368,6 +373,7 @@ impl Prepared {
         let storage = config.storage.clone();
         let node = config.node_id;
         let opened = spawn_blocking(move || -> Result<_, ServeError> {
+            migrate(&fs, &root)?;
             let dir = Arc::new(DataDir::open(fs, &root, storage)?);
             let identity = Identity::start(&dir, node)?;
             Ok((dir, identity))

@@ -9,8 +9,10 @@
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of version 0.1.0. Data with a lower number is from an unreleased build.
+    /// The level of version 0.1. Data with a lower number is migrated to it.
     pub const FIRST: Self = Self(3);
+    /// The level of version 0.2.
+    pub const SECOND: Self = Self(4);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self::SECOND;
 }

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use quipu_engine::storage::fs::Fs as _;
 use quipu_engine::storage::{
     Access, EntryHeader, Error, Kind, SegmentHeader, ShutdownKind, TailState, Tip,
 };
@@ -284,8 +283,8 @@ fn only_unlocked_data_directories_are_opened() {
     assert!(rejected.to_string().contains("holiday.jpg"), "{rejected}");
     assert_eq!(fs.paths(), before, "the files must be unchanged");
     let fs = SimFs::new();
-    create(&fs, Path::new("/data/format.toml"), b"quipu_format = 4\n");
-    assert!(matches!(open_dir(&fs), Err(Error::FutureVersion { found: 4, supported: 3, .. })));
+    create(&fs, Path::new("/data/format.toml"), b"quipu_format = 99\n");
+    assert!(matches!(open_dir(&fs), Err(Error::FutureVersion { found: 99, .. })));
     let fs = SimFs::new();
     create(&fs, Path::new("/data/format.toml"), b"\xFF\xFE");
     assert!(matches!(open_dir(&fs), Err(Error::NotADataDirectory { .. })));

@@ -35,7 +35,8 @@ pub fn cache_dir(name: &str) -> PathBuf {
 /// Returns the directory of cargo's profile, for example `target/debug`.
 pub fn build_dir() -> PathBuf {
     let test = std::env::current_exe().expect("this executable has a path");
-    test.ancestors().nth(2).expect("cargo puts tests into `deps`").to_owned()
+    let build = test.ancestors().find(|dir| dir.ends_with("build"));
+    build.and_then(Path::parent).expect("cargo puts tests below `build`").to_owned()
 }
 
 /// Copies a directory with all files. The target may exist.

@@ -1,4 +1,4 @@
-//! What a baseline stores: a little of each feature that has a format of its own.
+//! The first part of a baseline: one node with TLS, a bucket and a mirror.
 //!
 //! [`expect`] runs against the baselines of all releases. When a later version adds a feature to
 //! [`create`], `expect` must check it only in baselines that have it.
@@ -14,6 +14,9 @@ use quipu::types::now_ms;
 use quipu_testing::transactions::records;
 use quipu_testing::{Addresses, Cluster, Node, command, files_in, program, tls, wait_for};
 
+use super::archive::Unpacked;
+
+pub const PARTS: [&str; 3] = ["data", "bucket", "tls"];
 /// With this many lines of [`event`], a partition has more than one segment.
 const EVENTS: usize = 1_500;
 
@@ -24,10 +27,16 @@ pub struct Server {
 }
 
 impl Server {
+    /// Starts a node with the directory `name` of an archive, or with a new one beside it.
+    pub fn continuing(unpacked: &Unpacked, name: &str) -> Self {
+        Self::start(unpacked.root(), name, |node| unpacked.set_clock(node))
+    }
+
     /// Starts a node with the directories `root/name` and `root/tls`, or creates them.
-    pub fn start(root: &Path, name: &str) -> Self {
+    fn start(root: &Path, name: &str, change: impl FnOnce(&mut Node)) -> Self {
         let tls = tls::files(root, "tls");
         let mut node = Node::new(1, &root.join(name), Addresses::free());
+        change(&mut node);
         node.set_tls(&tls);
         node.set("--bucket-tail-interval=200ms");
         node.set("--storage-compaction-delay=100ms");
@@ -45,7 +54,7 @@ impl Server {
         self.run_as("admin", line, input);
     }
 
-    fn run_as(&self, user: &str, line: &str, input: &str) -> String {
+    pub fn run_as(&self, user: &str, line: &str, input: &str) -> String {
         let dir = self.tls.dir.as_ref().unwrap();
         let mut file: File = tempfile::tempfile().unwrap();
         file.write_all(input.as_bytes()).unwrap();
@@ -81,9 +90,9 @@ fn transfer() -> WriteRequest {
     WriteRequest { records, writer: "bank".to_owned(), number: 1, ..WriteRequest::default() }
 }
 
-/// Fills the directories `data`, `bucket` and `tls` below `root`.
+/// Fills the directories [`PARTS`] below `root`.
 pub async fn create(root: &Path) {
-    let mut server = Server::start(root, "data");
+    let mut server = Server::start(root, "data", |_| {});
     fs::create_dir(root.join("bucket")).unwrap();
     server.run(&format!("backup set file://{}", root.join("bucket").display()));
 

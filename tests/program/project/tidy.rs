@@ -137,6 +137,10 @@ fn modules_of_engine_use_only_their_own_layer_and_those_below() {
     let mut breaches = Vec::new();
     for source in sources() {
         let Some(module) = source.module_in("engine") else { continue };
+        if module == "migration" {
+            // It stands beside the layers, because it converts the stored forms of all of them.
+            continue;
+        }
         let Some(own) = layer(module) else {
             panic!("src/{}: give the module a layer in tests/program/project/tidy.rs", source.path);
         };

@@ -300,7 +300,7 @@ replace! {
         Ok(writev(fd, (*message).msg_iov, (*message).msg_iovlen as c_int))
     }
     // tokio writes to an `eventfd` in order to wake its thread that polls.
-    fn write(fd: c_int, bytes: *const u8, count: usize) -> isize where (fd >= FIRST_FD) {
+    fn write(fd: c_int, bytes: *const c_void, count: usize) -> isize where (fd >= FIRST_FD) {
         with(|kernel, _| kernel.descriptors.notify(fd));
         preempt_sometimes();
         Ok(count as isize)

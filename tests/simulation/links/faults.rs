@@ -1,10 +1,7 @@
 //! Faults of the disks under a link. Each cluster has one node, so no other replica helps.
 
-use std::path::Path;
-
 use quipu::client::{Client, ConsumerConfig, NewTopic, OffsetSpec};
 use quipu::proto::v1::{AlterLinkRequest, DescribeLinkResponse, MirrorState};
-use quipu::storage::fs::Fs as _;
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;

@@ -1,6 +1,5 @@
 //! The responses of nodes that are starting or have just joined.
 
-use std::path::Path;
 use std::time::Duration;
 
 use quipu::proto::error::reason_of;
@@ -8,7 +7,6 @@ use quipu::proto::v1::{
     ConsumeRequest, CreateTopicRequest, DescribeClusterRequest, DescribeClusterResponse,
     DescribeTopicRequest, ErrorReason, FetchRequest, ListTopicsRequest, ProduceStreamRequest,
 };
-use quipu::storage::fs::Fs as _;
 use quipu_testing::http1::get_text;
 use quipu_testing::load::{Load, TOPIC};
 use quipu_testing::stubs::{ClusterServiceClient, LogServiceClient, TopicServiceClient};

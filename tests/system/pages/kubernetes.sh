@@ -3,7 +3,7 @@
 # Needs root.
 #
 #   kubernetes.sh install      downloads the programs into target/tools/kubernetes
-#   kubernetes.sh up PROGRAM   starts the cluster, with the images quipu:0.1.0 and quipu:0.2.0 made
+#   kubernetes.sh up PROGRAM   starts the cluster, with the images quipu:0.2.0 and quipu:0.3.0 made
 #                              from PROGRAM
 #
 # `up` must run in the namespaces of `run.sh`, and the cluster ends with these namespaces. A machine
@@ -63,7 +63,7 @@ build_images() {
     ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory quipu
     pack pause '{"Entrypoint":["/sleep","999999"]}' pause:1
     pack quipu '{"Entrypoint":["/quipu"],"Cmd":["serve"],"User":"65532:65532"}' \
-        quipu:0.1.0 quipu:0.2.0
+        quipu:0.2.0 quipu:0.3.0
 }
 
 prepare_host() {

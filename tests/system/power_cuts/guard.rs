@@ -71,16 +71,16 @@ fn a_second_process_is_rejected_and_changes_nothing() {
 }
 
 #[test]
-fn foreign_unreleased_and_newer_directories_are_not_changed() {
+fn foreign_earlier_and_newer_directories_are_not_changed() {
     let foreign: &dyn Fn(&Error) -> bool =
         &|error| matches!(error, Error::NotADataDirectory { .. });
     let future: &dyn Fn(&Error) -> bool = &|e| matches!(e, Error::FutureVersion { found: 7, .. });
-    let unreleased: &dyn Fn(&Error) -> bool = &|e| e.to_string().contains("quipu topic export");
+    let earlier: &dyn Fn(&Error) -> bool = &|e| e.to_string().contains("`quipu serve` migrates it");
     type Case<'a> = (&'a str, &'a [u8], &'a dyn Fn(&Error) -> bool);
     let cases: [Case<'_>; 5] = [
         ("photo.jpg", b"\xFF\xD8\xFF\xE0", foreign),
         ("format.toml", b"quipu_format = 7\n", future),
-        ("format.toml", b"quipu_format = 2\n", unreleased),
+        ("format.toml", b"quipu_format = 2\n", earlier),
         ("format.toml", b"unrelated", foreign),
         ("format.toml", &[0xFF; 100], foreign),
     ];

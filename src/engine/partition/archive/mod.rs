@@ -25,7 +25,7 @@ pub use self::cut::{Boundary, CLOCK_JUMP_MS, Cut, Replay, Side, Uploaded, choose
 pub use self::name::{Names, ObjectName};
 pub use self::object::{
     Block, Draft, Object, Summary, Waiting, decode_entries, encode_entries, needs_backup, seal,
-    unseal,
+    sealed_bytes, unseal,
 };
 use super::command::Reply;
 use super::error::Rejection;

@@ -401,9 +401,17 @@ pub fn seal(message: &impl Message) -> Bytes {
 /// # Errors
 /// The reason why the bytes are no such message.
 pub fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
+    M::decode(sealed_bytes(bytes)?).map_err(|error| error.to_string())
+}
+
+/// Returns the encoded message in the output of [`seal`].
+///
+/// # Errors
+/// The reason why the bytes are damaged.
+pub fn sealed_bytes(bytes: &[u8]) -> Result<&[u8], String> {
     let (data, crc) = bytes.split_last_chunk().ok_or("it is truncated")?;
     if crc32fast::hash(data) != u32::from_le_bytes(*crc) {
         return Err("a checksum does not match".to_owned());
     }
-    M::decode(data).map_err(|error| error.to_string())
+    Ok(data)
 }

@@ -220,9 +220,9 @@ enum Status {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct TransactionalId {
     #[prost(string, tag = "1")]
-    name: String,
+    pub(crate) name: String,
     #[prost(string, tag = "2")]
-    user: String,
+    pub(crate) user: String,
     /// The producer of the newest client.
     #[prost(message, required, tag = "3")]
     producer: ProducerEpoch,

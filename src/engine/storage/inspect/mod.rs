@@ -10,6 +10,7 @@
 //!
 //! Read next: `report.rs` for the results, `log.rs` for one log, `segment.rs` for one file.
 
+use std::cell::RefCell;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -57,6 +58,14 @@ pub struct EntryView<'a> {
 /// Receives every intact entry in order. Returning `Break` ends the inspection.
 pub type OnEntry<'a> = dyn FnMut(&EntryView<'_>) -> ControlFlow<()> + 'a;
 
+/// An intact part of a log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Stored<'a> {
+    /// The checkpoint with which a segment begins.
+    Checkpoint(&'a [u8]),
+    Entry(&'a EntryHeader, &'a [u8]),
+}
+
 /// Start of an inspection. Segments that end before either value are skipped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Start {
@@ -71,6 +80,7 @@ struct Reading<'a> {
     /// Read from the disk and not from the page cache.
     from_disk: bool,
     on_bytes: &'a mut dyn FnMut(u64),
+    on_checkpoint: &'a mut dyn FnMut(LogId, &[u8]),
     on_entry: &'a mut OnEntry<'a>,
     /// True if `on_entry` has ended the inspection.
     is_stopped: bool,
@@ -179,7 +189,13 @@ impl Inspector {
     /// call. With `from_disk`, data is read from the disk and not from the page cache.
     pub fn inspect(&self, from_disk: bool, on_bytes: &mut dyn FnMut(u64)) -> Report {
         let mut on_entry = |_: &EntryView<'_>| ControlFlow::Continue(());
-        let reading = Reading { from_disk, on_bytes, on_entry: &mut on_entry, is_stopped: false };
+        let reading = Reading {
+            from_disk,
+            on_bytes,
+            on_checkpoint: &mut |_, _| {},
+            on_entry: &mut on_entry,
+            is_stopped: false,
+        };
         self.run(Start::default(), reading)
     }
 
@@ -191,10 +207,31 @@ impl Inspector {
         let reading = Reading {
             from_disk: false,
             on_bytes: &mut on_bytes,
+            on_checkpoint: &mut |_, _| {},
             on_entry: &mut show,
             is_stopped: false,
         };
         self.run(start, reading)
+    }
+
+    /// Like [`Self::inspect`], and calls `on_stored` with the parts of each log, in their order.
+    pub(crate) fn replay(
+        &self,
+        on_bytes: &mut dyn FnMut(u64),
+        on_stored: &mut dyn FnMut(LogId, Stored<'_>),
+    ) -> Report {
+        let on_stored = RefCell::new(on_stored);
+        let reading = Reading {
+            from_disk: false,
+            on_bytes,
+            on_checkpoint: &mut |log, bytes| on_stored.borrow_mut()(log, Stored::Checkpoint(bytes)),
+            on_entry: &mut |view| {
+                on_stored.borrow_mut()(view.log, Stored::Entry(view.header, view.payload));
+                ControlFlow::Continue(())
+            },
+            is_stopped: false,
+        };
+        self.run(Start::default(), reading)
     }
 
     fn run(&self, start: Start, mut reading: Reading<'_>) -> Report {

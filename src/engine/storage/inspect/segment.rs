@@ -8,7 +8,7 @@ use super::{EntryView, Reading};
 use crate::storage::error::{Corruption, IoContext as _, Result};
 use crate::storage::fs::{File, Fs, OpenMode, read_exact_at};
 use crate::storage::header::{
-    CHECKPOINT_POSITION, COPY_POSITIONS, SEGMENT_HEADER_BYTES, SegmentHeader, Tip,
+    CHECKPOINT_POSITION, COPY_POSITIONS, Origin, SEGMENT_HEADER_BYTES, SegmentHeader, Tip,
 };
 use crate::storage::index::{IndexEntry, SparseIndex};
 use crate::storage::recovery::{self, TailDecision, TailState};
@@ -59,7 +59,13 @@ pub(super) fn inspect(
     }
     let damage_before = report.damage.len();
     check_head(&open, file, header, report);
-    check_checkpoint(&open, file, header, report);
+    if let Some(checkpoint) = read_checkpoint(&open, file, header, report)
+        && !checkpoint.is_empty()
+        // In a compacted file, the extent takes the place of the checkpoint.
+        && header.origin != Origin::Compacted
+    {
+        (reading.on_checkpoint)(header.log, &checkpoint);
+    }
     let index = read_index(log.fs, file, header, report);
     let mut counter = EntryCounter::new(file, header, expected, index.rows());
     let scan = counter.scan(&open, header, reading);
@@ -263,12 +269,12 @@ fn check_head(open: &dyn File, file: &SegmentFile, header: &SegmentHeader, repor
     }
 }
 
-fn check_checkpoint(
+fn read_checkpoint(
     open: &dyn File,
     file: &SegmentFile,
     header: &SegmentHeader,
     report: &mut Report,
-) {
+) -> Option<Vec<u8>> {
     // Do not allocate more memory than the file can contain.
     let len = u64::from(header.checkpoint_len);
     let available = file.bytes.saturating_sub(CHECKPOINT_POSITION);
@@ -282,9 +288,10 @@ fn check_checkpoint(
         Ok(()) if found != expected => {
             format!("checkpoint checksum is {found:#010x}, expected {expected:#010x}")
         }
-        Ok(()) => return,
+        Ok(()) => return Some(bytes),
     };
     report.add_damage(&file.path, CHECKPOINT_POSITION, what);
+    None
 }
 
 /// Adds a note about data after the last entry that is not corruption.
