@@ -233,6 +233,7 @@ fn damaged_entries(
     let ranges =
         recovery::decide_scan(&scan, last_index, true).faulty_ranges(&scan, &segment.path());
     if !ranges.is_empty() {
+        segment.note_corruption();
         segment.merge_index(scan.index);
     }
     Ok(ranges)

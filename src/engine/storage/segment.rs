@@ -82,6 +82,8 @@ pub struct Segment {
     is_removed: AtomicBool,
     /// True if an index file may exist.
     has_index_file: AtomicBool,
+    /// See [`Self::note_corruption`].
+    is_corrupt: AtomicBool,
     was_used: AtomicBool,
 }
 
@@ -201,6 +203,7 @@ impl Segment {
             is_sealed: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
             has_index_file: AtomicBool::new(!is_new),
+            is_corrupt: AtomicBool::new(false),
             was_used: AtomicBool::new(false),
             header,
         }
@@ -682,6 +685,11 @@ impl Segment {
         index.get_or_insert_default().merge(found);
     }
 
+    /// Stops the use of the index file, which lacks rows for the entries behind corrupt ones.
+    pub(super) fn note_corruption(&self) {
+        self.is_corrupt.store(true, Ordering::Release);
+    }
+
     /// Sets the index and the end that recovery has determined.
     pub(super) fn publish(&self, index: SparseIndex, end: u64) {
         self.usage.note(&index);
@@ -811,8 +819,8 @@ impl Segment {
             return Err(Error::WouldBlock);
         }
         let index = match self.read_index_file() {
-            Some((index, _)) => index,
-            None => self.rebuild_index()?,
+            Some((index, _)) if !self.is_corrupt.load(Ordering::Acquire) => index,
+            _ => self.rebuild_index()?,
         };
         let row = chosen(&index);
         self.set_index(Some(index));

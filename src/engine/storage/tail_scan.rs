@@ -56,6 +56,9 @@ impl Opening {
         let (scan, _) = Scan::of_segment(segment, &mut |_| {})?;
         let verdict = recovery::decide_scan(&scan, last_index, true);
         self.mark_verdict(segment, &scan, &verdict);
+        if !verdict.faulty_ranges(&scan, &segment.path()).is_empty() {
+            segment.note_corruption();
+        }
         segment.publish_index(scan.index);
         Ok(())
     }

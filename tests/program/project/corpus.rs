@@ -32,3 +32,17 @@ fn every_corpus_has_a_target() {
         assert!(known, "no target is named {}", folder.display());
     }
 }
+
+/// The first inputs fill the list of open segments, so that the corrupt one is closed and reopened.
+#[test]
+fn a_closed_segment_still_has_the_entries_behind_its_corruption() {
+    for name in [
+        "b01abdf7ec87c1e5d041867f5adcc2a96441e084",
+        "16f5c68983a072c91e71c7866d9a766e17556c4a",
+        "1fcd5a14c083dba3aea7c81d24f5570e2fc042b0",
+        "8c48155208a97188da4a31012fb08b6d40fab618",
+        "f46b864ede8801d1f32f38ee8e4ff060ee0cd8f9",
+    ] {
+        targets::segment_open::run(&fs::read(corpus().join("segment_open").join(name)).unwrap());
+    }
+}
