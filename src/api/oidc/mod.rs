@@ -7,22 +7,21 @@
 //! * A JWT is verified only with a public key of the issuer, and only with that key's algorithm.
 //!   Otherwise, anybody could forge tokens.
 
+mod signature;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use jsonwebtoken::dangerous::insecure_decode_claims;
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use jsonwebtoken::{
-    AlgorithmFamily, DecodingKey, Header, Validation, crypto, decode, decode_header,
-};
 use quipu_protocol::tls::TokenHash;
-use serde_json::{Value, json};
+use quipu_protocol::types::now_ms;
+use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
+pub(super) use self::signature::Key;
+use self::signature::Token;
 use crate::Error;
 use crate::error::{AccessError, invalid};
 
@@ -34,6 +33,8 @@ const FETCH_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of logins that wait for the issuer's keys at the same time. No other limit covers
 /// calls without a valid login.
 const WAITING_MAX: usize = 1_000;
+/// Time by which the clock of the issuer may be ahead.
+const LEEWAY_MS: i64 = 60_000;
 
 /// The settings `oidc.*`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,12 +72,6 @@ struct Keys {
     all: Vec<Arc<Key>>,
     /// A cache of verified tokens, by the hash of the token. Emptied when the keys are replaced.
     verified: HashMap<Vec<u8>, Arc<Verified>>,
-}
-
-#[derive(Debug)]
-pub(super) struct Key {
-    jwk: Jwk,
-    decoding: DecodingKey,
 }
 
 /// The content of a token whose signature, issuer and audience are right. The token may have
@@ -119,22 +114,9 @@ impl Issuer {
         let mut keys = self.keys();
         let mut all: Vec<Arc<Key>> = Vec::new();
         for entry in set["keys"].as_array().into_iter().flatten() {
-            let Ok(jwk) = serde_json::from_value::<Jwk>(entry.clone()) else { continue };
-            if let Some(known) = keys.all.iter().find(|known| known.jwk == jwk) {
-                // Logins hold a `Weak` to their key. A new `Arc` would end those logins.
-                all.push(known.clone());
-                continue;
-            }
-            let Ok(decoding) = DecodingKey::from_jwk(&jwk) else { continue };
-            if decoding.family() == AlgorithmFamily::Hmac {
-                // An HMAC key is a shared secret. A published secret would let anyone sign tokens.
-                continue;
-            }
-            if !matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
-                // The issuer has published the key for another purpose, such as encryption.
-                continue;
-            }
-            all.push(Arc::new(Key { jwk, decoding }));
+            // Logins hold a `Weak` to their key. A new `Arc` would end those logins.
+            let known = keys.all.iter().find(|known| known.published == *entry).cloned();
+            all.extend(known.or_else(|| Key::parse(entry).map(Arc::new)));
         }
         if all.is_empty() {
             return Err("the key set has no public key for signatures".to_owned());
@@ -162,29 +144,25 @@ impl Issuer {
         if let Some(verified) = self.keys().verified.get(hash.bytes()) {
             return Ok(verified.clone());
         }
-        let header = self.header_of(token)?;
-        let key = match self.key_of(token, &header) {
+        let token = Token::parse(token)?;
+        self.check_kind(&token)?;
+        let key = match self.signer_of(&token) {
             Some(key) => key,
-            // No known key has signed the token. Fetch the keys even if the id of the key is known,
-            // because an issuer can replace a key and keep its id.
+            // Fetch the keys even if the id of the key is known, because an issuer can replace a
+            // key and keep its id.
             None => {
                 let fetched = self.wait_for_fetch().await;
-                match (self.key_of(token, &header), self.keys_for(&header).pop()) {
-                    (Some(signer), _) => signer,
-                    // This key has not signed the token. `verify_with` refuses the token below,
-                    // with a precise error.
-                    (None, Some(named)) => named,
-                    (None, None) => {
-                        fetched?;
-                        return Err(invalid(
-                            "the token is signed with a key that the issuer does not publish",
-                        )
-                        .into());
-                    }
-                }
+                let Some(key) = self.signer_of(&token).or_else(|| self.keys_for(&token).pop())
+                else {
+                    fetched?;
+                    let text = "the token is signed with a key that the issuer does not publish";
+                    return Err(invalid(text).into());
+                };
+                key.verify(&token)?;
+                key
             }
         };
-        let verified = Arc::new(self.verify_with(token, &header, &key)?);
+        let verified = Arc::new(self.check_claims(&token.claims, &key)?);
         let mut keys = self.keys();
         if keys.verified.len() >= VERIFIED_MAX {
             keys.verified.clear();
@@ -193,25 +171,11 @@ impl Issuer {
         Ok(verified)
     }
 
-    /// Returns the header of a token. Refuses tokens for which a key would not help, so that the
-    /// error names the real cause.
-    fn header_of(&self, token: &str) -> Result<Header, AccessError> {
-        if token.ends_with('.') {
-            return Err(invalid("the token is not signed"));
-        }
-        let header = decode_header(token)
-            .map_err(|_| invalid("the token has an unknown algorithm, or is malformed"))?;
-        if header.alg.family() == AlgorithmFamily::Hmac {
-            return Err(invalid(format!(
-                "the token is signed with the algorithm {:?}, which needs a shared secret",
-                header.alg
-            )));
-        }
-        let claims: Value =
-            insecure_decode_claims(token).map_err(|_| invalid("the token is malformed"))?;
+    /// Refuses tokens for which a key would not help, so that the error names the real cause.
+    fn check_kind(&self, Token { header, claims, .. }: &Token<'_>) -> Result<(), AccessError> {
         // The issuer signs other documents with the same keys, for example to tell an application
         // of a logout.
-        let kind = header.typ.as_deref().unwrap_or("jwt").to_ascii_lowercase();
+        let kind = header["typ"].as_str().unwrap_or("jwt").to_ascii_lowercase();
         let kind = kind.trim_start_matches("application/");
         if (kind.ends_with("+jwt") && kind != "at+jwt") || !claims["events"].is_null() {
             return Err(invalid("the token is neither an access token nor an ID token"));
@@ -228,33 +192,17 @@ impl Issuer {
                 self.name()
             )));
         }
-        Ok(header)
+        Ok(())
     }
 
     /// Returns the known key that has signed a token.
-    fn key_of(&self, token: &str, header: &Header) -> Option<Arc<Key>> {
-        let (message, signature) = token.rsplit_once('.')?;
-        for key in self.keys_for(header) {
-            if key.decoding.family() != header.alg.family() {
-                continue;
-            }
-            let verified = crypto::verify(signature, message.as_bytes(), &key.decoding, header.alg);
-            if matches!(verified, Ok(true)) {
-                return Some(key);
-            }
-        }
-        None
+    fn signer_of(&self, token: &Token<'_>) -> Option<Arc<Key>> {
+        self.keys_for(token).into_iter().find(|key| key.verify(token).is_ok())
     }
 
     /// Returns the known keys with the key id in a token's header, or all keys if it has no id.
-    fn keys_for(&self, header: &Header) -> Vec<Arc<Key>> {
-        let mut named = Vec::new();
-        for key in &self.keys().all {
-            if header.kid.is_none() || key.jwk.common.key_id == header.kid {
-                named.push(key.clone());
-            }
-        }
-        named
+    fn keys_for(&self, token: &Token<'_>) -> Vec<Arc<Key>> {
+        self.keys().all.iter().filter(|key| key.is_named_by(token)).cloned().collect()
     }
 
     /// Asks for the issuer's current keys, and waits for them. Issuers sign with a new key soon
@@ -271,68 +219,37 @@ impl Issuer {
         }
     }
 
-    /// Checks the signature of a token with `key`, and then its claims. [`Self::header_of`] has
-    /// checked the issuer, and the caller checks the expiry.
-    fn verify_with(
-        &self,
-        token: &str,
-        header: &Header,
-        key: &Arc<Key>,
-    ) -> Result<Verified, AccessError> {
+    /// Checks the claims of a token that `key` has signed. [`Self::check_kind`] has checked the
+    /// issuer, and the caller checks the expiry.
+    fn check_claims(&self, claims: &Value, key: &Arc<Key>) -> Result<Verified, AccessError> {
         let OidcConfig { audience, claim, .. } = &self.config;
-        // The client chooses the algorithm in the header, so the algorithm must fit the key.
-        let is_other_family = key.decoding.family() != header.alg.family();
-        let is_other_algorithm = match key.jwk.common.key_algorithm {
-            // The two enums have different types, but the same names in JSON.
-            Some(algorithm) => json!(algorithm) != json!(header.alg),
-            None => false,
-        };
-        if is_other_family || is_other_algorithm {
+        let lacks = |name| invalid(format!("the token lacks the claim {name}"));
+        let expires_ms = time_ms(&claims["exp"]).ok_or_else(|| lacks("exp"))?;
+        // The access tokens of Amazon Cognito name their application instead of an audience.
+        let is_of_cognito = claims["aud"].is_null() && claims["token_use"] == "access";
+        let found = &claims[if is_of_cognito { "client_id" } else { "aud" }];
+        if found.is_null() {
+            return Err(lacks("aud"));
+        }
+        if !values_of(found).iter().any(|found| found == audience) {
             return Err(invalid(format!(
-                "the token is signed with the algorithm {:?}, which its key does not use",
-                header.alg
+                "the token is for another audience than {audience:?}: {found}"
             )));
         }
-        let mut validation = Validation::new(header.alg);
-        validation.set_audience(&[audience]);
-        validation.set_required_spec_claims(&["exp", "aud"]);
-        // The caller checks the expiry at each use.
-        validation.validate_exp = false;
-        validation.validate_nbf = true;
-        let decoded =
-            decode::<Value>(token, &key.decoding, &validation).map_err(|error| {
-                match error.kind() {
-                    ErrorKind::InvalidSignature => invalid("the token has a wrong signature"),
-                    ErrorKind::InvalidAudience => {
-                        let found: Value = insecure_decode_claims(token).unwrap_or_default();
-                        invalid(format!(
-                            "the token is for another audience than {audience:?}: {}",
-                            found["aud"]
-                        ))
-                    }
-                    ErrorKind::ImmatureSignature => invalid("the token is not valid yet"),
-                    ErrorKind::MissingRequiredClaim(name) => {
-                        invalid(format!("the token lacks the claim {name}"))
-                    }
-                    _ => invalid(format!("the token is not valid: {error}")),
-                }
-            });
-        let claims = decoded?.claims;
-        // Some issuers let people enter any email address, including that of another person.
-        if claim == "email"
-            && (claims["email_verified"] == false || claims["email_verified"] == "false")
-        {
-            return Err(invalid("the issuer has not verified the email address in the token"));
+        let has_begun = time_ms(&claims["nbf"]).is_some_and(|ms| ms <= now_ms() + LEEWAY_MS);
+        if !claims["nbf"].is_null() && !has_begun {
+            return Err(invalid("the token is not valid yet"));
+        }
+        if claim == "email" {
+            check_email(claims)?;
         }
         // The claim is one string, or a list of strings such as the groups of a person.
-        let values =
-            claims[claim].as_array().map_or(std::slice::from_ref(&claims[claim]), Vec::as_slice);
+        let values = values_of(&claims[claim]);
         let identities: Arc<[_]> =
             values.iter().filter_map(Value::as_str).map(|name| format!("oidc:{name}")).collect();
         if identities.is_empty() {
-            return Err(invalid(format!("the token lacks the claim {claim}")));
+            return Err(lacks(claim));
         }
-        let expires_ms = (claims["exp"].as_f64().unwrap_or(0.0) * 1000.0) as i64;
         let subject = claims["sub"].as_str().unwrap_or_default().to_owned();
         Ok(Verified { identities, subject, expires_ms, key: Arc::downgrade(key) })
     }
@@ -341,3 +258,33 @@ impl Issuer {
         self.keys.lock().expect("no thread panics with the lock")
     }
 }
+
+fn time_ms(seconds: &Value) -> Option<i64> {
+    Some((seconds.as_f64()? * 1000.0) as i64)
+}
+
+/// Returns the items of a list, or else the value itself.
+fn values_of(claim: &Value) -> &[Value] {
+    claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice)
+}
+
+/// Fails if the issuer has not verified the address. Some let people enter that of another person.
+fn check_email(claims: &Value) -> Result<(), AccessError> {
+    let is_true =
+        |claim: &Value| *claim == true || *claim == "true" || *claim == "1" || *claim == 1;
+    let proofs = [&claims["email_verified"], &claims["xms_edov"]];
+    if proofs.iter().any(|proof| !proof.is_null() && !is_true(proof)) {
+        return Err(invalid("the issuer has not verified the email address in the token"));
+    }
+    // Microsoft Entra, whose tokens name a tenant, says nothing about the address by default.
+    if !claims["tid"].is_null() && !proofs.into_iter().any(is_true) {
+        return Err(invalid(
+            "the token does not say that its email address is verified: add the optional claim \
+             xms_edov to the application, or set oidc.claim to oid",
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;
