@@ -486,6 +486,10 @@ fn issue(
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
+    // The library would derive the number from the key, which all certificates of a node share.
+    let mut serial = [0; 16];
+    aws_lc_rs::rand::fill(&mut serial).map_err(invalid("a random number"))?;
+    params.serial_number = Some(serial.to_vec().into());
     params.not_before = date_time_ymd(1970, 1, 1);
     let certificate = params.signed_by(key, issuer).map_err(invalid("cluster.key"))?;
     Ok(certificate.der().clone())
@@ -555,6 +559,17 @@ mod tests {
         let staged = dir.join("staged");
         std::fs::write(&staged, text).unwrap();
         std::fs::rename(staged, dir.join(name)).unwrap();
+    }
+
+    #[test]
+    fn each_certificate_has_a_serial_number_of_its_own() {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let issuer =
+            Issuer::new(authority(&key), KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
+        // The number follows two headers and the version.
+        let serial =
+            |name: &str| issue(&issuer, &key, &[name.to_owned()]).unwrap()[13..29].to_vec();
+        assert_ne!(serial("log-1"), serial("log-2"));
     }
 
     #[test]
