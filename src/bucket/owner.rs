@@ -33,6 +33,8 @@ use super::{change_bucket, is_active, random, wait_for_bucket};
 
 /// The number of intervals after which the object of a running cluster has been written again.
 const SILENT_INTERVALS: u32 = 3;
+/// The number of attempts to write the object while other nodes write it too.
+const WRITE_ATTEMPTS: usize = 5;
 
 /// The content of the object `owner`. It is JSON, so that an operator can read it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -145,8 +147,7 @@ impl Permit {
 
     /// Writes the object `owner` again, if this cluster is still the owner.
     pub(super) async fn write_owner(&self, store: &Store, bucket: &Bucket) -> Result<(), Error> {
-        self.confirm(store).await?;
-        Ok(Owner::write(&self.context, store, bucket).await?)
+        Owner::replace(&self.context, store, bucket, |owner| self.check_claim(store, owner)).await
     }
 
     fn store_or_error(&self) -> Result<Store, Error> {
@@ -158,7 +159,10 @@ impl Permit {
     /// Reads the object `owner`, and fails unless it has the claim of this cluster. Another claim
     /// or a missing object also ends the permit.
     async fn confirm(&self, store: &Store) -> Result<(), Error> {
-        let owner = Owner::read(store).await?;
+        self.check_claim(store, Owner::read(store).await?)
+    }
+
+    fn check_claim(&self, store: &Store, owner: Option<Owner>) -> Result<(), Error> {
         let state = self.context.node().state();
         if let (Some(owner), Some(bucket)) = (&owner, state.bucket())
             && owner.lease().claim == bucket.lease.claim
@@ -197,11 +201,13 @@ impl Permit {
 impl Owner {
     /// Returns `None` if the bucket lacks the object, or if the object is damaged.
     pub(super) async fn read(store: &Store) -> Result<Option<Self>, BucketError> {
-        let text = match store.get(OWNER).await {
-            Err(BucketError::Missing(_)) => return Ok(None),
-            read => read?,
+        Self::parse(store.get_owner().await?.0)
+    }
+
+    fn parse(text: Option<Bytes>) -> Result<Option<Self>, BucketError> {
+        let Ok(owner) = serde_json::from_slice::<Self>(&text.unwrap_or_default()) else {
+            return Ok(None);
         };
-        let Ok(owner) = serde_json::from_slice::<Self>(&text) else { return Ok(None) };
         if Level(owner.level) > Level::NEWEST {
             let reason = "a newer version has written it; upgrade this cluster";
             return Err(BucketError::Incompatible(reason.to_owned()));
@@ -234,7 +240,17 @@ impl Owner {
         context: &Context,
         store: &Store,
         bucket: &Bucket,
-    ) -> Result<(), BucketError> {
+    ) -> Result<(), Error> {
+        Self::replace(context, store, bucket, |_| Ok(())).await
+    }
+
+    /// Like [`Self::write`], if `check` accepts the owner that the write replaces.
+    async fn replace(
+        context: &Context,
+        store: &Store,
+        bucket: &Bucket,
+        check: impl Fn(Option<Self>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let Lease { claim, generation, token } = bucket.lease;
         let owner = Self {
             cluster: context.node().cluster().0.to_string(),
@@ -247,8 +263,14 @@ impl Owner {
             level: context.node().state().level().0,
         };
         let text = serde_json::to_vec_pretty(&owner).expect("the fields are texts and numbers");
-        store.put(OWNER, vec![text.into()]).await?;
-        store.make_private().await
+        for _ in 0..WRITE_ATTEMPTS {
+            let (found, version) = store.get_owner().await?;
+            check(Self::parse(found)?)?;
+            if store.put_owner(text.clone().into(), version).await? {
+                return Ok(store.make_private().await?);
+            }
+        }
+        Err(BucketError::Unavailable(format!("the object {OWNER} keeps changing")).into())
     }
 
     fn lease(&self) -> Lease {
@@ -401,7 +423,7 @@ impl Task for OwnerCheck {
             self.phase = watching;
         }
         let state = self.context.node().state();
-        let lease = state.bucket().map(|bucket| bucket.lease).unwrap_or_default();
+        let lease = state.bucket().map_or_default(|bucket| bucket.lease);
         if let Phase::Watching { lease: watched, until } = self.phase
             && lease == watched
             && Instant::now() < until

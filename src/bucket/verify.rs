@@ -126,8 +126,8 @@ impl ReadFaults {
 
 impl Task for ReadFaults {
     const NAME: &'static str = "bucket_reads";
-    const EFFECT: &'static str = "consumers stop at these records; put the object back, or give \
-                                  up its records with `quipu topic delete-records`";
+    const EFFECT: &'static str = "consumers stop at these records; make the object readable again, \
+                                  or give up its records with `quipu topic delete-records`";
 
     /// Returns the recent faults of readers as failures. If a fault is new, asks all nodes to check
     /// their objects and tails, which repairs what the disks still have.
@@ -137,7 +137,9 @@ impl Task for ReadFaults {
         let mut suspects = Vec::new();
         for (log, fault) in self.context.bucket().recent_faults() {
             failures.add(self.context.partition_name(log), &fault);
-            current.insert(fault.to_string());
+            if fault.is_loss() {
+                current.insert(fault.to_string());
+            }
             if let BucketError::Damaged { path, .. } = fault {
                 suspects.push(path);
             }

@@ -43,6 +43,9 @@ const BLOCK_IDLE_MAX: Duration = Duration::from_secs(30);
 const CATALOG_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 /// The time for which a fault counts after the last read that has run into it.
 const FAULT_TIME: Duration = Duration::from_secs(60);
+/// The time for which the store must refuse a read before that counts as a fault. It does so for
+/// good if it has archived the object, or if the object's key is disabled.
+const REFUSAL_TIME: Duration = Duration::from_secs(10);
 
 /// The leader epoch of the batches that a restored partition has inherited from its source.
 ///
@@ -83,13 +86,21 @@ pub struct Catalog {
     pub objects: Vec<ObjectName>,
 }
 
-/// A missing or damaged object that a reader has run into.
+/// A missing, damaged or unreadable object that a reader has run into.
 #[derive(Debug)]
 struct Fault {
     error: BucketError,
     /// The offset of the read.
     offset: u64,
+    /// The times of the first and the last failed read.
+    since: Instant,
     at: Instant,
+}
+
+impl Fault {
+    fn is_lasting(&self) -> bool {
+        self.error.is_loss() || self.at - self.since >= REFUSAL_TIME
+    }
 }
 
 /// One object of a catalog, with its summary.
@@ -146,12 +157,17 @@ impl BucketAccess {
         }
     }
 
-    /// Notes that a reader has run into a missing or damaged object. Many clients hide such an
-    /// error, and only stop.
+    /// Notes that a reader cannot read an object. Many clients hide such an error, and only stop.
     fn note_fault(&self, log: LogId, offset: u64, error: &BucketError) {
-        let fault = Fault { error: error.clone(), offset, at: Instant::now() };
-        let earlier = lock(&self.faults).insert(log, fault);
-        if earlier.is_none() {
+        let mut faults = lock(&self.faults);
+        let at = Instant::now();
+        let earlier = faults.get(&log).filter(|earlier| at - earlier.at < FAULT_TIME);
+        let was_lasting = earlier.is_some_and(Fault::is_lasting);
+        let since = earlier.map_or(at, |earlier| earlier.since);
+        let fault = Fault { error: error.clone(), offset, since, at };
+        let is_new = fault.is_lasting() && !was_lasting;
+        faults.insert(log, fault);
+        if is_new {
             tracing::warn!(%log, %error, "a reader cannot continue");
             self.has_new_fault.notify_one();
         }
@@ -169,7 +185,8 @@ impl BucketAccess {
     pub fn recent_faults(&self) -> Vec<(LogId, BucketError)> {
         let mut faults = lock(&self.faults);
         faults.retain(|_, fault| fault.at.elapsed() < FAULT_TIME);
-        faults.iter().map(|(log, fault)| (*log, fault.error.clone())).collect()
+        let lasting = faults.iter().filter(|(_, fault)| fault.is_lasting());
+        lasting.map(|(log, fault)| (*log, fault.error.clone())).collect()
     }
 
     /// Waits until a reader has run into a new fault.
@@ -388,8 +405,8 @@ impl BucketAccess {
         Ok(Opened { store, catalog, number, summary })
     }
 
-    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged
-    /// object to the operator.
+    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports an object that it
+    /// cannot read to the operator.
     pub async fn read_archived(
         &self,
         handle: &Handle,
@@ -410,6 +427,10 @@ impl BucketAccess {
                     self.forget_catalog(handle.log());
                     return Err(BucketError::Loading);
                 }
+                self.note_fault(handle.log(), offset, &error);
+                Err(error)
+            }
+            Err(error @ BucketError::Unavailable(_)) => {
                 self.note_fault(handle.log(), offset, &error);
                 Err(error)
             }

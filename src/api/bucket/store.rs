@@ -11,7 +11,7 @@
 //!   would reset consumers and turn jobs into dead letters.
 
 use std::fs::Permissions;
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -19,20 +19,23 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig,
+    ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload,
+    RetryConfig, UpdateVersion,
 };
 use quipu_engine::partition::archive::{Names, ObjectName};
 use quipu_protocol::types::Id;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -49,6 +52,10 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// The size from which the checksum of an upload would block a thread of the runtime for too long.
 const LARGE_UPLOAD_BYTES: usize = 1 << 20;
 
+/// One permit for each call to a directory that has not returned. A call to a hung network share
+/// keeps its thread, which the runtime also needs for producers.
+static DIRECTORY_CALLS: Semaphore = Semaphore::const_new(16);
+
 /// The requests of a node to its bucket.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
@@ -62,11 +69,16 @@ pub struct StoreCounters {
 #[derive(Debug, Clone)]
 pub struct Store {
     url: Arc<str>,
-    objects: Arc<dyn ObjectStore>,
+    /// A directory is opened by the first request, because that can hang.
+    objects: Arc<OnceCell<Arc<dyn ObjectStore>>>,
     counters: Arc<StoreCounters>,
     /// See [`Self::accepting_lost_owner`].
     accepts_lost_owner: bool,
 }
+
+/// The version of the object [`OWNER`] that a read has found.
+#[derive(Debug)]
+pub struct OwnerVersion(PutMode);
 
 /// An object in a listing.
 #[derive(Debug)]
@@ -102,21 +114,20 @@ impl Store {
         let root = format!("{scheme}://{name}");
         let objects: object_store::Result<Box<dyn ObjectStore>> = match (scheme, name) {
             ("file", "") if !prefix.is_empty() => {
-                let directory = LocalFileSystem::new_with_prefix(format!("/{prefix}"));
-                let directory = directory
-                    .map_err(|_| format!("create the directory /{prefix} on all nodes first"))?;
                 return Ok(Self {
                     url: url.into(),
-                    objects: Arc::new(directory.with_fsync(true)),
+                    objects: Arc::default(),
                     counters,
                     accepts_lost_owner: false,
                 });
             }
             (_, "") => return Err(URL_FORMS.to_owned()),
             // DURABILITY: the signature covers a SHA-256 of the content, so the store refuses an
-            // upload that was damaged on its way.
+            // upload that was damaged on its way. Buckets with Object Lock also need it as a
+            // header.
             ("s3", _) => AmazonS3Builder::from_env()
                 .with_unsigned_payload(false)
+                .with_checksum_algorithm(Checksum::SHA256)
                 .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), no_limit)
                 .with_url(root)
                 .with_retry(retry)
@@ -140,7 +151,7 @@ impl Store {
         let objects = PrefixStore::new(objects.map_err(|error| error.to_string())?, prefix);
         Ok(Self {
             url: url.into(),
-            objects: Arc::new(objects),
+            objects: Arc::new(OnceCell::from(Arc::new(objects) as Arc<dyn ObjectStore>)),
             counters,
             accepts_lost_owner: false,
         })
@@ -164,33 +175,118 @@ impl Store {
         self.url.starts_with("file:")
     }
 
+    /// Sends a request, or a part of it, with a time limit.
+    async fn request<T, F>(
+        &self,
+        limit: Duration,
+        request: impl FnOnce(Arc<dyn ObjectStore>) -> F,
+    ) -> object_store::Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = object_store::Result<T>> + Send + 'static,
+    {
+        let sent = async {
+            let objects = self.objects.get_or_try_init(|| self.open_directory()).await?;
+            let request = request(objects.clone());
+            if self.is_directory() { with_directory_permit(request).await } else { request.await }
+        };
+        timeout(limit, sent).await.unwrap_or_else(|_| Err(failure("the request has timed out")))
+    }
+
+    async fn open_directory(&self) -> object_store::Result<Arc<dyn ObjectStore>> {
+        let root = self.url.trim_start_matches("file://").to_owned();
+        let open = move || match LocalFileSystem::new_with_prefix(&root) {
+            Ok(directory) => Ok(Arc::new(directory.with_fsync(true)) as Arc<dyn ObjectStore>),
+            Err(_) => Err(failure(format!("create the directory {root} on all nodes first"))),
+        };
+        with_directory_permit(async { spawn_blocking(open).await? }).await
+    }
+
+    /// Passes the items of a response to `take`, as long as the store keeps sending them.
+    async fn take_all<T: Send + 'static>(
+        &self,
+        mut items: BoxStream<'static, object_store::Result<T>>,
+        mut take: impl FnMut(T),
+    ) -> object_store::Result<()> {
+        loop {
+            let next = |_| async move { Ok(items.try_next().await?.map(|item| (item, items))) };
+            let Some((item, rest)) = self.request(SILENCE_MAX, next).await? else { return Ok(()) };
+            take(item);
+            items = rest;
+        }
+    }
+
     /// Stores an object as a whole.
     ///
     /// DURABILITY: when this returns, the store has synced the object, and has the right bytes. S3
     /// checks the bytes itself. From all other stores, the node reads the object back.
     pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), BucketError> {
         let payload = PutPayload::from_iter(parts);
-        let bytes = payload.content_length();
-        let limit = SILENCE_MAX + Duration::from_secs(bytes as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
-        let location = path.into();
-        let mut storing = self.objects.put(&location, payload.clone()).boxed();
-        let is_s3 = self.url.starts_with("s3:");
-        let may_block = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-        let storing = poll_fn(|cx| {
-            if is_s3 && may_block && bytes >= LARGE_UPLOAD_BYTES {
-                block_in_place(|| storing.poll_unpin(cx))
-            } else {
-                storing.poll_unpin(cx)
-            }
-        });
+        let stored = self.upload(path, payload.clone(), PutMode::Overwrite).await;
         // A missing bucket is no missing object.
-        self.count(within(limit, storing).await).map_err(|error| unavailable(&error))?;
-        add(&self.counters.written_bytes, bytes as u64);
-        // Several nodes can write the object `owner` at the same time, and each reader of that
-        // object checks it.
-        if !is_s3 && path != OWNER && !self.has_content(path, &payload).await? {
+        self.count(stored).map_err(|error| unavailable(&error))?;
+        if !self.url.starts_with("s3:") && !self.has_content(path, &payload).await? {
             return Err(damaged(path, "the store returns other bytes than it has got"));
         }
+        Ok(())
+    }
+
+    /// Returns the content of the object [`OWNER`] unless it is missing, and its version.
+    pub async fn get_owner(&self) -> Result<(Option<Bytes>, OwnerVersion), BucketError> {
+        let get = async |objects: Arc<dyn ObjectStore>| {
+            let found = objects.get(&OWNER.into()).await?;
+            let (e_tag, version) = (found.meta.e_tag.clone(), found.meta.version.clone());
+            Ok((found.bytes().await?, UpdateVersion { e_tag, version }))
+        };
+        match self.count(self.request(SILENCE_MAX, get).await) {
+            Ok((text, version)) => {
+                add(&self.counters.read_bytes, text.len() as u64);
+                Ok((Some(text), OwnerVersion(PutMode::Update(version))))
+            }
+            Err(object_store::Error::NotFound { .. }) => Ok((None, OwnerVersion(PutMode::Create))),
+            Err(error) => Err(unavailable(&error)),
+        }
+    }
+
+    /// Replaces the object [`OWNER`]. Returns false if it no longer has this version.
+    ///
+    /// DURABILITY: the store checks the version, so a request that arrives late cannot undo a
+    /// takeover. Directories have no such check, and `AWS_CONDITIONAL_PUT=disabled` turns it off.
+    pub async fn put_owner(&self, text: Bytes, seen: OwnerVersion) -> Result<bool, BucketError> {
+        use object_store::Error::{AlreadyExists, NotImplemented, Precondition};
+        let mode = if self.is_directory() { PutMode::Overwrite } else { seen.0 };
+        let stored = match self.upload(OWNER, text.clone().into(), mode).await {
+            Err(AlreadyExists { .. } | Precondition { .. }) => return Ok(false),
+            Err(NotImplemented { .. }) => self.upload(OWNER, text.into(), PutMode::Overwrite).await,
+            stored => stored,
+        };
+        self.count(stored).map(|()| true).map_err(|error| unavailable(&error))
+    }
+
+    async fn upload(
+        &self,
+        path: &str,
+        payload: PutPayload,
+        mode: PutMode,
+    ) -> object_store::Result<()> {
+        let bytes = payload.content_length();
+        let limit = SILENCE_MAX + Duration::from_secs(bytes as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        let location = Path::from(path);
+        let may_block = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+        let blocks = may_block && self.url.starts_with("s3:") && bytes >= LARGE_UPLOAD_BYTES;
+        let put = |objects: Arc<dyn ObjectStore>| async move {
+            let mut storing = objects.put_opts(&location, payload, mode.into());
+            let poll = |cx: &mut std::task::Context<'_>| {
+                if blocks {
+                    block_in_place(|| storing.poll_unpin(cx))
+                } else {
+                    storing.poll_unpin(cx)
+                }
+            };
+            poll_fn(poll).await
+        };
+        self.request(limit, put).await?;
+        add(&self.counters.written_bytes, bytes as u64);
         Ok(())
     }
 
@@ -241,41 +337,47 @@ impl Store {
     ) -> Result<(), BucketError> {
         let read = async {
             let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
-            let found = within(SILENCE_MAX, self.objects.get_opts(&path.into(), options)).await?;
-            let mut parts = if self.is_directory() {
+            let location = Path::from(path);
+            let get = |objects: Arc<dyn ObjectStore>| async move {
+                objects.get_opts(&location, options).await
+            };
+            let found = self.request(SILENCE_MAX, get).await?;
+            let parts = if self.is_directory() {
                 // The stream of a file would have parts of 8 KiB.
                 stream::once(found.bytes()).boxed()
             } else {
                 found.into_stream()
             };
-            while let Some(part) = within(SILENCE_MAX, parts.try_next()).await? {
+            let take = |part: Bytes| {
                 add(&self.counters.read_bytes, part.len() as u64);
                 take(part);
-            }
-            Ok(())
+            };
+            self.take_all(parts, take).await
         };
         match self.count(read.await).map_err(|error| error_of(path, &error)) {
-            Err(missing @ BucketError::Missing(_)) if path != OWNER => {
-                Err(self.confirm(missing).await)
-            }
+            Err(missing @ BucketError::Missing(_)) => Err(self.confirm(missing).await),
             read => read,
         }
     }
 
     pub async fn size(&self, path: &str) -> Result<u64, BucketError> {
-        let found = self.count(within(SILENCE_MAX, self.objects.head(&path.into())).await);
+        let location = Path::from(path);
+        let head = |objects: Arc<dyn ObjectStore>| async move { objects.head(&location).await };
+        let found = self.count(self.request(SILENCE_MAX, head).await);
         found.map(|found| found.size).map_err(|error| error_of(path, &error))
     }
 
     /// Lists all objects below a directory, in any order.
     pub async fn list(&self, directory: &str) -> Result<Vec<Listed>, BucketError> {
         let listing = async {
-            let mut objects = self.objects.list(Some(&directory.into()));
+            let list =
+                |objects: Arc<dyn ObjectStore>| ready(Ok(objects.list(Some(&directory.into()))));
             let mut listed = Vec::new();
-            while let Some(found) = within(SILENCE_MAX, objects.try_next()).await? {
+            let take = |found: object_store::ObjectMeta| {
                 let written_ms = found.last_modified.timestamp_millis();
                 listed.push(Listed { path: found.location.into(), written_ms });
-            }
+            };
+            self.take_all(self.request(SILENCE_MAX, list).await?, take).await?;
             Ok(listed)
         };
         self.count(listing.await).map_err(|error| unavailable(&error))
@@ -283,9 +385,11 @@ impl Store {
 
     /// Lists the directories of all logs.
     pub async fn directories(&self) -> Result<Vec<Id>, BucketError> {
-        let logs = "logs".into();
+        let list = async |objects: Arc<dyn ObjectStore>| {
+            objects.list_with_delimiter(Some(&"logs".into())).await
+        };
         // The library collects all pages of this listing.
-        let listed = within(10 * SILENCE_MAX, self.objects.list_with_delimiter(Some(&logs))).await;
+        let listed = self.request(10 * SILENCE_MAX, list).await;
         let listed = self.count(listed).map_err(|error| unavailable(&error))?;
         let parse = |path: &Path| Some(Id::from(Uuid::try_parse(path.filename()?).ok()?));
         Ok(listed.common_prefixes.iter().filter_map(parse).collect())
@@ -311,14 +415,18 @@ impl Store {
     /// Deletes objects. A missing object is no error. After an error, some objects may be deleted.
     pub async fn delete(&self, paths: Vec<String>) -> Result<(), BucketError> {
         let paths = stream::iter(paths).map(|path| Ok(path.into())).boxed();
-        let mut results = self.objects.delete_stream(paths);
-        loop {
-            match self.count(within(SILENCE_MAX, results.try_next()).await) {
-                Ok(None) => return Ok(()),
-                Ok(Some(_)) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(unavailable(&error)),
-            }
-        }
+        let unless_missing = |deleted| match deleted {
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error),
+        };
+        let delete = |objects: Arc<dyn ObjectStore>| {
+            ready(Ok(objects.delete_stream(paths).map(unless_missing).boxed()))
+        };
+        let deleted = async {
+            let results = self.request(SILENCE_MAX, delete).await?;
+            self.take_all(results, |()| add(&self.counters.requests, 1)).await
+        };
+        self.count(deleted.await).map_err(|error| unavailable(&error))
     }
 
     /// Keeps other users of the machine out of a directory's records, as the data directory does.
@@ -327,7 +435,8 @@ impl Store {
         let Some(root) = self.url.strip_prefix("file://") else { return Ok(()) };
         for name in ["logs", "tails"] {
             let path = std::path::Path::new(root).join(name);
-            let restricted = async {
+            let shown = path.display().to_string();
+            let restrict = async move {
                 tokio::fs::create_dir_all(&path).await?;
                 let mode = tokio::fs::metadata(&path).await?.permissions().mode();
                 if mode & 0o007 != 0 {
@@ -336,10 +445,11 @@ impl Store {
                 }
                 std::io::Result::Ok(())
             };
-            restricted.await.map_err(|error| {
-                let path = path.display();
+            let restrict = |_| async { restrict.await.map_err(failure) };
+            self.request(SILENCE_MAX, restrict).await.map_err(|error| {
+                let cause = cause_of(&error);
                 BucketError::Unavailable(format!(
-                    "cannot hide {path} from other users: {error}; run `chmod o= {path}`"
+                    "cannot hide {shown} from other users: {cause}; run `chmod o= {shown}`"
                 ))
             })?;
         }
@@ -399,17 +509,21 @@ pub fn damaged(path: &str, reason: impl Into<String>) -> BucketError {
     BucketError::Damaged { path: path.to_owned(), reason: reason.into() }
 }
 
-/// Runs a request, or a part of it, with a time limit.
-async fn within<T>(
-    limit: Duration,
-    request: impl Future<Output = object_store::Result<T>>,
+/// Runs a call to a directory. The call keeps its permit until it returns, even if the caller has
+/// given up.
+async fn with_directory_permit<T: Send + 'static>(
+    call: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> object_store::Result<T> {
-    timeout(limit, request).await.unwrap_or_else(|_| {
-        Err(object_store::Error::Generic {
-            store: "bucket",
-            source: "the request has timed out".into(),
-        })
-    })
+    let permit = DIRECTORY_CALLS.acquire().await.expect("the semaphore is never closed");
+    let call = async move {
+        let _permit = permit;
+        call.await
+    };
+    tokio::spawn(call).await?
+}
+
+fn failure(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> object_store::Error {
+    object_store::Error::Generic { store: "bucket", source: cause.into() }
 }
 
 fn error_of(path: &str, error: &object_store::Error) -> BucketError {
@@ -419,9 +533,13 @@ fn error_of(path: &str, error: &object_store::Error) -> BucketError {
     }
 }
 
+fn unavailable(error: &object_store::Error) -> BucketError {
+    BucketError::Unavailable(cause_of(error))
+}
+
 /// Describes a failure without the path and the duration of its request, so that equal failures
 /// have equal texts.
-fn unavailable(error: &object_store::Error) -> BucketError {
+fn cause_of(error: &object_store::Error) -> String {
     let causes =
         std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().expect("the error itself is the first").to_string();
@@ -429,9 +547,9 @@ fn unavailable(error: &object_store::Error) -> BucketError {
     if let Some((_, rest)) = cause.split_once("<Message>")
         && let Some((message, _)) = rest.split_once("</Message>")
     {
-        return BucketError::Unavailable(message.to_owned());
+        return message.to_owned();
     }
-    BucketError::Unavailable(cause)
+    cause
 }
 
 #[cfg(test)]
@@ -447,10 +565,38 @@ mod tests {
             ("file://relative/path", "use s3://"),
             ("file:///", "use s3://"),
             ("s3://key:secret@acme", "remove the credentials"),
-            ("file:///does/not/exist", "create the directory /does/not/exist"),
         ] {
             let error = Store::open(url, Arc::default()).unwrap_err();
             assert!(error.contains(advice), "{url}: {error}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_missing_directory_is_not_created() {
+        let store = Store::open("file:///does/not/exist", Arc::default()).unwrap();
+        let error = store.put("tails/1", Vec::new()).await.unwrap_err().to_string();
+        assert!(error.contains("create the directory /does/not/exist"), "{error}");
+    }
+
+    /// Opening a named pipe hangs like a call to a share that does not answer.
+    #[test]
+    fn hung_calls_to_a_directory_leave_threads_for_other_work() {
+        let root = tempfile::tempdir().unwrap();
+        let pipe = root.path().join("pipe");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().max_blocking_threads(20).build().unwrap();
+        let url = format!("file://{}", root.path().display());
+        let store = Store::open(&url, Arc::default()).unwrap();
+        let other_work = runtime.block_on(async {
+            store.put("file", Vec::new()).await.unwrap();
+            for _ in 0..40 {
+                assert!(timeout(Duration::from_millis(10), store.get("pipe")).await.is_err());
+            }
+            timeout(Duration::from_secs(10), spawn_blocking(|| ())).await
+        });
+        let _writer = std::fs::File::options().read(true).write(true).open(pipe).unwrap();
+        drop(runtime);
+        assert!(other_work.is_ok());
     }
 }

@@ -391,3 +391,29 @@ async fn a_former_primary_resends_the_uncopied_records_that_have_left_its_disk()
     assert_eq!(resend(&pair.operator(), topic, false).await.unwrap(), 200);
     assert_eq!(content(&pair.client(), TOPIC).await[&0].len(), 250);
 }
+
+#[apply(simulated)]
+async fn objects_that_the_store_refuses_to_return_are_a_problem() {
+    let site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..100).await;
+    site.wait_for_eviction(50).await;
+    site.store.state().is_archived = true;
+    wait_for("a problem", async || {
+        drop(timeout(Duration::from_secs(2), site.client.call(fetch_at(0))).await);
+        let found = site.client.call(FindProblemsRequest::default()).await.unwrap();
+        format!("{found:?}").contains("Wrong storage class")
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn a_late_upload_does_not_replace_a_newer_owner() {
+    let site = Site::start(1).await;
+    sleep(Duration::from_secs(5)).await;
+    let deliver = site.store.hold_upload_of_owner();
+    sleep(Duration::from_secs(5)).await;
+    let owner = || site.store.state().objects["owner"].0.clone();
+    let newer = owner();
+    deliver();
+    assert_eq!(owner(), newer);
+}

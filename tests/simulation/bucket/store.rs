@@ -47,6 +47,10 @@ pub struct State {
     /// True to delay the response to the next listing of the directories, with which the cleaner
     /// begins to delete.
     pub delays_listing: bool,
+    /// True to refuse reads of the objects of logs, as after a lifecycle rule has archived them.
+    pub is_archived: bool,
+    /// The last upload of the object `owner`.
+    last_of_owner: Option<Request<Option<Bytes>>>,
     /// True to answer each deletion with an error.
     pub refuses_deletions: bool,
     /// True to flip a bit in the next upload of an object with records, as a faulty network card
@@ -92,6 +96,13 @@ impl Store {
         *content = with_flipped_bit(content, content.len() * per_mille as usize / 1_000);
     }
 
+    /// Returns a function that delivers the last upload of the object `owner` once more, late.
+    pub fn hold_upload_of_owner(&self) -> impl FnOnce() + use<> {
+        let request = self.state().last_of_owner.clone().unwrap();
+        let store = self.clone();
+        move || drop(store.state().execute(&request))
+    }
+
     async fn respond(
         self,
         request: Request<Incoming>,
@@ -116,6 +127,9 @@ impl Store {
         let request = Request::from_parts(head, body);
         let mut rng = kernel::rng();
         self.state().requests += 1;
+        if request.method() == Method::PUT && request.uri().path().ends_with("/owner") {
+            self.state().last_of_owner = Some(request.clone());
+        }
         let failures = self.state().failures;
         if !rng.chance(failures) {
             let response = self.state().execute(&request);
@@ -148,6 +162,14 @@ impl State {
             Method::PUT if !has_signed_content(request, body) => {
                 response(400, "the checksum differs")
             }
+            // As with Object Lock.
+            Method::PUT if !request.headers().contains_key("x-amz-checksum-sha256") => {
+                response(400, "a checksum header is required")
+            }
+            Method::PUT if !self.meets_condition(path, request.headers()) => response(412, ""),
+            Method::GET if self.is_archived && path.starts_with("logs/") => {
+                response(403, "<Error><Message>Wrong storage class</Message></Error>")
+            }
             Method::PUT => {
                 self.changes += 1;
                 self.objects.insert(path.to_owned(), (body.clone(), now_ms()));
@@ -162,12 +184,22 @@ impl State {
         }
     }
 
+    fn meets_condition(&self, path: &str, headers: &http::HeaderMap) -> bool {
+        let tag = self.objects.get(path).map(|(content, _)| tag_of(content));
+        match headers.get("if-match") {
+            Some(expected) => tag.is_some_and(|tag| *expected == tag),
+            None => tag.is_none() || !headers.contains_key("if-none-match"),
+        }
+    }
+
     fn get(&self, path: &str, range: Option<&str>) -> Response<Full<Bytes>> {
         let Some((content, _)) = self.objects.get(path) else { return response(404, "") };
         let Some((first, last)) =
             range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
         else {
-            return response(200, content.clone());
+            let mut whole = response(200, content.clone());
+            whole.headers_mut().insert("etag", tag_of(content).parse().unwrap());
+            return whole;
         };
         let range = first.parse().unwrap()..content.len().min(last.parse::<usize>().unwrap() + 1);
         if range.is_empty() {
@@ -222,6 +254,10 @@ impl State {
         }
         response(200, format!("<DeleteResult>{text}</DeleteResult>"))
     }
+}
+
+fn tag_of(content: &[u8]) -> String {
+    format!("\"{}\"", crc32fast::hash(content))
 }
 
 fn with_flipped_bit(bytes: &[u8], position: usize) -> Bytes {
