@@ -63,6 +63,10 @@ fn of_filesystem(about: &str, kind: Option<&str>) -> Option<Finding> {
         "nfs" | "nfs4" | "cifs" | "smb3" | "9p" | "ceph" | "glusterfs" => {
             Some(Finding::problem(about, what + ", which may lose synced data", remedy))
         }
+        "zfs" => {
+            let what = what + ", where reserved space does not count: a full pool stops the node";
+            Some(Finding::note(about, what, "give the dataset a refreservation"))
+        }
         kind if kind.starts_with("fuse") || kind == "overlay" => {
             Some(Finding::note(about, what, "use a volume with ext4 or xfs"))
         }
@@ -90,7 +94,7 @@ mod tests {
             let finding = of_filesystem("x", Some(kind)).unwrap();
             assert!(finding.is_problem, "{kind}");
         }
-        for kind in ["ext4", "xfs", "btrfs", "zfs"] {
+        for kind in ["ext4", "xfs", "btrfs"] {
             assert_eq!(of_filesystem("x", Some(kind)), None, "{kind}");
         }
     }

@@ -83,13 +83,14 @@ pub fn memory_max() -> u64 {
 /// `4:memory:/quipu`.
 fn memory_files(group: &str) -> Vec<PathBuf> {
     let mut fields = group.splitn(3, ':').skip(1);
-    let (root, name) = match fields.next() {
-        Some("") => ("/sys/fs/cgroup", "memory.max"),
-        Some("memory") => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+    let (root, names): (_, &[_]) = match fields.next() {
+        Some("") => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+        Some("memory") => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
         _ => return Vec::new(),
     };
     let path = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
-    path.ancestors().map(|group| Path::new(root).join(group).join(name)).collect()
+    let files = |group| names.iter().map(move |name| Path::new(root).join(group).join(name));
+    path.ancestors().flat_map(files).collect()
 }
 
 /// Returns true if the process was started with SIGHUP ignored, as `nohup` does.
@@ -149,8 +150,11 @@ mod tests {
         };
         let unified = [
             "/sys/fs/cgroup/a/b/memory.max",
+            "/sys/fs/cgroup/a/b/memory.high",
             "/sys/fs/cgroup/a/memory.max",
+            "/sys/fs/cgroup/a/memory.high",
             "/sys/fs/cgroup/memory.max",
+            "/sys/fs/cgroup/memory.high",
         ];
         assert_eq!(files("0::/a/b"), unified);
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";

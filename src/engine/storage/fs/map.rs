@@ -22,7 +22,11 @@ use memmap2::{Mmap, MmapOptions};
 
 use super::Map;
 
-const PAGE_BYTES: usize = 4096;
+/// Returns the size of a page of memory, which can be 16 or 64 KiB on ARM.
+fn page_bytes() -> usize {
+    // SAFETY: the call has no pointers and no effects.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
 
 /// A mapping of a whole segment file.
 pub(super) struct FileMap {
@@ -47,7 +51,7 @@ impl FileMap {
             "range {start}+{len} leaves the mapping of {} bytes",
             self.whole.len()
         );
-        let aligned = start & !(PAGE_BYTES - 1);
+        let aligned = start & !(page_bytes() - 1);
         (aligned, start + len - aligned)
     }
 }
@@ -69,13 +73,13 @@ impl Map for FileMap {
         let (mut start, mut left) = self.pages(position, len);
         let mut pages = [0u8; 64];
         while left > 0 {
-            let chunk = left.min(pages.len() * PAGE_BYTES);
+            let chunk = left.min(pages.len() * page_bytes());
             let address = self.whole.as_ptr().wrapping_add(start).cast_mut().cast();
             // SAFETY: `address` is page-aligned (mmap returns aligned memory and `start` is a
             // multiple of the page size), the range lies inside the mapping (asserted by `pages`),
             // and `pages` has a byte for each page of `chunk`.
             let failed = unsafe { libc::mincore(address, chunk, pages.as_mut_ptr()) } != 0;
-            let count = chunk.div_ceil(PAGE_BYTES);
+            let count = chunk.div_ceil(page_bytes());
             if failed || pages[..count].iter().any(|page| page & 1 == 0) {
                 return false;
             }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustix::fs::{Advice, AtFlags, FlockOperation, OFlags, StatxFlags};
+use rustix::fs::{Advice, AtFlags, FlockOperation, IFlags, OFlags, StatxFlags};
 
 use super::map::FileMap;
 use super::running::RunningCalls;
@@ -25,6 +25,16 @@ const LOCK_TRY_EVERY: Duration = Duration::from_millis(5);
 /// Alignment of positions, lengths and buffers for direct I/O.
 const DIRECT_BYTES: usize = 4096;
 const ZEROS: &[u8] = &[0; 64 * 1024];
+
+/// Turns off copy-on-write for an empty file on btrfs. Otherwise, a write into reserved space needs
+/// new blocks, and its failure on a full disk would stop the node.
+fn write_in_place(file: &fs::File) -> io::Result<()> {
+    if rustix::fs::fstatfs(file)?.f_type as u32 == libc::BTRFS_SUPER_MAGIC as u32 {
+        let flags = rustix::fs::ioctl_getflags(file)?.difference(IFlags::COMPRESSED);
+        rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW)?;
+    }
+    Ok(())
+}
 
 /// The operating system's file system.
 #[derive(Debug)]
@@ -101,7 +111,11 @@ impl Fs for OsFs {
         let flags = libc::O_NOFOLLOW | libc::O_CLOEXEC;
         options.mode(0o600).custom_flags(flags);
         if mode != OpenMode::ReadDisk {
-            return Ok(Arc::new(opened(options.open(path)?, false)));
+            let file = options.open(path)?;
+            if mode == OpenMode::Create {
+                write_in_place(&file)?;
+            }
+            return Ok(Arc::new(opened(file, false)));
         }
         match options.clone().custom_flags(flags | libc::O_DIRECT).open(path) {
             Ok(file) => Ok(Arc::new(opened(file, true))),
