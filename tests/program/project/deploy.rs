@@ -304,3 +304,21 @@ fn the_chart_has_no_default_that_deletes_records() {
     let values = include_str!("../../../deploy/chart/values.yaml");
     assert!(!values.lines().any(|line| line.trim_start().starts_with("topics.retention")));
 }
+
+#[test]
+fn the_service_waits_for_the_disk_with_its_data() {
+    for (toml, environment, path) in [
+        (text("quipu.toml").as_str(), "", "/var/lib/quipu"),
+        ("# data_dir = \"/old\"\r\n data_dir='/srv/my 100%' # disk\r\n", "", "/srv/my 100%%"),
+        ("data_dir = \"/srv/a\"\n", "QUIPU_DATA_DIR=/srv/b\n", "/srv/b"),
+    ] {
+        let dir = quipu_testing::temp_dir();
+        fs::write(dir.path().join("quipu.toml"), toml).unwrap();
+        fs::write(dir.path().join("quipu.env"), environment).unwrap();
+        let mut generator = std::process::Command::new(deploy("quipu-generator"));
+        generator.arg(dir.path()).env("QUIPU_GENERATOR_SETTINGS", dir.path());
+        assert!(generator.status().unwrap().success());
+        let unit = fs::read_to_string(dir.path().join("quipu.service.d/data-dir.conf")).unwrap();
+        assert!(unit.contains(&format!("RequiresMountsFor=\"{path}\"\n")), "{unit}");
+    }
+}
