@@ -145,7 +145,7 @@ impl Bench<'_> {
         let mut other = vec![0; READ_STEP];
         let floor_lap = &mut || {
             time(|| {
-                for step in source.chunks_exact(READ_STEP) {
+                for step in source.as_chunks::<READ_STEP>().0 {
                     buffer.copy_from_slice(step);
                     black_box(&buffer);
                 }

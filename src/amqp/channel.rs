@@ -165,7 +165,7 @@ impl Channel {
             let routed = route(&self.client, publish, content, reply_queue, freshness).await?;
             match &mut self.transaction {
                 Some(transaction) => transaction.add(routed, held.share),
-                None => self.publishes.store(routed, held),
+                None => self.publishes.store(routed, held).await?,
             }
             return Ok(());
         }

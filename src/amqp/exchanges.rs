@@ -55,6 +55,11 @@ pub(super) async fn declare(
         if let Err(error) = present.check_same(&declared) {
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
+        // An exchange of an earlier version, or one from the command line, gets its host now.
+        let adopts = present.lacks_host_of(&declared) && !name.starts_with(RESERVED_PREFIX);
+        if adopts && caller.may(&request) {
+            caller.call(request, call()).await?;
+        }
         return Ok(ExchangeDeclareOk {});
     }
     if name.starts_with(RESERVED_PREFIX) {
@@ -103,6 +108,10 @@ fn exchange_of(
             return Err(Code::PreconditionFailed.because(text));
         }
     };
+    // A name with a hash does not show its host, so no pattern can be meant for that host.
+    let host = &client.agreement.virtual_host;
+    let is_shown = stored.starts_with(&format!("{host}."));
+    let virtual_host = if is_shown { host.clone() } else { String::new() };
     Ok(api::Exchange {
         name: stored.to_owned(),
         r#type: kind.into(),
@@ -111,6 +120,7 @@ fn exchange_of(
         internal: declare.internal,
         auto_delete: declare.auto_delete,
         transient: !declare.durable,
+        virtual_host,
     })
 }
 

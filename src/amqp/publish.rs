@@ -13,6 +13,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use quipu_api::exchange::message::{BCC, CC, Message, bcc_header};
 use quipu_api::exchange::publish::{Address, delivery_time};
+use quipu_api::exchange::publisher::Storing;
 use quipu_api::gate::{Destinations, WriteTurn};
 use quipu_api::peer::Backoff;
 use quipu_api::{Error, Freshness};
@@ -237,8 +238,12 @@ impl Publishes {
         self.confirmed.is_some()
     }
 
-    /// Begins to store a message. `held` counts the message until it has its outcome.
-    pub(super) fn store(&mut self, routed: Routed, held: Held) {
+    /// Begins to store a message. `held` counts the message and its copies until they have their
+    /// outcome. If memory is scarce, waits for that outcome.
+    ///
+    /// # Errors
+    /// As [`Self::confirm_next`].
+    pub(super) async fn store(&mut self, routed: Routed, mut held: Held) -> Result<(), Exception> {
         let client = &self.client;
         let storing = match routed {
             Routed::Copies(timed, destinations, turn) => {
@@ -250,6 +255,9 @@ impl Publishes {
             }
             Routed::Dropped => None,
         };
+        let copies_bytes = storing.as_ref().map_or(0, Storing::waiting_bytes);
+        held.share.set(held.share.bytes() + copies_bytes);
+        let is_crowded = held.share.is_crowded();
         self.storing.push_back(Box::pin(async move {
             let _held = held;
             match storing {
@@ -257,6 +265,7 @@ impl Publishes {
                 None => Ok(()),
             }
         }));
+        if is_crowded { self.confirm_all().await } else { Ok(()) }
     }
 
     /// Waits for the outcome of the oldest message, and confirms all messages that have an outcome.

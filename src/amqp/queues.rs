@@ -174,7 +174,7 @@ pub(super) async fn delete(
     caller: &Caller,
     delete: &QueueDelete,
 ) -> Result<QueueDeleteOk, Exception> {
-    let topic = caller.authorize::<to::Manage>(&client.stored(&delete.queue)).await?;
+    let topic = caller.authorize::<to::Delete>(&client.stored(&delete.queue)).await?;
     let state = topic.newest_state().await?;
     let Some(queue) = client.find_queue(&state, &delete.queue)? else {
         return Ok(QueueDeleteOk { messages: 0 });

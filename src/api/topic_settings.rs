@@ -318,6 +318,29 @@ impl Settings {
         Self { config: topic.config, texts: topic.settings.clone() }
     }
 
+    /// Returns the defaults for the topic of a queue, apart from those for a temporary queue.
+    ///
+    /// DURABILITY: the defaults of the server do not apply. A limit of size would delete messages
+    /// that no consumer has seen.
+    pub(crate) fn of_queues() -> Self {
+        Self::new(TopicConfig {
+            is_kept_until_consumed: true,
+            record_bytes_max: Some(RECORD_BYTES_MAX),
+            batch_bytes_max: Some(BATCH_BYTES_MAX),
+            ..TopicConfig::default()
+        })
+    }
+
+    /// Returns the settings to which a reset returns: those of the origin for a mirror, those of
+    /// queues for the topic of a queue, and otherwise those of the server.
+    pub(crate) fn defaults_for(topic: &Topic, of_server: TopicConfig) -> Self {
+        match topic.origin() {
+            Some(origin) => Self { config: origin.config, texts: topic.origin_settings.clone() },
+            None if topic.owner.is_some() => Self::of_queues(),
+            None => Self::new(of_server),
+        }
+    }
+
     /// Sets values.
     ///
     /// # Errors
@@ -338,16 +361,14 @@ impl Settings {
         Ok(self)
     }
 
-    /// Like [`Self::with`], for the request of a user. Kafka's tools expect to find what they have
-    /// set, even if it equals the default. So an empty text marks each such field.
+    /// Like [`Self::with`], for the request of a user. An empty text marks each field as chosen,
+    /// even if it equals the default: a mirror keeps it, and Kafka's tools expect to find it.
     ///
     /// # Errors
     /// Those of [`Self::with`].
     pub(crate) fn with_explicit(self, values: &HashMap<String, String>) -> Result<Self, Error> {
         let mut settings = self.with(values)?;
-        for row in
-            values.keys().filter_map(|name| Setting::named(name)).filter(|row| row.is_in_kafka)
-        {
+        for row in values.keys().filter_map(|name| Setting::named(name)) {
             settings.texts.entry(row.name.to_owned()).or_default();
         }
         Ok(settings)
@@ -377,16 +398,14 @@ impl Settings {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] for an unknown name.
-    pub(crate) fn without(
-        mut self,
-        names: &[String],
-        defaults: &TopicConfig,
-    ) -> Result<Self, Error> {
+    pub(crate) fn without(mut self, names: &[String], defaults: &Self) -> Result<Self, Error> {
         for name in names {
             if let Some(Setting { storage: Storage::Field { reset, .. }, .. }) = row_of(name)? {
-                reset(&mut self.config, defaults);
+                reset(&mut self.config, &defaults.config);
             }
-            self.texts.remove(canonical_name(name));
+            let name = canonical_name(name);
+            self.texts.remove(name);
+            self.texts.extend(defaults.texts.get(name).map(|text| (name.to_owned(), text.clone())));
         }
         Ok(self)
     }
@@ -468,7 +487,7 @@ mod tests {
             let shown = settings.show();
             assert_eq!(shown[shown_name], shown_value, "{name}");
             assert_eq!(Settings::default().with(&shown).unwrap().show(), shown, "links parse it");
-            let reset = settings.without(&[name.to_owned()], &TopicConfig::default()).unwrap();
+            let reset = settings.without(&[name.to_owned()], &Settings::default()).unwrap();
             assert_eq!(reset.show().get(shown_name), Settings::default().show().get(shown_name));
         }
         assert!(parse(&[("retention.ms", "1"), ("retention_ms", "2")]).is_err());
@@ -477,7 +496,8 @@ mod tests {
     #[test]
     fn a_reset_takes_the_default_of_the_server() {
         let defaults = TopicConfig { retention_ms: Some(5), ..TopicConfig::default() };
-        let reset = Settings::default().without(&["retention.ms".to_owned()], &defaults);
+        let reset =
+            Settings::default().without(&["retention.ms".to_owned()], &Settings::new(defaults));
         assert_eq!(reset.unwrap().config, defaults);
         for row in SETTINGS {
             parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
@@ -490,7 +510,7 @@ mod tests {
         // is set. So a default that is stored as a value would change the limit.
         for row in SETTINGS {
             let settings = parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
-            let reset = settings.without(&[row.name.to_owned()], &TopicConfig::default());
+            let reset = settings.without(&[row.name.to_owned()], &Settings::default());
             assert_eq!(reset.unwrap(), Settings::default(), "{}", row.name);
         }
     }

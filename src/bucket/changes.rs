@@ -111,7 +111,7 @@ impl MetadataReplay {
                 // A command that the cluster has rejected is rejected here, too. One that this
                 // version cannot apply ends the replay, which then stays incomplete.
                 Some(command) => {
-                    drop(self.state.apply_payload(change.index, change.time_ms, command))
+                    drop(self.state.apply_payload(change.index, change.time_ms, command));
                 }
             }
         }

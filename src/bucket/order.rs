@@ -127,6 +127,6 @@ mod tests {
         let tail =
             |(time_ms, series, number)| TailName { time_ms, series, number, ..TailName::default() };
         let listed = [(10, 1, 0), (11, 2, 7), (20, 1, 1), (21, 1, 1), (31, 2, 9), (40, 1, 2)];
-        assert_eq!(Tails::of(listed.map(tail).into()).holes(), [11..=31]);
+        assert_eq!(Tails::of(listed.map(tail).into()).holes(), std::slice::from_ref(&(11..=31)));
     }
 }

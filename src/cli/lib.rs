@@ -85,6 +85,7 @@ struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "the program has one command")]
 enum Command {
     /// Start a cluster for development
     Dev(dev::Args),

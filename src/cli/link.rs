@@ -243,7 +243,7 @@ impl Create {
         let verb = if self.dry_run { "would copy" } else { "copies" };
         let topics = count(created.topic_count.into(), "topic");
         let partitions = count(created.partition_count.into(), "partition");
-        let cluster = created.link.map(|link| link.origin_cluster_id).unwrap_or_default();
+        let cluster = created.link.map_or_default(|link| link.origin_cluster_id);
         output.line(&format!(
             "{}: {verb} {topics} with {partitions} of cluster {cluster}",
             self.name
@@ -342,7 +342,7 @@ fn print_status(
     topics.dedup();
     let mut table = Table::new(&["LINK", "STATE", "TOPICS", "PARTITIONS", "LAG", "LAG TIME"]);
     table.push(vec![
-        status.link.as_ref().map(|link| link.name.clone()).unwrap_or_default(),
+        status.link.as_ref().map_or_default(|link| link.name.clone()),
         worst.to_owned(),
         topics.len().to_string(),
         partitions.len().to_string(),

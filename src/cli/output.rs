@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 
 use anyhow::Context as _;
+use quipu_protocol::batch::split_schema_id;
 pub(super) use quipu_protocol::types::text::{bytes, count, duration, time};
 use serde::Serialize;
 
@@ -50,6 +51,7 @@ impl Printing {
 pub(super) struct Output {
     pub(super) format: Format,
     out: BufWriter<StdoutLock<'static>>,
+    is_terminal: bool,
     has_colors: bool,
 }
 
@@ -75,8 +77,16 @@ impl Output {
     pub(super) fn new(format: Format) -> Self {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_none_or(|kind| kind == "dumb");
-        let has_colors = io::stdout().is_terminal() && !is_set("NO_COLOR") && !is_dumb;
-        Self { format, out: BufWriter::new(io::stdout().lock()), has_colors }
+        let is_terminal = io::stdout().is_terminal();
+        let has_colors = is_terminal && !is_set("NO_COLOR") && !is_dumb;
+        Self { format, out: BufWriter::new(io::stdout().lock()), is_terminal, has_colors }
+    }
+
+    /// Writes the value of a record. Only a terminal gets it without its schema id: a program may
+    /// store it again.
+    pub(super) fn value(&mut self, value: Option<&[u8]>) -> anyhow::Result<()> {
+        let value = value.unwrap_or_default();
+        self.bytes(if self.is_terminal { split_schema_id(value).1 } else { value })
     }
 
     /// Writes text in a color if standard output shows colors, in lines that fit a terminal.

@@ -5,6 +5,7 @@ mod metadata;
 mod partition;
 
 use quipu_client::Client;
+use quipu_protocol::proto::v1::SkipOffsetsRequest;
 
 use super::completions;
 use super::confirmation::Confirmation;
@@ -15,7 +16,7 @@ use super::output::Output;
 #[command(group = clap::ArgGroup::new("case").required(true))]
 pub(super) struct Args {
     /// The topic, for --partition
-    #[arg(add = completions::topics(), conflicts_with_all = ["all", "metadata"])]
+    #[arg(add = completions::topics(), conflicts_with_all = ["all", "metadata", "skip_offsets"])]
     topic: Option<String>,
     /// Recover this partition of the topic from one replica
     #[arg(long, value_name = "N", group = "case", requires = "topic")]
@@ -26,6 +27,9 @@ pub(super) struct Args {
     /// Recover the cluster from the metadata on --node
     #[arg(long, group = "case", requires = "node")]
     metadata: bool,
+    /// Keep new records from reusing offsets, after all nodes were restored from snapshots
+    #[arg(long, group = "case", conflicts_with_all = ["node", "allow_empty"])]
+    skip_offsets: bool,
     /// The node with the data to use [default for a partition: the node with the newest replica]
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
@@ -56,6 +60,10 @@ their nodes. Damaged records remain unreadable and block replication until
 A partition has lost all of its replicas, and you have no backup. It continues without records.
   quipu recover --all --allow-empty
 
+All nodes were restored from disk snapshots. Each partition skips a billion offsets, which
+readers may have seen for records that are lost. Run this before you start the clients.
+  quipu recover --skip-offsets
+
 A whole cluster is lost, and it has a standby.
   quipu standby failover
 
@@ -65,6 +73,7 @@ JSON:
   --metadata     {node, recovered, and the fields of RecoverMetadataResponse}
   --partition    {name, partition, node, recovered, and the fields of RecoverPartitionResponse}
   --all          [{name, partition, node, log_end_offset, missing, silent_nodes, recovered, error}]
+  --skip-offsets {skipped}
 Capitalized names are API messages: see cluster.proto and topic.proto in proto/quipu/v1.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
@@ -74,6 +83,15 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         }
         (None, _, Some(node)) if args.metadata => {
             metadata::run(node, args.confirmation, client, output).await
+        }
+        _ if args.skip_offsets => {
+            let skipped = args.confirmation.is_given("skip a billion offsets in each partition")?;
+            if skipped {
+                client.call(SkipOffsetsRequest {}).await?;
+            }
+            let text =
+                if skipped { "new records get unused offsets" } else { "nothing was changed" };
+            output.result(&serde_json::json!({ "skipped": skipped }), text)
         }
         _ => all::run(args, client, output).await,
     }

@@ -223,7 +223,7 @@ fn summary(pair: &DescribeStandbyResponse) -> String {
         return format!("{own} is {role}, and so is {peer}.");
     }
     let (primary, standby) = if is_peer_standby { (own, peer) } else { (peer, own) };
-    let lag = pair.lag_ms.map(|ms| format!(", {} behind,", duration(ms))).unwrap_or_default();
+    let lag = pair.lag_ms.map_or_default(|ms| format!(", {} behind,", duration(ms)));
     let state = match pair.state() {
         StandbyState::Stopped => ", and has stopped".to_owned(),
         _ if pair.obstacles.is_empty() => format!("{lag} and ready to take over"),

@@ -71,7 +71,7 @@ fn is_upper(word: &str) -> bool {
 
 /// Returns the examples in the help texts of a command and its subcommands.
 fn in_help(command: &Command) -> Vec<Printed> {
-    let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let notes = command.get_after_help().map_or_default(ToString::to_string);
     let examples = notes.lines().filter_map(|line| {
         let line = line.strip_prefix("  ").filter(|line| line.starts_with("quipu "))?;
         // An explanation can follow.

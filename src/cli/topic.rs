@@ -347,8 +347,8 @@ fn print_list(topics: &[TopicSummary], output: &mut Output) -> anyhow::Result<()
             topic.name.clone(),
             topic.partition_count.to_string(),
             topic.replication_factor.to_string(),
-            or_dash(topic.size_bytes.map(bytes).unwrap_or_default()),
-            or_dash(topic.all_replicas_bytes.map(bytes).unwrap_or_default()),
+            or_dash(topic.size_bytes.map_or_default(bytes)),
+            or_dash(topic.all_replicas_bytes.map_or_default(bytes)),
         ];
         row.extend(has_mirrors.then(|| or_dash(&topic.link)));
         table.push(row);
@@ -400,7 +400,7 @@ fn partition_table(partitions: &[Partition]) -> Table {
             node_list(&partition.target_replicas),
             optional(partition.log_start_offset),
             optional(partition.high_watermark),
-            or_dash(partition.size_bytes.map(bytes).unwrap_or_default()),
+            or_dash(partition.size_bytes.map_or_default(bytes)),
         ]);
     }
     table

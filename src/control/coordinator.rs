@@ -318,7 +318,7 @@ impl Coordinator {
         let mut expired = Vec::new();
         let mut inspections = Vec::new();
         for group in state.groups().iter() {
-            if !is_expired(group, |age| time.before(age)) {
+            if !is_expired(group, |age| time.before(age)) || holds_records(state, group) {
                 continue;
             }
             let return_time =
@@ -385,6 +385,16 @@ fn digest_of_topics(state: &State, group: &Group) -> u64 {
     hasher.finish()
 }
 
+/// Returns true if Kafka clients have created a group, and a topic keeps its records for it.
+///
+/// DURABILITY: nobody has chosen the expiry of such a group, and its unread records would go with
+/// it.
+fn holds_records(state: &State, group: &Group) -> bool {
+    let is_of_kafka = !group.mode().is_queue() && group.start.offset.is_none();
+    let keeps_records = |topic: &command::Topic| topic.retention().is_until_consumed;
+    is_of_kafka && subscription::topics(state, group).into_iter().any(keeps_records)
+}
+
 /// Returns true if a group was idle for too long. `before` returns the time that lies so many
 /// milliseconds back.
 fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
@@ -404,6 +414,29 @@ mod tests {
     use quipu_engine::group::Member;
 
     use super::*;
+
+    #[test]
+    fn a_group_of_kafka_clients_stays_while_a_topic_keeps_records_for_it() {
+        let mut state = State::starting_after(1);
+        let node = command::Node { id: 1, ..Default::default() };
+        let register = command::RegisterNode { node, is_initial: true, ..Default::default() };
+        let topic = |number, name: &str, is_kept_until_consumed| {
+            CommandKind::CreateTopic(command::CreateTopic {
+                id: command::topic_id(number, uuid::Uuid::nil()),
+                name: name.to_owned(),
+                config: command::TopicConfig { is_kept_until_consumed, ..Default::default() },
+                partitions: vec![command::Placement { nodes: vec![1] }],
+                ..Default::default()
+            })
+        };
+        let commands =
+            [CommandKind::RegisterNode(register), topic(1, "jobs", true), topic(2, "logs", false)];
+        for (index, command) in (2..).zip(commands) {
+            state.apply(index, 0, &command.into()).unwrap().unwrap();
+        }
+        let group = |topic: &str| Group { topics: vec![topic.to_owned()], ..Group::default() };
+        assert!(holds_records(&state, &group("jobs")) && !holds_records(&state, &group("logs")));
+    }
 
     #[test]
     fn only_a_group_that_was_idle_for_its_expiry_time_expires() {

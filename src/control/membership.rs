@@ -92,7 +92,7 @@ impl Task for Controller {
         }
         // Each step proposes at most one command, the most urgent one.
         let next = next_command(&state, &slots, &group)
-            .or_else(|| next_of_coordinators(&state, &slots))
+            .or_else(|| next_of_growth(&state, &slots))
             .or_else(|| next_of_rebalance(node, &state, &slots));
         if let Some(kind) = next {
             failures.merge(self.context.propose(kind).await.map(drop));
@@ -212,24 +212,30 @@ fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<Co
     None
 }
 
-/// Returns the next move that gives more replicas to a coordinator of transactions. The first
-/// transaction of a small cluster creates them with one replica.
+/// Returns the next move that gives a partition the default number of replicas, if the cluster was
+/// too small for that at its creation, and nobody has chosen a number.
 ///
-/// DURABILITY: the outcome of a transaction must be as safe as its records.
-fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {
+/// DURABILITY: a cluster that has grown to three nodes must survive the loss of a disk.
+fn next_of_growth(state: &State, slots: &Slots) -> Option<CommandKind> {
     let replicas = REPLICAS_DEFAULT as usize;
-    let topic = state.topic_named(TRANSACTIONS_TOPIC)?;
     // Drained nodes do not count. An operator who shrinks the cluster drains a node, and then
     // removes its replicas, which must not come back.
     let active = state.nodes().filter(|node| node.state() == NodeState::Active);
     if active.count() < replicas {
         return None;
     }
-    let mut partitions = topic.partitions.iter().zip(0..);
-    let (partition, n) = partitions.find(|(found, _)| found.desired_replicas().len() < replicas)?;
-    let counts = Counts::of(&topic.partitions);
-    let nodes = with_more_replicas(state, slots, &counts, partition, replicas).ok()?;
-    Some(move_of(topic, n, nodes))
+    let has_room = state.moving_partitions() < BALANCED_AT_ONCE_MAX;
+    // The outcome of a transaction must be as safe as its records, so coordinators do not wait.
+    let coordinators = state.topic_named(TRANSACTIONS_TOPIC);
+    let others =
+        state.topics().filter(|it| has_room && it.has_default_replicas && it.restore.is_none());
+    coordinators.into_iter().chain(others).find_map(|topic| {
+        let mut partitions = topic.partitions.iter().zip(0..);
+        let (partition, n) = partitions.find(|(it, _)| it.desired_replicas().len() < replicas)?;
+        let counts = Counts::of(&topic.partitions);
+        let nodes = with_more_replicas(state, slots, &counts, partition, replicas).ok()?;
+        Some(move_of(topic, n, nodes))
+    })
 }
 
 /// Returns the next command of the current rebalance. It ends when all moves are done.

@@ -250,6 +250,7 @@ fn dispatch(call: Call) -> Answering {
         Method::MovePartition => unary!(call, cluster::move_partition),
         Method::TransferLeadership => unary!(call, cluster::transfer),
         Method::RemoveNode => unary!(call, cluster::remove),
+        Method::SkipOffsets => unary!(call, cluster::recover::skip_offsets),
         Method::RecoverMetadata => unary!(call, cluster::recover::recover_metadata),
         Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
         Method::SetBucket => unary!(call, quipu_bucket::calls::set),
@@ -487,9 +488,7 @@ impl Call {
                     throttle: caller.throttle().clone(),
                     address: connection(&request).map(|connection| connection.address),
                     client: client.disconnect().clone(),
-                    silence: connection(&request)
-                        .map(|from| from.silence.clone())
-                        .unwrap_or_default(),
+                    silence: connection(&request).map_or_default(|from| from.silence.clone()),
                     share: client.share(),
                     holder: permit.holder().clone(),
                     _counted: Counters::open_stream(&counters, method, permit, slot),
@@ -655,7 +654,10 @@ async fn admit(
         Listener::Peers if method.is_public() => Holder::Forwarded,
         Listener::Peers => Holder::Nodes,
     };
-    let mut permit = gate.try_permit(&holder)?;
+    let mut permit = match method {
+        Method::Pull => gate.try_pull_permit(&holder)?,
+        _ => gate.try_permit(&holder)?,
+    };
     if caller.is_checked() {
         let wait_max = quota_wait_max(RequestContext::of(request.headers()));
         permit.slot = caller.throttle().begin_call(wait_max).await?;
@@ -744,7 +746,7 @@ fn connection(request: &Request<Body>) -> Option<&Connection> {
 
 /// Returns the account for the memory of a request and its response.
 fn account(request: &Request<Body>) -> Client {
-    connection(request).map(|connection| connection.client.clone()).unwrap_or_default()
+    connection(request).map_or_default(|connection| connection.client.clone())
 }
 
 /// Returns the messages of a request stream. It ends with the first one that the client may not

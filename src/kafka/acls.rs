@@ -9,7 +9,7 @@ use quipu_api::access::user;
 use quipu_api::gate::{Authorized, to};
 use quipu_engine::cluster::command::{Grant, KafkaAcl, User};
 use quipu_engine::group::subscription;
-use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::{self as api, AlterUserRequest};
 
 use super::call;
@@ -36,11 +36,11 @@ const LITERAL: i8 = 3;
 const PREFIXED: i8 = 4;
 
 /// Operations on resources.
-const ALL: i8 = 2;
+const ALL: i8 = KafkaAcl::ALL;
 const READ: i8 = 3;
 const WRITE: i8 = 4;
-const CREATE: i8 = 5;
-const DELETE: i8 = 6;
+const CREATE: i8 = KafkaAcl::CREATE;
+const DELETE: i8 = KafkaAcl::DELETE;
 const ALTER: i8 = 7;
 const DESCRIBE: i8 = 8;
 const CLUSTER_ACTION: i8 = 9;
@@ -386,18 +386,20 @@ async fn delete_selected(
 
 /// Returns the field `authorized_operations` for a topic that the client may describe.
 pub(super) fn topic_operations(client: &Client, name: &str) -> i32 {
-    let may_manage = client.caller.has(Permission::Manage, name);
+    let may_manage = |object| client.caller.may(&Need::new(Permission::Manage, object, name));
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
         | bits(client.caller.has(Permission::Read, name), &[READ])
         | bits(client.caller.has(Permission::Write, name), &[WRITE])
-        | bits(may_manage || client.caller.has(Permission::Create, name), &[CREATE])
-        | bits(may_manage, &[DELETE, ALTER, ALTER_CONFIGS])
+        | bits(may_manage(Object::NewTopic), &[CREATE])
+        | bits(may_manage(Object::Deleted), &[DELETE])
+        | bits(may_manage(Object::Name), &[ALTER, ALTER_CONFIGS])
 }
 
 /// Returns the field `authorized_operations` for a group that the client may describe.
 pub(super) fn group_operations(client: &Client, name: &str) -> i32 {
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
-        | bits(client.caller.has(Permission::Group, name), &[READ, DELETE, ALTER_CONFIGS])
+        | bits(client.caller.has(Permission::Group, name), &[READ, ALTER_CONFIGS])
+        | bits(client.caller.may(&Need::new(Permission::Group, Object::Deleted, name)), &[DELETE])
 }
 
 /// Returns the field `authorized_operations` for the cluster.

@@ -241,6 +241,8 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::QueueFull
         | Reason::WriteNumberPassed
         | Reason::ConditionFailed
+        | Reason::IdReused
+        | Reason::PartlyStored
         | Reason::StalePosition
         | Reason::ReceiptLost => UNKNOWN,
     }

@@ -482,13 +482,14 @@ impl Conversion<'_> {
         wanted: &WantedPartition,
         fetched: Fetched,
     ) -> Result<Bytes, Error> {
-        let Fetched { batches, next_offset: end_offset, is_skip, .. } = fetched;
+        let Fetched { batches, next_offset: end_offset, is_skip, log_start, .. } = fetched;
         // The first partition with records returns at least one, so that the client can always
         // continue.
         let needs_one = self.is_empty;
         let needed = if needs_one { first_batch_bytes(&batches) } else { 0 };
         let bytes_max = wanted.bytes_max.max(needed).min(self.bytes_left);
-        let offsets = wanted.offset.unsigned_abs()..end_offset;
+        // A read can have passed the requested offset. Its first batch can have deleted records.
+        let offsets = wanted.offset.unsigned_abs().max(log_start.min(end_offset))..end_offset;
         // The memory is reserved before it is used. What the records do not need is free again at
         // once. A response that has records does not wait for more memory: others may wait for the
         // memory that it has.

@@ -37,7 +37,7 @@ pub(super) async fn delete_records(
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let name = topic.name;
-        let allowed = client.caller.authorize::<to::Manage>(&name).await;
+        let allowed = client.caller.authorize::<to::Delete>(&name).await;
         let allowed = allowed.map_err(|error| error::code(gate, &error));
         let one = async |partition: DeleteRecordsPartition| {
             let partition_index = partition.partition_index;
@@ -63,7 +63,7 @@ pub(super) async fn delete_records(
 }
 
 /// Returns true for a topic that is compacted, and whose `cleanup.policy` lacks `delete`.
-fn keeps_all_keys(topic: &Authorized<to::Manage>) -> bool {
+fn keeps_all_keys(topic: &Authorized<to::Delete>) -> bool {
     let state = topic.state();
     state
         .topic_named(topic.name())
@@ -73,7 +73,7 @@ fn keeps_all_keys(topic: &Authorized<to::Manage>) -> bool {
 /// Deletes the records of a partition before an offset. Returns the new log start.
 async fn delete_before(
     client: &Client,
-    topic: &Authorized<to::Manage>,
+    topic: &Authorized<to::Delete>,
     partition: DeleteRecordsPartition,
     timeout_ms: i32,
 ) -> Result<u64, Error> {

@@ -8,6 +8,7 @@ use quipu_api::Error;
 use quipu_api::convert::OffsetSpec;
 use quipu_api::gate::to;
 use quipu_api::tasks::join_limited;
+use quipu_engine::storage::LEAD_MS_MIN;
 
 use super::client::Client;
 use super::error::{self, INVALID_REQUEST, NONE, REQUEST_TIMED_OUT};
@@ -28,9 +29,6 @@ const LATEST_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 /// The isolation level `read_uncommitted`.
 const READ_UNCOMMITTED: i8 = 0;
-/// A search for a timestamp skips the records that were stored more than this time before it. Their
-/// producers had wrong clocks.
-const CLOCK_LEAD_MS: i64 = 1_000;
 const TIMEOUT_MS: i32 = 10_000;
 /// Maximum number of topics, and of partitions of each, that are looked up concurrently.
 const AT_ONCE_MAX: usize = 16;
@@ -112,9 +110,7 @@ async fn find(
     let spec = match timestamp {
         LATEST | LATEST_TIMESTAMP => OffsetSpec::Readable,
         EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
-        // The log has an index only for the time of storing. That time gives the offset at which
-        // `find_offset` begins to search the timestamps of the producers.
-        0.. => OffsetSpec::Time(timestamp.saturating_sub(CLOCK_LEAD_MS).max(0)),
+        0.. => stored_from(timestamp, LEAD_MS_MIN),
         _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
     };
     match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
@@ -142,6 +138,12 @@ async fn find(
             ListOffsetsPartitionResponse { error_code, ..response }
         }
     }
+}
+
+/// Returns the place at which the search for a timestamp begins. The log has an index only for the
+/// time of storing, and timestamps can be up to `lead_ms` later than that.
+fn stored_from(timestamp: i64, lead_ms: u64) -> OffsetSpec {
+    OffsetSpec::Time(timestamp.saturating_sub_unsigned(lead_ms).max(0))
 }
 
 /// A found offset. -1 stands for none, and for no time.
@@ -182,7 +184,11 @@ async fn find_offset(
             acknowledged_end,
         });
     }
-    let found = topic.find_offset(target, spec, call).await?;
+    let mut found = topic.find_offset(target, spec, call).await?;
+    if found.event_time_lead_ms > LEAD_MS_MIN {
+        let earlier = stored_from(requested, found.event_time_lead_ms);
+        found = topic.find_offset(target, earlier, call).await?;
+    }
     let leader_epoch = epoch(&client.server.gate, found.leader_epoch);
     let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
     let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };

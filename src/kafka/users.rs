@@ -120,7 +120,7 @@ pub(super) async fn describe_scram(
     let mut results = Vec::with_capacity(names.len());
     for user in names {
         // A user that the client may not see looks like a user that does not exist.
-        let credential_infos = view.user(&user).map(credentials_of).unwrap_or_default();
+        let credential_infos = view.user(&user).map_or_default(credentials_of);
         results.push(if credential_infos.is_empty() {
             ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() }
         } else {

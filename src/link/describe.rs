@@ -41,8 +41,7 @@ fn page(
     let rest = partitions.skip_while(|found| (found.topic.as_str(), found.partition) < start);
     let (partitions, next) = Page::beside(&all).take(rest, usize::MAX);
     all.partitions = partitions;
-    all.next_page_token =
-        next.map(|next| partition_token(&next.topic, next.partition)).unwrap_or_default();
+    all.next_page_token = next.map_or_default(|next| partition_token(&next.topic, next.partition));
     Ok(all)
 }
 
@@ -209,7 +208,7 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
                 .then(|| status.contact.elapsed().as_millis() as u64),
             received_bytes: status.received_bytes,
             error,
-            seal: seal.map(|seal| seal.to_string()).unwrap_or_default(),
+            seal: seal.map_or_default(|seal| seal.to_string()),
             missed_records: gap.map_or(0, |gap| gap.records),
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),

@@ -263,7 +263,15 @@ async fn create(
         ..OriginTopic::default()
     };
     let create = CreateMirror {
-        topic: CreateTopic { id, name, config, partitions, settings, owner: None },
+        topic: CreateTopic {
+            id,
+            name,
+            config,
+            partitions,
+            settings,
+            owner: None,
+            has_default_replicas: topic::notes_default_replicas(state),
+        },
         origin,
         additions: additions_of(topic),
     };

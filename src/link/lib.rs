@@ -136,7 +136,7 @@ pub async fn list(
     let mut response = api::ListLinksResponse::default();
     let (links, next) = Page::beside(&response).take(links.map(shown), usize::MAX);
     response.links = links;
-    response.next_page_token = next.map(|link| link.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|link| link.name);
     Ok(response)
 }
 

@@ -635,7 +635,7 @@ impl Mirror {
             topic: self.job.topic.clone(),
             topic_id: self.job.topic_id.to_string(),
             partition: self.job.partition,
-            after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
+            after: position.as_ref().map_or_default(OriginPosition::to_bytes),
             end,
             // The offset before which the mirror may lack tombstones. `open` sets it when it
             // resumes pulling.

@@ -55,7 +55,7 @@ pub async fn describe(
     let topics = topics.filter(|topic| topic.is_shared() && topic.origin().is_none());
     let (topics, next) = Page::beside(&response).take(topics.map(describe_topic), PAGE_SIZE);
     response.topics = topics;
-    response.next_page_token = next.map(|topic| topic.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|topic| topic.name);
     Ok(response)
 }
 
@@ -68,7 +68,7 @@ fn describe_topic(topic: &Topic) -> api::OriginTopic {
         partition_count: topic.partitions.len() as u32,
         config: Settings::of(topic).show(),
         root_id: text(topic.root),
-        queue_id: topic.owner.map(text).unwrap_or_default(),
+        queue_id: topic.owner.map_or_default(text),
         additions: topic.additions.iter().cloned().map(shown).collect(),
     }
 }

@@ -193,7 +193,8 @@ impl Reader {
         };
         let assigned = assigned.assignments;
         next.offsets.extend(assigned.iter().map(|a| (a.partition, a.next_offset)));
-        next.topic_id = assigned.first().map(|a| a.topic_id.clone()).unwrap_or_default();
+        next.reading_since_ms = assigned.first().map_or(0, |a| a.reading_since_ms);
+        next.topic_id = assigned.first().map_or_default(|a| a.topic_id.clone());
         let mut reader = Self {
             messages,
             topic,

@@ -230,7 +230,7 @@ async fn consume(
     let text = query.get("contains").filter(|text| !text.is_empty());
     let filter = parse_filter(query.get("filter").unwrap_or_default())?;
     let follows = query.flag("follow")?;
-    let accepted = head.headers.get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
+    let accepted = head.headers.get(ACCEPT).map_or_default(HeaderValue::as_bytes);
     let format =
         if accepted.starts_with(b"text/event-stream") { Format::Events } else { Format::Lines };
     let partitions = query.numbers("partition")?;

@@ -170,7 +170,7 @@ async fn numbers_out_of_range_are_clamped_or_rejected() {
     let list =
         ListOffsetsRequest { topic: "t".into(), spec: start_at(latest()), ..Default::default() };
     let many = ListOffsetsRequest { partitions: (0..1_001).collect(), ..list.clone() };
-    assert_eq!(reason(client.list_offsets(many).await), ErrorReason::InvalidField);
+    assert_eq!(reason(client.list_offsets(many).await), ErrorReason::UnknownPartition);
     let repeated = ListOffsetsRequest { partitions: vec![0; 2_000], ..list.clone() };
     assert_eq!(client.list_offsets(repeated).await.unwrap().into_inner().offsets.len(), 1);
     let without_spec = ListOffsetsRequest { spec: None, ..list };

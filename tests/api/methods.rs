@@ -31,6 +31,10 @@ async fn call(channel: &Channel, method: Method) -> Result<(), Status> {
 
 async fn expect_all_rejected(channel: &Channel, reason: ErrorReason) {
     for method in public() {
+        // Other clusters have a limit of their own.
+        if (method, reason) == (Method::Pull, ErrorReason::Overloaded) {
+            continue;
+        }
         let status = call(channel, method).await.expect_err(method.name());
         assert_eq!(reason_of(&status), Some(reason), "{}: {status}", method.name());
     }

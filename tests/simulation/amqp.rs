@@ -1017,3 +1017,23 @@ async fn a_priority_queue_gets_its_share_of_a_global_prefetch_count() {
     }
     assert!((10..=50).contains(&urgent), "{urgent} of 60");
 }
+
+#[apply(simulated)]
+async fn the_waiting_copies_of_a_message_count_for_the_memory_of_its_client() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    client.call(exchange("prices", "fanout")).await.unwrap();
+    for name in (0..100).map(|n| format!("shop-{n}")) {
+        client.declare(durable(&name, Table::default())).await.unwrap();
+        client.call(bind("prices", "", &name)).await.unwrap();
+    }
+    let frames: Vec<_> =
+        (0..200).flat_map(|_| message("prices", "", Properties::default(), "1")).collect();
+    client.send(&frames).await.unwrap();
+    let mut most = 0.0_f64;
+    while cluster.nodes[0].metric(r#"quipu_published_copies_total{outcome="stored"}"#).await
+        < Some(20_000.0)
+    {
+        most = most.max(cluster.nodes[0].metric("quipu_client_memory_used_bytes").await.unwrap());
+    }
+    assert!(most > 2e6, "{most} bytes");
+}

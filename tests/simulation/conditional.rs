@@ -298,3 +298,31 @@ async fn a_replay_fails_if_compaction_replaces_its_unread_records() {
     };
     assert!(error.to_string().contains("overtaken"), "{error}");
 }
+
+#[apply(simulated)]
+async fn a_position_is_stale_after_compaction_has_removed_a_tombstone_behind_it() {
+    let (_cluster, client) = start_compacted().await;
+    let retention = [("delete.retention.ms".to_owned(), "20000".to_owned())];
+    client.alter_topic(TOPIC, retention.into(), Vec::new()).await.unwrap();
+    let read = async |position: Option<Position>, count: usize| {
+        let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
+        let mut replay = client.replay(ConsumerConfig { position, ..config });
+        for _ in 0..count {
+            replay.next().await?;
+        }
+        Ok::<_, Error>(replay.position())
+    };
+    write_all_keys(&client, 1).await;
+    let old = read(None, 26).await.unwrap();
+    let tombstone = ProducerRecord { key: Some(b"a"), ..Default::default() };
+    client.append(Append::new(TOPIC, &[tombstone])).await.unwrap();
+    for _ in 0..30 {
+        client.call(records(TOPIC, Some(0), &["z".to_owned()])).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
+    let stale = read(Some(old), 1).await;
+    assert!(matches!(stale, Err(Error::StalePosition(_))), "{stale:?}");
+    // This reader is behind the tombstone too, but has never seen its key.
+    let new = read(None, 1).await.unwrap();
+    read(Some(new.to_string().parse().unwrap()), 1).await.unwrap();
+}

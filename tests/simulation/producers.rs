@@ -5,16 +5,16 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use prost::Message as _;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
-use quipu::client::{Error, NewTopic, OffsetSpec, ProducerConfig};
+use quipu::client::{ConsumerConfig, Error, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord};
 use quipu::partition::{Command, InitProducer};
-use quipu::proto::error::reason_of;
+use quipu::proto::error::{detail_of, reason_of};
 use quipu::proto::v1::{
     ErrorReason, FetchRequest, InitProducerRequest, InitProducerResponse, LogRecord,
-    ProduceRequest, ProduceResponse, ProducerSequence, RecordBatch,
+    ProduceRequest, ProduceResponse, ProducerSequence, RecordBatch, WriteRequest,
 };
 use quipu_testing::stubs::LogServiceClient;
-use quipu_testing::tls;
 use quipu_testing::transactions::records;
+use quipu_testing::{leader, tls};
 use tokio::time::sleep;
 use tonic::{Code, Request};
 
@@ -106,7 +106,9 @@ async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
     for n in 0..10 {
         let id = format!("order-{n}");
         let first = store(&id, "3 cups").await.positions;
-        assert_eq!(store(&id, "4 cups").await.positions, first);
+        assert_eq!(store(&id, "3 cups").await.positions, first);
+        let reused = cluster.client().call(request(&id, &["4 cups"])).await.unwrap_err();
+        assert_eq!(reused.reason().name(), "ID_REUSED", "{reused}");
     }
     let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
     assert_eq!(ends.iter().map(|end| end.offset).sum::<u64>(), 10);
@@ -175,4 +177,95 @@ async fn an_idle_producer_learns_of_added_partitions() {
     }
     old.clone().close(Duration::MAX).await.unwrap();
     assert!(matches!(old.send_to(4, &Record::default()).await, Err(Error::Closed)));
+}
+
+#[apply(simulated)]
+async fn the_number_of_a_writer_stands_for_one_content() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(2)).await.unwrap();
+    let write = async |values: [&str; 2]| {
+        let records = values.map(|value| records(TOPIC, None, &[value.to_owned()])).to_vec();
+        let writer = "relay".to_owned();
+        client.call(WriteRequest { records, writer, number: 1, ..Default::default() }).await
+    };
+    assert!(!write(["created", "paid"]).await.unwrap().is_repeated);
+    assert!(write(["paid", "created"]).await.unwrap().is_repeated);
+    let reused = write(["created", "sent"]).await.unwrap_err();
+    assert_eq!(reused.reason().name(), "ID_REUSED", "{reused}");
+}
+
+#[apply(simulated)]
+async fn a_partly_stored_batch_has_its_own_reason_and_a_small_error() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.client().create_topic(NewTopic::new(TOPIC).partitions(3).replicas(1)).await.unwrap();
+    cluster.node(3).kill();
+    let values: Vec<_> = (0..3_000).map(|n| n.to_string()).collect();
+    let mut node = LogServiceClient::new(tls::channel(cluster.node(1).address()));
+    let status = node.produce(records(TOPIC, None, &values)).await.unwrap_err();
+    assert_eq!(detail_of(&status).reason().name(), "PARTLY_STORED", "{status}");
+    assert!(status.details().len() < 4 << 10, "{} bytes", status.details().len());
+}
+
+/// Starts three nodes with one partition. Returns its leader, and another node.
+async fn start_with_follower() -> (Cluster, u64, u64) {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let leader = leader(&client, TOPIC, 0).await;
+    (cluster, leader, leader % 3 + 1)
+}
+
+#[apply(simulated)]
+async fn a_failure_between_nodes_has_a_reason() {
+    let (mut cluster, leader, other) = start_with_follower().await;
+    let mut node = LogServiceClient::new(tls::channel(cluster.node(other).address()));
+    let value = || records(TOPIC, Some(0), &["cup".to_owned()]);
+    node.produce(value()).await.unwrap();
+    cluster.node(leader).suspend();
+    let kill = async {
+        sleep(Duration::from_millis(100)).await;
+        cluster.node(leader).kill();
+    };
+    let topic = TOPIC.to_owned();
+    let fetch = FetchRequest { topic, leader_only: true, ..FetchRequest::default() };
+    let mut reader = node.clone();
+    let (produced, fetched, ()) = tokio::join!(node.produce(value()), reader.fetch(fetch), kill);
+    for status in [produced.err(), fetched.err()].into_iter().flatten() {
+        assert!(reason_of(&status).is_some(), "{status:?}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_was_frozen_forwards_no_waiting_write() {
+    let (mut cluster, leader, frozen) = start_with_follower().await;
+    let price = |price: &str| records(TOPIC, Some(0), &[price.to_owned()]);
+    let mut node = LogServiceClient::new(tls::channel(cluster.node(frozen).address()));
+    node.produce(price("2")).await.unwrap();
+    cluster.node(frozen).suspend();
+    let late = tokio::spawn(async move { node.produce(price("3")).await });
+    sleep(Duration::from_secs(3)).await;
+    let mut other = LogServiceClient::new(tls::channel(cluster.node(leader).address()));
+    assert_eq!(other.produce(price("4")).await.unwrap().into_inner().base_offset, 1);
+    cluster.node(frozen).resume();
+    assert_eq!(reason_of(&late.await.unwrap().unwrap_err()), Some(ErrorReason::Overloaded));
+    let stored = cluster.node(frozen).client().call(price("5")).await.unwrap();
+    assert_eq!(stored.base_offset, 2);
+}
+
+#[apply(simulated)]
+async fn a_topic_with_more_than_a_thousand_partitions_is_written_and_read() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1_100)).await.unwrap();
+    let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    for key in (0..10_000_u32).map(u32::to_le_bytes) {
+        drop(
+            producer.send(&ProducerRecord { key: Some(&key), ..Default::default() }).await.unwrap(),
+        );
+    }
+    producer.close(Duration::from_secs(60)).await.unwrap();
+    let mut replay = client.replay(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
+    while replay.next().await.unwrap().is_some() {}
+    assert_eq!(replay.position().offsets.values().sum::<u64>(), 10_000);
 }

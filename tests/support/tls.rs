@@ -124,7 +124,7 @@ pub fn is_required() -> bool {
 
 /// Returns the TLS configuration of test nodes. Without the variable, it has no files.
 pub fn of_nodes() -> TlsConfig {
-    access().map(|access| access.files.clone()).unwrap_or_default()
+    access().map_or_default(|access| access.files.clone())
 }
 
 /// Returns the TLS configuration of test nodes that also have clients without TLS.

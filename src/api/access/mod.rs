@@ -9,6 +9,7 @@
 
 mod login;
 mod permission;
+mod reach;
 pub(crate) mod routes;
 pub mod user;
 mod view;

@@ -10,12 +10,13 @@ use std::borrow::Cow;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{KafkaAcl, User};
-use quipu_engine::group::link_group_name;
 use quipu_engine::group::subscription::matches;
+use quipu_engine::group::{Group, Mode, link_group_name};
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::types::NAME_BYTES_MAX;
 use uuid::Uuid;
 
+use super::reach::{Action, may};
 use crate::error::AccessError;
 use crate::receipt::Receipt;
 
@@ -32,7 +33,8 @@ pub(super) fn check(
     request.needs(&mut |need| {
         if need.object == Object::Sufficient {
             // `User::may` would take the empty name for "any topic".
-            has_sufficient |= !need.name.is_empty() && user.may(need.permission, &need.name);
+            has_sufficient |=
+                !need.name.is_empty() && may(state, user, need.permission, Action::Use, &need.name);
         } else if result.is_ok()
             && let Some(name) = find_denied(state, user, &need, is_newest)
         {
@@ -44,6 +46,11 @@ pub(super) fn check(
                 (Object::NewTopic, Permission::Manage) => Permission::Create,
                 (_, permission) => permission,
             };
+            // The user has `shop.*`, but that pattern also selects queues of the host `shop.eu`.
+            let name = match name.strip_suffix(".*") {
+                Some(host) if user.may(permission, &name) => format!("{host}*"),
+                _ => name,
+            };
             result = Err(AccessError::Denied { user: user.name.clone(), permission, name });
         }
     });
@@ -53,6 +60,12 @@ pub(super) fn check(
 /// Returns the name of an object for which a user lacks the permission of `need`. The empty name
 /// stands for any object.
 fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> Option<String> {
+    let action = match need.object {
+        Object::NewTopic => Action::Create,
+        Object::Deleted | Object::OwnTopics => Action::Delete,
+        _ => Action::Use,
+    };
+    let has = |permission, name: &str| may(state, user, permission, action, name);
     match need.object {
         Object::Described => {
             let is_allowed = match need.permission {
@@ -62,7 +75,7 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             if is_allowed { None } else { Some(need.name.to_string()) }
         }
         // Without the permission `Create`, the last arm checks the permission of `need`.
-        Object::NewTopic if user.may(Permission::Create, &need.name) => None,
+        Object::NewTopic if has(Permission::Create, &need.name) => None,
         Object::TopicsOfGroup => match state.groups().named(&need.name) {
             Some(group) => {
                 // The topics for the priorities of a queue count as the queue.
@@ -70,7 +83,7 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
                     if state.own_topic(group, topic).is_some() { &*group.name } else { topic }
                 };
                 let mut names = group.topics.iter().map(String::as_str).map(name_of);
-                names.find(|name| !user.may(need.permission, name)).map(str::to_owned)
+                names.find(|name| !has(need.permission, name)).map(str::to_owned)
             }
             // The group does not exist, so it gives access to no topic.
             None if is_newest => None,
@@ -80,7 +93,7 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             // serve its topics.
             None => Some(String::new()),
         },
-        Object::OwnTopics if user.may(need.permission, &need.name) => None,
+        Object::OwnTopics if has(need.permission, &need.name) => None,
         Object::OwnTopics => match state.groups().named(&need.name) {
             Some(group) => state.own_topics(group).next().map(|_| group.name.clone()),
             None if is_newest => None,
@@ -98,10 +111,10 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             let queue = state.groups().named(&need.name)?;
             let mut further =
                 queue.topics.iter().filter(|topic| state.own_topic(queue, topic).is_none());
-            further.find(|topic| !user.may(Permission::Read, topic)).cloned()
+            further.find(|topic| !has(Permission::Read, topic)).cloned()
         }
         _ => match name_of(state, need) {
-            Some(name) if user.may(need.permission, &name) => None,
+            Some(name) if has(need.permission, &name) => None,
             Some(name) => Some(name.into_owned()),
             // A request that names something deleted has no effect.
             None if is_newest && user.may(need.permission, "") => None,
@@ -112,19 +125,25 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
 }
 
 /// Returns true if a user has any permission for a topic.
-pub(super) fn may_use_topic(user: &User, name: &str) -> bool {
+pub(super) fn may_use_topic(state: &State, user: &User, name: &str) -> bool {
     if name.is_empty() {
         // `User::may` would take the empty name for "any topic".
         return false;
     }
     let permissions = [Permission::Read, Permission::Write, Permission::Manage, Permission::Create];
-    let has_any = permissions.into_iter().any(|permission| user.may(permission, name));
+    let has_any = permissions.into_iter().any(|it| may(state, user, it, Action::See, name));
     has_any || user.has_describe(KafkaAcl::TOPIC, name)
+}
+
+/// Returns true if a user sees the topics of a group because the user may use the group. The user
+/// of one link may use the groups of all links, so those do not count.
+pub(super) fn shows_its_topics(state: &State, user: &User, group: &Group) -> bool {
+    group.mode() != Mode::Link && may(state, user, Permission::Group, Action::See, &group.name)
 }
 
 /// Returns true for the topics that a user sees in lists, whether they exist or not.
 fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
-    if user.sees_all() || may_use_topic(user, name) {
+    if user.sees_all() || may_use_topic(state, user, name) {
         return true;
     }
     if name.len() > NAME_BYTES_MAX {
@@ -132,7 +151,7 @@ fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
         return false;
     }
     // A user also sees the topics that the user's groups read.
-    let mut groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+    let mut groups = state.groups().iter().filter(|group| shows_its_topics(state, user, group));
     groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
 }
 
@@ -143,14 +162,15 @@ fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
         return true;
     }
     // `User::may` would take the empty name for "any group".
-    if !name.is_empty() && user.may(Permission::Group, name) {
+    if !name.is_empty() && may(state, user, Permission::Group, Action::See, name) {
         return true;
     }
     if user.has_describe(KafkaAcl::GROUP, name) {
         return true;
     }
     // The senders of an SQS queue ask whether the queue exists, and how long it is.
-    may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| group.has_inbox())
+    may_use_topic(state, user, name)
+        && state.groups().named(name).is_none_or(|group| group.has_inbox())
 }
 
 /// Returns the name of the topic or group that the user's grants must match. Returns `None` if the
@@ -159,6 +179,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
     match need.object {
         Object::Name
         | Object::NewTopic
+        | Object::Deleted
         | Object::Sufficient
         | Object::OwnTopics
         | Object::OwnQueue

@@ -71,7 +71,7 @@ pub async fn list(
     let mut response = api::ListUsersResponse::default();
     let (users, next) = Page::beside(&response).take(users.map(shown), usize::MAX);
     response.users = users;
-    response.next_page_token = next.map(|user| user.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|user| user.name);
     Ok(response)
 }
 

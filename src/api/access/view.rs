@@ -11,7 +11,8 @@ use quipu_engine::group::subscription::{is_pattern, matches};
 use quipu_protocol::proto::access::Permission::{self, Manage};
 use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
 
-use super::permission::may_use_topic;
+use super::permission::{may_use_topic, shows_its_topics};
+use super::reach::{Action, may};
 
 /// The part of a cluster that a client sees.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl Limited {
             if grant.permission() != Manage {
                 continue;
             }
-            if matches(&grant.name, entry) {
+            if matches(&grant.name, entry) && may(state, &self.user, Manage, Action::See, entry) {
                 return true;
             }
             // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
@@ -69,7 +70,7 @@ impl View {
             return Self::complete(state);
         }
         let groups =
-            state.defined_groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+            state.defined_groups().iter().filter(|group| shows_its_topics(&state, &user, group));
         let (patterns, topics) =
             groups.flat_map(|group| group.topics.clone()).partition(|entry| is_pattern(entry));
         Self { state, limited: Some(Limited { user, topics, patterns }) }
@@ -109,7 +110,7 @@ impl View {
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
     pub(crate) fn has_topic(&self, name: &str) -> bool {
         let Some(view) = &self.limited else { return true };
-        may_use_topic(&view.user, name)
+        may_use_topic(&self.state, &view.user, name)
             || view.topics.contains(name)
             || view.patterns.iter().any(|pattern| matches(pattern, name))
     }
@@ -124,7 +125,7 @@ impl View {
     /// topic affects the group.
     pub(crate) fn has_group(&self, group: &Group) -> bool {
         let Some(view) = &self.limited else { return true };
-        if view.user.may(Permission::Group, &group.name)
+        if may(&self.state, &view.user, Permission::Group, Action::See, &group.name)
             || view.user.has_describe(KafkaAcl::GROUP, &group.name)
         {
             return true;
@@ -133,7 +134,7 @@ impl View {
             return true;
         }
         // The senders of an SQS queue have permissions only for its topic, but see the queue.
-        group.has_inbox() && may_use_topic(&view.user, &group.name)
+        group.has_inbox() && may_use_topic(&self.state, &view.user, &group.name)
     }
 
     /// Returns true if the client sees a user. With a limited view, a user sees only itself.

@@ -249,7 +249,7 @@ impl Change {
         encoded: BytesList,
     ) -> Option<Self> {
         let message = DynamicMessage::decode(kind, encoded);
-        let request = message.as_ref().map(fields_of).unwrap_or_default();
+        let request = message.as_ref().map_or_default(fields_of);
         if request["validate_only"] == true || request["action"] == "REBALANCE_ACTION_DESCRIBE" {
             return None;
         }
@@ -281,7 +281,7 @@ impl Change {
             Some(Effect::Unknown) => Outcome::Unknown,
             Some(_) => Outcome::Failed,
         };
-        self.event.reason = error.map(|error| error.detail().message).unwrap_or_default();
+        self.event.reason = error.map_or_default(|error| error.detail().message);
     }
 }
 

@@ -1,22 +1,36 @@
-//! Recovers the cluster's metadata after the loss of its majority.
+//! Recovers the cluster after the loss of the metadata's majority, or after disk snapshots.
 
 use std::fmt::Display;
 use std::time::Duration;
 
+use quipu_engine::cluster::command::{CommandKind, SkipOffsets};
 use quipu_engine::cluster::{Identity, MetadataReport, NextStart, Node};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, ReplicaId, now_ms};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{check_tls_settings, is_alive};
 use crate::context::Context;
+use crate::context::freshness::METADATA_LEASE;
 use crate::error::Error;
 use crate::peer::RequestContext;
 
 /// Time for which a recovery waits to see whether the metadata elects a leader.
 const ELECTION: Duration = Duration::from_secs(3);
+
+/// Serves a SkipOffsets request.
+pub async fn skip_offsets(
+    context: &Context,
+    _: api::SkipOffsetsRequest,
+    _: RequestContext,
+) -> Result<api::SkipOffsetsResponse, Error> {
+    context.propose(CommandKind::SkipOffsets(SkipOffsets {})).await?;
+    // DURABILITY: a leader that does not know of its skip yet would still reuse offsets.
+    sleep(METADATA_LEASE).await;
+    Ok(api::SkipOffsetsResponse {})
+}
 
 /// Makes the metadata of one node the only valid one. That node restarts.
 ///

@@ -8,7 +8,6 @@ use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, Partitio
 use super::multi_fetch::Position;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{OffsetSpec, parse_offset_spec};
-use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::peer::{CallSource, RequestContext};
 use crate::read::offsets::{look_up, resolve_start_offsets};
 use crate::read::position;
@@ -46,6 +45,8 @@ pub(super) async fn assign(
         Some(from) => position::check_starts(&request.topic, from, starts)?,
         None => starts?,
     };
+    let found = context.lookup(&request.topic, "").await?;
+    let reading_since_ms = position::reading_since_ms(found.topic(), request, &starts)?;
     let ends = ends(context, &request.topic, &wanted, call).await?;
     let mut assigned = Vec::with_capacity(wanted.len());
     for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
@@ -55,6 +56,7 @@ pub(super) async fn assign(
             log_start_offset: start.log_start_offset,
             end_offset,
             expects_all_keys: wanted.expects_all_keys,
+            reading_since_ms,
         };
         assigned.push((wanted.target, position));
     }
@@ -79,13 +81,15 @@ pub(super) fn additions(
     }
     let targets = assigned.iter().map(|(target, _)| *target);
     let last = targets.max_by_key(|target| target.partition).expect("a topic has a partition");
+    let reading_since_ms = assigned.first().map_or(0, |(_, at)| at.reading_since_ms);
     let context = context.clone();
     let topic = request.topic.clone();
     let additions = stream::try_unfold(last, move |last| {
         let context = context.clone();
         let topic = topic.clone();
         async move {
-            let added = wait_for_addition(&context, topic, last, origin).await?;
+            let mut added = wait_for_addition(&context, topic, last, origin).await?;
+            added.iter_mut().for_each(|(_, at)| at.reading_since_ms = reading_since_ms);
             let last = added.last().map_or(last, |(target, _)| *target);
             Ok(Some((added, last)))
         }
@@ -116,8 +120,7 @@ async fn wait_for_addition(
         }
     };
     let start = Some(OffsetSpec::Earliest.into());
-    let partitions = (first..count).take(NAMED_PARTITIONS_MAX);
-    let partitions = partitions.map(|partition| PartitionStart {
+    let partitions = (first..count).map(|partition| PartitionStart {
         partition,
         start: start.clone(),
         ..PartitionStart::default()
@@ -142,7 +145,7 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
         high_watermark: position.high_watermark,
         log_start_offset: position.log_start_offset,
         end_offset: position.end_offset,
-
+        reading_since_ms: position.reading_since_ms,
         ..Assignment::default()
     }
 }
@@ -177,12 +180,10 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
             partitions.push(PartitionStart { partition, ..PartitionStart::default() });
         }
     }
-    if partitions.len() > NAMED_PARTITIONS_MAX {
-        let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions");
-        return Err(Error::field("partitions", expected));
-    }
     let common_end = parse_end("end", request.end.clone())?;
-    let mut all: Vec<Wanted> = Vec::with_capacity(partitions.len());
+    // Each partition must exist and differ from the others, which limits their number.
+    let mut seen = BTreeSet::new();
+    let mut all = Vec::new();
     for named in partitions {
         let (start, resumed_at) = match offsets.and_then(|offsets| offsets.get(&named.partition)) {
             Some(offset) if request.allow_gaps => (OffsetSpec::Earliest, Some(*offset)),
@@ -195,7 +196,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         // The end of a partition takes precedence over the end of the request.
         let end = parse_end("partitions.end", named.end)?.or(common_end);
         let target = context.target(topic, id, named.partition).await?;
-        if all.iter().any(|other| other.target.partition == target.partition) {
+        if !seen.insert(target.partition) {
             return Err(Error::field("partitions", "different from each other"));
         }
         // A resumed replay names the end offsets that it got at first, and repeats the common end.

@@ -233,8 +233,10 @@ impl Member {
     /// Takes a commit of the client, and queues it behind the earlier ones. A `request_id` of 0
     /// means that the client wants no answer. An error ends the stream.
     pub(super) fn on_commit(&mut self, commit: api::ConsumeCommit) -> Result<(), Error> {
-        if commit.offsets.len() > NAMED_PARTITIONS_MAX {
-            let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
+        // A library commits all its partitions together, also those that it has just lost.
+        let max = NAMED_PARTITIONS_MAX + self.context.node().state().partitions();
+        if commit.offsets.len() > max {
+            let expected = format!("at most {max} offsets");
             return Err(Error::field("commit.offsets", expected));
         }
         self.active_at = Instant::now();
@@ -514,8 +516,10 @@ impl Member {
             log_start_offset: progress.log_start_offset,
             end_offset: None,
             expects_all_keys: false,
+            reading_since_ms: 0,
         };
         let assignment = api::Assignment {
+            reading_since_ms: 0,
             assignment_id,
             topic: activated.topic.clone(),
             topic_id: activated.target.topic_id.to_string(),

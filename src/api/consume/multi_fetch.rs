@@ -63,6 +63,8 @@ pub(super) struct Position {
     pub(super) end_offset: Option<u64>,
     /// True if the reader asked for the latest end, and so expects a record for each key.
     pub(super) expects_all_keys: bool,
+    /// See `Assignment.reading_since_ms`.
+    pub(super) reading_since_ms: u64,
 }
 
 impl Position {
@@ -522,7 +524,7 @@ async fn current_filter(
     let text_in = |state: Arc<State>| {
         let unknown = || Rejection::UnknownGroup(group.uuid().to_string());
         let subscription = state.groups().get(group).ok_or_else(unknown)?.subscription(topic);
-        Ok::<_, Error>(subscription.map(|found| found.filter.clone()).unwrap_or_default())
+        Ok::<_, Error>(subscription.map_or_default(|found| found.filter.clone()))
     };
     if text_in(context.node().state())?.is_empty() {
         return Ok(None);

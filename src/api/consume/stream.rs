@@ -102,7 +102,7 @@ impl Stream {
     ) -> Self {
         let lifetime = stream.lifetime(context);
         let client = stream.client.clone();
-        let address = stream.address.map(|address| address.to_string()).unwrap_or_default();
+        let address = stream.address.map_or_default(|address| address.to_string());
         let context = context.clone();
         Self {
             context,
@@ -408,7 +408,7 @@ impl Running {
 
     /// Carries out the instructions of the member.
     fn take_outputs(&mut self) {
-        let outputs = self.member.as_mut().map(Member::take_outputs).unwrap_or_default();
+        let outputs = self.member.as_mut().map_or_default(Member::take_outputs);
         for output in outputs {
             match output {
                 Output::Send(response) => self.outbox.push_back(response),

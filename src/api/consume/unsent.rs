@@ -2,8 +2,8 @@
 //!
 //! Batches are sent as they are stored, or converted: decompressed, filtered, or without their
 //! first or last records. Converted records take memory in the [read
-//! buffer](crate::read_buffer). They are sent in parts, and only the parts that the client is
-//! about to read are kept.
+//! buffer](crate::limits::read_buffer). They are sent in parts, and only the parts that the client
+//! is about to read are kept.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -21,6 +21,7 @@ pub mod lookup;
 pub mod measurements;
 pub mod obstacle;
 pub mod pair;
+mod pauses;
 pub mod primary;
 mod producer_ids;
 pub(crate) mod scanned;
@@ -72,6 +73,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
 const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of clusters that can copy all partitions from one node.
+const PULLS_PER_PARTITION: usize = 4;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state that all services of a node share. A cheap clone.
@@ -90,6 +93,9 @@ struct Inner {
     runner: Runner,
     shutdown: Shutdown,
     calls: CallLimit,
+    /// The streams with which other clusters copy partitions.
+    pulls: CallLimit,
+    pauses: pauses::Pauses,
     read_buffer: ReadBuffer,
     bucket: BucketAccess,
     cold_reads: ThreadBudget,
@@ -147,6 +153,8 @@ impl Context {
             runner,
             shutdown: Shutdown::new(),
             calls: CallLimit::new(limits.requests_in_flight_max),
+            pulls: CallLimit::new(limits.requests_in_flight_max),
+            pauses: pauses::Pauses::default(),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
@@ -335,7 +343,12 @@ impl Context {
 
     /// Returns true if no call is in progress.
     pub fn is_idle(&self) -> bool {
-        self.0.calls.is_unused()
+        self.0.calls.is_unused() && self.0.pulls.is_unused()
+    }
+
+    /// Returns the level whose formats and messages the cluster may use.
+    pub fn level(&self) -> quipu_protocol::types::Level {
+        self.node().state().level()
     }
 
     /// Admits a call. The caller holds the permit for the duration of the call.
@@ -346,14 +359,25 @@ impl Context {
         if self.0.shutdown.stage() == Stage::Stopping {
             return Err(Error::Draining);
         }
-        self.0.calls.try_take(holder).ok_or(Error::Overloaded)
+        self.0.calls.try_take(holder, 0).ok_or(Error::Overloaded)
+    }
+
+    /// Like [`Self::admit`], for a stream that copies a partition to another cluster. There is one
+    /// for each partition, so these streams have a limit of their own, which grows with the
+    /// cluster.
+    pub(crate) fn admit_pull(&self, holder: &Holder) -> Result<CallPermit, Error> {
+        if self.0.shutdown.stage() == Stage::Stopping {
+            return Err(Error::Draining);
+        }
+        let further = PULLS_PER_PARTITION * self.node().state().partitions();
+        self.0.pulls.try_take(holder, further).ok_or(Error::Overloaded)
     }
 
     /// Admits a call as soon as the limit allows it, also while the node is drained. For
     /// protocols whose clients cannot be told to use another node.
     pub(crate) async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
         loop {
-            if let Some(permit) = self.0.calls.try_take(holder) {
+            if let Some(permit) = self.0.calls.try_take(holder, 0) {
                 return permit;
             }
             sleep(PERMIT_CHECK_INTERVAL).await;

@@ -11,11 +11,12 @@ use quipu_engine::cluster::{PlacementError, Rejection as MetadataRejection};
 use quipu_engine::partition::{Conflict, FetchError, Rejection, RequestError};
 use quipu_engine::{raft, storage};
 use quipu_protocol::batch;
-use quipu_protocol::proto::error::Handling;
+use quipu_protocol::proto::error::{Code, Handling};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason};
 
-use super::{AccessError, BucketError, TooManyConnections};
+use super::{AccessError, BucketError, TooManyConnections, stored_count};
 use crate::Error;
+use crate::peer::CallError;
 
 /// The generation that an error names.
 pub(super) const GENERATION: &str = "generation";
@@ -48,20 +49,23 @@ impl Error {
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Upstream(error) => error.reason(),
-            Self::PartlyStored { error, .. } => error.reason(),
             own => Some(reason_and_metadata(own).0),
         }
     }
 
     /// Returns the message that describes this error to clients.
     pub fn detail(&self) -> ErrorDetail {
-        if let Self::Upstream(error) = self {
-            return error.detail.clone();
-        }
+        let message = match self {
+            Self::Upstream(error) if is_broken_call(error) => {
+                format!("another node did not answer; try again: {self}")
+            }
+            Self::Upstream(error) => return error.detail.clone(),
+            own => own.to_string(),
+        };
         let (reason, metadata) = reason_and_metadata(self);
         let Handling { code, retry_after_ms, .. } = reason.handling();
         let metadata = bounded(metadata);
-        let message = shorten(self.to_string(), TEXT_BYTES_MAX);
+        let message = shorten(message, TEXT_BYTES_MAX);
         ErrorDetail {
             code: code.into(),
             reason: reason.into(),
@@ -71,6 +75,17 @@ impl Error {
             is_not_stored: false,
         }
     }
+}
+
+/// Returns true for the failure of a connection to another node, as the gRPC library reports it.
+/// Clients would take codes such as `CANCELLED` for a final answer of their own node.
+fn is_broken_call(error: &CallError) -> bool {
+    use Code::{Cancelled, Internal, ResourceExhausted, Unavailable, Unknown};
+    let is_of_library = matches!(
+        Code::from(error.detail.code),
+        Cancelled | Internal | ResourceExhausted | Unavailable | Unknown
+    );
+    error.reason().is_none() && (is_of_library || !error.was_sent)
 }
 
 /// Removes the middle of a text that is too long. The end often says how to fix the error.
@@ -134,7 +149,13 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::ConnectionExpired => (Reason::ConnectionExpired, vec![]),
         Error::Starting | Error::NotStarted(_) => (Reason::NodeStarting, vec![]),
         Error::OutcomeUnknown => (Reason::OutcomeUnknown, vec![]),
-        Error::Overloaded => (Reason::Overloaded, vec![]),
+        Error::Overloaded | Error::WasPaused => (Reason::Overloaded, vec![]),
+        Error::MessageIdReused { topic_id, partition, base_offset } => {
+            let place = [("topic_id", text(topic_id)), ("partition", text(partition))];
+            let metadata = place.into_iter().chain([("base_offset", text(base_offset))]);
+            (Reason::IdReused, metadata.collect())
+        }
+        Error::WriteNumberReused(_) => (Reason::IdReused, vec![]),
         Error::RequestTooLarge { max } => (Reason::BatchTooLarge, vec![("max", text(max))]),
         Error::MessageTooLarge { offset, max } => {
             (Reason::MessageTooLarge, vec![("offset", text(offset)), ("max", text(max))])
@@ -184,10 +205,13 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
             (Reason::DataLoss, vec![])
         }
         Error::Access(error) => of_access(error),
-        Error::PartlyStored { error, .. } => reason_and_metadata(error),
-        // `Error::detail` passes on the detail of another node unchanged, so this arm serves only
-        // such an error inside `PartlyStored`.
-        Error::Upstream(error) => (error.reason().unwrap_or(Reason::Internal), vec![]),
+        Error::PartlyStored { error, stored } => {
+            let cause = ("cause", text(error.detail().reason().name()));
+            (Reason::PartlyStored, vec![cause, ("stored_records", text(&stored_count(stored)))])
+        }
+        // `Error::detail` passes on all other errors of another node unchanged.
+        Error::Upstream(error) if error.was_sent => (Reason::OutcomeUnknown, vec![]),
+        Error::Upstream(_) => (Reason::LeaderNotAvailable, vec![]),
     }
 }
 
@@ -246,7 +270,8 @@ fn of_request(error: &RequestError) -> (Reason, Metadata) {
         }
         RequestError::Transferring => (Reason::LeaderNotAvailable, vec![]),
         RequestError::DiskFull => (Reason::DiskFull, vec![]),
-        RequestError::NotFinalized => (Reason::FailedPrecondition, vec![]),
+        // The leader's node can learn of a finalized upgrade a moment after the sender.
+        RequestError::NotFinalized => (Reason::NotReady, vec![]),
         RequestError::Rejected(rejection) => of_rejection(rejection),
         RequestError::Overloaded(raft::SubmitError::Overloaded) => (Reason::Overloaded, vec![]),
         RequestError::Overloaded(raft::SubmitError::Stopped) => (Reason::NodeDraining, vec![]),
@@ -410,7 +435,7 @@ fn of_metadata(rejection: &MetadataRejection) -> (Reason, Metadata) {
         MetadataRejection::UnknownExchange(name) => {
             (Reason::UnknownExchange, vec![("exchange", text(name))])
         }
-        MetadataRejection::LimitReached(max) | MetadataRejection::AboveQuota { max, .. } => {
+        MetadataRejection::LimitReached { max, .. } | MetadataRejection::AboveQuota { max, .. } => {
             (Reason::LimitReached, vec![("max", text(max))])
         }
         MetadataRejection::Invalid(expected) => {

@@ -16,6 +16,7 @@ use quipu_protocol::batch;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason, ProduceResponse};
 use quipu_protocol::types::{NodeId, is_sequence_from};
+use uuid::Uuid;
 
 pub use self::causes::{
     AccessError, BucketError, NotPrimary, Refusal, Scope, TooManyConnections, invalid,
@@ -104,6 +105,18 @@ pub enum Error {
     /// The call may have been applied or not.
     #[error("the outcome is unknown: the request may have been applied or not")]
     OutcomeUnknown,
+    /// The partition has stored another record with this message id.
+    #[error(
+        "the record at offset {base_offset} has this message id, but another key or value; use a \
+         new id for each record"
+    )]
+    MessageIdReused { topic_id: Uuid, partition: u32, base_offset: u64 },
+    /// The last call of the writer had this number, and other records or offsets.
+    #[error("the writer has stored other content under the number {0}; use a higher number")]
+    WriteNumberReused(u64),
+    /// The request may have waited while the node was frozen. Nothing was changed.
+    #[error("the node was paused while the request waited; send it again")]
+    WasPaused,
     /// The node has too many calls or too much data in progress.
     #[error("the node is overloaded; try again in a moment")]
     Overloaded,
@@ -311,7 +324,8 @@ impl Error {
     /// Returns the effect of the call, as far as it is known.
     pub fn effect(&self) -> Effect {
         match (self, self.reason()) {
-            (Self::PartlyStored { .. }, _) => Effect::Unknown,
+            // Only the client knows whether it still wants the request.
+            (Self::WasPaused, _) => Effect::Final,
             (Self::Upstream(error), None) if !error.was_sent => Effect::NotApplied,
             (_, None) => Effect::Unknown,
             (Self::Upstream(_), Some(reason)) => reason.effect(),

@@ -38,13 +38,18 @@ pub async fn create(
     request: api::CreateExchangeRequest,
     call: RequestContext,
 ) -> Result<api::CreateExchangeResponse, Error> {
-    let exchange = exchange_of(request.exchange)?;
+    let mut exchange = exchange_of(request.exchange)?;
     let state = context.state(Freshness::Linearizable).await?;
+    if state.level() < quipu_protocol::types::Level::SECOND {
+        exchange.virtual_host.clear();
+    }
     if let Some(known) = state.exchanges().get(&exchange.name) {
         known.check_same(&exchange)?;
     }
     let exists = |state: &State| {
-        state.exchanges().get(&exchange.name).is_some_and(|known| *known == exchange)
+        state.exchanges().get(&exchange.name).is_some_and(|known| {
+            known.check_same(&exchange).is_ok() && !known.lacks_host_of(&exchange)
+        })
     };
     if !exists(&state) {
         let create = CommandKind::CreateExchange(exchange.clone());
@@ -135,7 +140,7 @@ pub async fn list(
     let mut response = api::ListExchangesResponse::default();
     let (exchanges, next) = Page::beside(&response).take(visible, page_size(request.page_size));
     response.exchanges = exchanges;
-    response.next_page_token = next.map(|exchange| exchange.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|exchange| exchange.name);
     Ok(response)
 }
 
@@ -174,6 +179,10 @@ pub fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Error> {
     if !given.alternate.is_empty() {
         convert::check_name(&given.alternate)?;
     }
+    let is_in_host = |rest: &str| given.virtual_host.is_empty() || rest.starts_with('.');
+    if !given.name.strip_prefix(&given.virtual_host).is_some_and(is_in_host) {
+        return Err(Error::field("exchange.virtual_host", "the part of the name before a dot"));
+    }
     let kind = match ExchangeType::try_from(given.r#type) {
         Ok(ExchangeType::Unspecified | ExchangeType::Direct) => ExchangeKind::Direct,
         Ok(ExchangeType::Fanout) => ExchangeKind::Fanout,
@@ -189,6 +198,7 @@ pub fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Error> {
         is_internal: given.internal,
         is_auto_deleted: given.auto_delete,
         is_transient: given.transient,
+        virtual_host: given.virtual_host,
     })
 }
 
@@ -232,6 +242,7 @@ fn shown(exchange: &Exchange) -> api::Exchange {
         internal: exchange.is_internal,
         auto_delete: exchange.is_auto_deleted,
         transient: exchange.is_transient,
+        virtual_host: exchange.virtual_host.clone(),
     }
 }
 

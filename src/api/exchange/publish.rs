@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::OptionFuture;
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{HeaderLookup, Rejection, State};
@@ -14,7 +15,7 @@ use quipu_engine::group::{Group, priority_level, priority_topic};
 use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, now_ms};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::publisher::{Publisher, Target};
 use crate::counters::add;
@@ -32,6 +33,8 @@ pub(crate) const DELAY: &str = "x-delay";
 pub(crate) const EXCHANGE: &str = "amqp:exchange";
 /// Maximum number of records in a Publish request.
 const RECORDS_MAX: usize = 1_000;
+/// Number of copies of one request that wait for their partitions at a time.
+const WAITING_COPIES_MAX: u32 = 32_000;
 
 /// The place to which a client publishes a record.
 pub struct Address<'a> {
@@ -155,30 +158,40 @@ pub async fn publish(
     request: api::PublishRequest,
     call: RequestContext,
 ) -> Result<api::PublishResponse, Error> {
+    let read_at = Instant::now();
     convert::check_name(&request.exchange)?;
     if !(1..=RECORDS_MAX).contains(&request.records.len()) {
         return Err(Error::field("records", format!("1 to {RECORDS_MAX} records")));
     }
     let state = context.state(Freshness::Linearizable).await?;
     check_exchange(&state, &request.exchange)?;
-    // All checks come before the first copy is sent.
-    let mut copies = Vec::new();
-    for record in request.records {
-        copies.push(copies_of(context, &state, &request.exchange, record)?);
-    }
-    let bytes = copies.iter().map(|(record, targets)| record.encoded_len() * targets.len().max(1));
-    throttle.write(bytes.sum(), call.time_left() / 2).await?;
-    let mut storing = Vec::new();
+    // All checks come before the first copy is sent. The partitions of all copies could take much
+    // more memory than the request, so each record is routed again when its turn comes.
+    let route = |record| copies_of(context, &state, &request.exchange, record);
     let mut queue_counts = Vec::new();
-    for (record, targets) in copies {
+    let mut bytes = 0;
+    for record in &request.records {
+        let (record, targets) = route(record.clone())?;
         queue_counts.push(targets.len() as u32);
-        storing.push(publisher.send(context, record, &targets).outcome());
+        bytes += record.encoded_len() * targets.len().max(1);
     }
+    throttle.write(bytes, call.time_left() / 2).await?;
+    let is_large = queue_counts.iter().sum::<u32>() as usize > 2 * RECORDS_MAX;
+    let turn = OptionFuture::from(is_large.then(|| publisher.admit_large_call()));
+    let _turn = timeout_at(call.deadline, turn).await.map_err(|_| Error::Overloaded)?;
+    context.check_was_awake(read_at)?;
     let unroutable = queue_counts.iter().filter(|count| **count == 0).count();
     add(&context.counters().unroutable, unroutable as u64);
+    let records_at_once = WAITING_COPIES_MAX / queue_counts.iter().fold(1, |a, b| a.max(*b));
+    let store = |record| {
+        let storing = route(record).map(|(it, targets)| publisher.send(context, it, &targets));
+        async { storing?.outcome().await }
+    };
     // A return at the first error would cancel waiting copies, so one user's full queue would keep
     // records from the queues of other users.
-    let outcomes = timeout_at(call.deadline, join_all(storing)).await;
+    let storing =
+        stream::iter(request.records).map(store).buffered(records_at_once.max(1) as usize);
+    let outcomes = timeout_at(call.deadline, storing.collect::<Vec<_>>()).await;
     match outcomes.map(|all| all.into_iter().collect::<Result<(), Error>>()) {
         Ok(Ok(())) => Ok(api::PublishResponse { queue_counts }),
         // A client repeats a request that had no effect, so only the error of a single copy counts

@@ -18,7 +18,7 @@ use quipu_engine::wait;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::{Id, sequence_after};
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::counters::add;
@@ -45,6 +45,10 @@ const BATCH_RECORDS_MAX: usize = 10_000;
 /// Size of the batches that all lanes together have in flight. One record can have a copy in
 /// thousands of batches.
 const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
+/// Number of calls with many copies that run at a time.
+const LARGE_CALLS_MAX: usize = 8;
+/// The memory for each copy that waits, apart from the record that all copies share.
+const COPY_BYTES: usize = 384;
 /// The number of the field `records` in a `RecordBatch`.
 const RECORDS_FIELD: u32 = 2;
 
@@ -69,6 +73,7 @@ struct Shared {
     /// Each entry has a running [`Lane`].
     waiting: Mutex<HashMap<Target, Waiting>>,
     in_flight_bytes: Semaphore,
+    large_calls: Semaphore,
 }
 
 /// The records that a lane has not sent yet.
@@ -102,7 +107,8 @@ struct Lane {
 impl Default for Publisher {
     fn default() -> Self {
         let in_flight_bytes = Semaphore::new(IN_FLIGHT_BYTES_MAX);
-        Self(Arc::new(Shared { waiting: Mutex::default(), in_flight_bytes }))
+        let large_calls = Semaphore::new(LARGE_CALLS_MAX);
+        Self(Arc::new(Shared { waiting: Mutex::default(), in_flight_bytes, large_calls }))
     }
 }
 
@@ -148,12 +154,22 @@ impl Publisher {
         Storing(outcomes)
     }
 
+    /// Waits for the turn of a call that stores many more copies than it has records.
+    pub(super) async fn admit_large_call(&self) -> SemaphorePermit<'_> {
+        self.0.large_calls.acquire().await.expect("the semaphore is never closed")
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<Target, Waiting>> {
         self.0.waiting.lock().expect("no thread panics with the lock")
     }
 }
 
 impl Storing {
+    /// Returns the memory that the copies need until they have their outcome.
+    pub fn waiting_bytes(&self) -> usize {
+        self.0.len() * COPY_BYTES
+    }
+
     /// Waits until all copies are stored or have failed. A copy for a queue that was deleted in the
     /// meantime counts as stored.
     ///

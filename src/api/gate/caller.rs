@@ -413,6 +413,7 @@ impl Guarded for WithOwnQueues<'_> {
 }
 
 /// Returns the user that a credential proves. An error comes with the client for the audit log.
+#[expect(clippy::result_large_err, reason = "the caller takes the error apart at once")]
 async fn authenticate(
     access: &Access,
     address: IpAddr,

@@ -167,6 +167,11 @@ impl Gate {
         self.context().admit(holder)
     }
 
+    /// Like [`Self::try_permit`], for a stream that copies a partition to another cluster.
+    pub fn try_pull_permit(&self, holder: &Holder) -> Result<CallPermit, Error> {
+        self.context().admit_pull(holder)
+    }
+
     /// See [`Context::wait_for_permit`].
     pub async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
         self.context().wait_for_permit(holder).await

@@ -194,7 +194,7 @@ impl Authorized<to::Work> {
     }
 }
 
-impl Authorized<to::Manage> {
+impl Authorized<to::Delete> {
     /// Checks that the client may delete the queue with the name of this topic. A queue that does
     /// not own that topic also needs the permission for its group.
     pub async fn authorize_deletion(

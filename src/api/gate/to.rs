@@ -35,8 +35,10 @@ actions! {
     Read: OnTopic = Read, Name;
     /// Stores records in a topic.
     Write: OnTopic = Write, Name;
-    /// Changes or deletes a topic.
+    /// Changes a topic.
     Manage: OnTopic = Manage, Name;
+    /// Deletes a topic, or some of its records.
+    Delete: OnTopic = Manage, Deleted;
     /// Sees the producers of a topic, as its reader or writer.
     ListProducers: OnTopic;
 

@@ -394,7 +394,7 @@ pub async fn list(
     let mut response = api::ListGroupsResponse::default();
     let (groups, next) = Page::beside(&response).take(summaries, size);
     response.groups = groups;
-    response.next_page_token = next.map(|group| group.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|group| group.name);
     Ok(response)
 }
 
@@ -615,9 +615,9 @@ fn shown_partition(
     api::GroupPartition {
         topic,
         partition,
-        member_id: assigned.map(|assigned| id(assigned.member)).unwrap_or_default(),
+        member_id: assigned.map_or_default(|assigned| id(assigned.member)),
         generation: assigned.map_or(0, |assigned| assigned.generation),
-        target_member_id: assigned.and_then(|assigned| assigned.next).map(id).unwrap_or_default(),
+        target_member_id: assigned.and_then(|assigned| assigned.next).map_or_default(id),
     }
 }
 

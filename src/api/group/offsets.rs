@@ -19,7 +19,6 @@ use uuid::Uuid;
 use super::run_valid;
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
 use crate::context::lookup::{PartitionRef, find_group};
-use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::lag;
@@ -128,11 +127,8 @@ pub(crate) async fn check_commits(
     request: &api::CommitOffsetsRequest,
     call: RequestContext,
 ) -> Result<CheckedCommits, Error> {
-    if request.offsets.len() > NAMED_PARTITIONS_MAX {
-        let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
-        return Err(Error::field("offsets", expected));
-    }
     let (state, group) = known_or_new(context, request).await?;
+    crate::progress::partitions::check_count("offsets", request.offsets.len(), &state, &group)?;
     if group.mode().is_queue() {
         let text = format!("group {:?} is a queue: acknowledge its records with Ack", group.name);
         return Err(Error::WrongGroupMode(text));
@@ -359,7 +355,7 @@ fn shown(
     let shown = api::GroupOffset {
         topic,
         partition: target.partition,
-        member_id: assigned.map(|assigned| assigned.member.uuid().to_string()).unwrap_or_default(),
+        member_id: assigned.map_or_default(|assigned| assigned.member.uuid().to_string()),
         ..api::GroupOffset::default()
     };
     let progress = match found {

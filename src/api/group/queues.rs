@@ -12,7 +12,6 @@ use uuid::Uuid;
 use super::offsets;
 use crate::access::dead_letter_queue_in;
 use crate::convert::OffsetSpec;
-use crate::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::peer::{CallError, RequestContext};
 use crate::progress::{lag, partitions};
 use crate::queue::declared::{Membership, applied, renew};
@@ -82,18 +81,13 @@ fn place_topics(
     own: &OwnTopic,
 ) -> Result<Vec<CreateTopic>, Error> {
     let state = context.local_state()?;
-    // DURABILITY: the defaults of the server do not apply. A limit of size would delete messages
-    // that no consumer has seen.
     let config = TopicConfig {
-        is_kept_until_consumed: true,
         is_memory: queue.is_temporary(),
         is_temporary: queue.is_temporary(),
         is_local: queue.is_local(),
-        record_bytes_max: Some(RECORD_BYTES_MAX),
-        batch_bytes_max: Some(BATCH_BYTES_MAX),
-        ..TopicConfig::default()
+        ..Settings::of_queues().config
     };
-    let Settings { config, texts } = Settings::new(config).with(&own.config)?;
+    let Settings { config, texts } = Settings::new(config).with_explicit(&own.config)?;
     let count = topic::partitions_of(match own.partition_count {
         0 if queue.closed_settings().is_empty() => context.limits().topic_partitions,
         requested => requested.max(1),
@@ -110,6 +104,7 @@ fn place_topics(
             partitions: partitions.to_vec(),
             settings: texts.clone(),
             owner: Some(queue.id),
+            has_default_replicas: topic::notes_default_replicas(&state),
         });
     }
     Ok(topics)

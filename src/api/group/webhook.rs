@@ -69,7 +69,7 @@ fn key_of(secret: &str) -> Option<Vec<u8>> {
 /// Describes a webhook without its secrets. Of the URL, only the host and the port are shown.
 pub(super) fn summary(webhook: &Webhook) -> api::WebhookSummary {
     api::WebhookSummary {
-        host: Endpoint::parse(&webhook.url).map(|endpoint| endpoint.authority).unwrap_or_default(),
+        host: Endpoint::parse(&webhook.url).map_or_default(|endpoint| endpoint.authority),
         secret_count: webhook.secrets.len() as u32,
         concurrency: webhook.concurrency,
         timeout_ms: webhook.timeout_ms,

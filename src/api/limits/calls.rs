@@ -33,7 +33,8 @@ pub(crate) struct CallLimit(Arc<Mutex<Calls>>);
 
 #[derive(Debug)]
 struct Calls {
-    free: usize,
+    max: usize,
+    running: usize,
     /// The number of running calls of each holder. An entry is removed when its number reaches 0.
     by_holder: HashMap<Holder, usize>,
 }
@@ -49,17 +50,19 @@ pub struct CallPermit {
 
 impl CallLimit {
     pub(crate) fn new(calls_max: usize) -> Self {
-        Self(Arc::new(Mutex::new(Calls { free: calls_max, by_holder: HashMap::new() })))
+        Self(Arc::new(Mutex::new(Calls { max: calls_max, running: 0, by_holder: HashMap::new() })))
     }
 
-    /// Returns a permit, unless the holder has its part of the calls already.
-    pub(crate) fn try_take(&self, holder: &Holder) -> Option<CallPermit> {
+    /// Returns a permit, unless the holder has its part of the calls already. `further` raises the
+    /// limit for this call.
+    pub(crate) fn try_take(&self, holder: &Holder, further: usize) -> Option<CallPermit> {
         let mut calls = self.lock();
         let held = calls.by_holder.get(holder).copied().unwrap_or(0);
-        if held >= calls.free * CALLS_PER_FREE_CALL {
+        let free = (calls.max + further).saturating_sub(calls.running);
+        if held >= free * CALLS_PER_FREE_CALL {
             return None;
         }
-        calls.free -= 1;
+        calls.running += 1;
         calls.by_holder.insert(holder.clone(), held + 1);
         Some(CallPermit { limit: self.clone(), holder: holder.clone(), slot: None })
     }
@@ -83,7 +86,7 @@ impl CallPermit {
 impl Drop for CallPermit {
     fn drop(&mut self) {
         let mut calls = self.limit.lock();
-        calls.free += 1;
+        calls.running -= 1;
         let held = calls.by_holder.get_mut(&self.holder).expect("the call was counted");
         *held -= 1;
         if *held == 0 {
@@ -101,7 +104,7 @@ mod tests {
         let limit = CallLimit::new(1_000);
         let take_all = |name: &str| {
             let user = Holder::User(name.to_owned());
-            Vec::from_iter(std::iter::from_fn(|| limit.try_take(&user)))
+            Vec::from_iter(std::iter::from_fn(|| limit.try_take(&user, 0)))
         };
         let taken = ["a", "b", "c", "d", "e"].map(take_all);
         assert_eq!(taken.each_ref().map(Vec::len), [900, 90, 9, 1, 0]);

@@ -21,8 +21,8 @@
 //! | bytes per second of one link | the rate of the link | `rate` |
 //!
 //! # Invariants
-//! * A request names at most [`NAMED_PARTITIONS_MAX`] partitions, so that a single request cannot
-//!   monopolize a node.
+//! * A request names at most [`NAMED_PARTITIONS_MAX`] partitions, or those of its topic or
+//!   group, so that a single request cannot monopolize a node.
 
 pub mod allow_list;
 pub mod calls;
@@ -52,7 +52,7 @@ pub const RECORD_BYTES_MAX: u32 = batch::Limits::LARGEST.record_bytes_max;
 /// Maximum size of a request with a batch, in bytes. As it arrives, it counts for the memory of its
 /// client.
 pub const PRODUCE_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX as usize + (1 << 20);
-/// Maximum number of partitions that one request may name.
+/// Maximum number of partitions that one request may name, unless its topic or group has more.
 pub const NAMED_PARTITIONS_MAX: usize = 1_000;
 
 /// Returns the maximum size of a record in a topic, in bytes. It grows with that of a batch.

@@ -65,7 +65,7 @@ impl Endpoint {
             return None;
         }
         let default_port = if is_https { 443 } else { 80 };
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let query = uri.query().map_or_default(|query| format!("?{query}"));
         Some(Self {
             is_https,
             authority: authority.to_string(),

@@ -171,7 +171,7 @@ impl Proposer {
         let request = ProposeRequest {
             cluster_id: Some(self.node.cluster().into()),
             // An empty payload asks for the committed index.
-            command: command.map(Command::to_payload).unwrap_or_default(),
+            command: command.map_or_default(Command::to_payload),
             hops: 1,
         };
         match call(channel, request, ATTEMPT).await {

@@ -120,7 +120,7 @@ async fn inspect_local(
         offset,
         is_stored: position.is_some(),
         is_committed: position.as_ref().is_some_and(|position| position.member.is_some()),
-        metadata: position.as_ref().map(|p| p.metadata.clone()).unwrap_or_default(),
+        metadata: position.as_ref().map_or_default(|p| p.metadata.clone()),
         leader_epoch: position.map_or(0, |position| position.leader_epoch),
         generation,
         log_start_offset,

@@ -68,9 +68,7 @@ pub(crate) fn named(
         return Ok(all(state, group));
     }
     let count: usize = requested.iter().map(|topic| topic.partitions.len().max(1)).sum();
-    if count > NAMED_PARTITIONS_MAX {
-        return Err(Error::field("topics", format!("at most {NAMED_PARTITIONS_MAX} partitions")));
-    }
+    check_count("topics", count, state, group)?;
     let mut named = BTreeMap::new();
     let mut complete = BTreeSet::new();
     for api::TopicPartitions { topic: name, partitions } in requested {
@@ -92,6 +90,20 @@ pub(crate) fn named(
         named.extend(partitions.iter().map(|n| ((name, *n), partition_of(topic, *n))));
     }
     Ok(named.into_values().collect())
+}
+
+/// Fails if a request names too many partitions. It may always name all that its group reads.
+pub(crate) fn check_count(
+    field: &'static str,
+    count: usize,
+    state: &State,
+    group: &Group,
+) -> Result<(), Error> {
+    if count > NAMED_PARTITIONS_MAX && count > all(state, group).len() {
+        let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions, or all of the group");
+        return Err(Error::field(field, expected));
+    }
+    Ok(())
 }
 
 /// Fails unless the group reads a topic. Otherwise, a user of the group could write to the logs of

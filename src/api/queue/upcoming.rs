@@ -37,7 +37,7 @@ pub(super) struct Times {
 
 impl Times {
     pub(super) fn of(delivery: &api::Delivery) -> Self {
-        delivery.record.as_ref().map(Self::of_record).unwrap_or_default()
+        delivery.record.as_ref().map_or_default(Self::of_record)
     }
 
     pub(super) fn of_record(record: &api::LogRecord) -> Self {

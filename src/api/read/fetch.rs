@@ -4,7 +4,7 @@
 //! so the leader serves that request. If local records are corrupt, other replicas are tried before
 //! the client gets an error.
 //!
-//! Records from another node take memory in the [read buffer](crate::read_buffer).
+//! Records from another node take memory in the [read buffer](crate::limits::read_buffer).
 //!
 //! # Invariants
 //! * A leader reports an offset as out of range only after a majority has confirmed its leadership,

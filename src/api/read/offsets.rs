@@ -23,7 +23,6 @@ use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{self, OffsetSpec};
 use crate::leaders::{Kind, send_to_leader};
-use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 use crate::{Context, Error};
@@ -44,17 +43,13 @@ pub async fn list_offsets(
     let mut partitions = request.partitions;
     let mut named = HashSet::new();
     partitions.retain(|partition| named.insert(*partition));
-    if partitions.len() > NAMED_PARTITIONS_MAX {
-        let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions");
-        return Err(Error::field("partitions", expected));
-    }
     let spec = convert::parse_offset_spec("spec", request.spec)?;
     let topic = request.topic.as_str();
     let found = context.lookup(topic, &request.topic_id).await?;
     if partitions.is_empty() {
         partitions = (0..found.topic().partitions.len() as u32).collect();
     }
-    let mut targets = Vec::with_capacity(partitions.len());
+    let mut targets = Vec::new();
     for partition in partitions {
         let target = context.target(topic, &request.topic_id, partition).await?;
         targets.push((spec, target));
@@ -158,7 +153,7 @@ async fn earliest_from_any_replica(
             high_watermark: found.high_watermark,
             leader_epoch: 0,
             acknowledged_end: found.high_watermark,
-            skips: Vec::new(),
+            ..PartitionOffset::default()
         });
     }
 }
@@ -263,7 +258,15 @@ async fn look_up_local(
             found.map_or(acknowledged_end, |offset| offset.min(acknowledged_end))
         }
     };
+    let is_by_time = matches!(spec, OffsetSpec::Time(_));
+    let is_compacted = target.needs_keys;
     Ok(PartitionOffset {
+        event_time_lead_ms: if is_by_time { handle.lead_ms().await? } else { 0 },
+        tombstones_deleted_before: if is_compacted {
+            handle.tombstones_deleted_before().await?
+        } else {
+            0
+        },
         partition: target.partition,
         offset,
         log_start_offset: log_start,

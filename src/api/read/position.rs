@@ -5,8 +5,12 @@
 //! the state wrong without an error. These checks run on the node, so that no client needs them.
 
 use bytes::Bytes;
-use quipu_protocol::proto::v1::{ConsumeGap, ErrorReason, PartitionOffset, Position};
+use quipu_engine::cluster::command::Topic;
+use quipu_protocol::proto::v1::{
+    ConsumeAssign, ConsumeGap, ErrorReason, PartitionOffset, Position,
+};
 use quipu_protocol::skips;
+use quipu_protocol::types::now_ms;
 
 use crate::{Context, Error};
 
@@ -70,6 +74,39 @@ pub(crate) fn check_starts(
         }
     }
     Ok(starts)
+}
+
+/// Returns the time since which a reader of a compacted topic has collected its state: see
+/// [`Position::reading_since_ms`]. `starts` are the offsets at which it continues.
+///
+/// # Errors
+/// The reader must not miss a record, and compaction may have removed a tombstone that it needs.
+pub(crate) fn reading_since_ms(
+    topic: &Topic,
+    request: &ConsumeAssign,
+    starts: &[PartitionOffset],
+) -> Result<u64, Error> {
+    let Some(rules) = topic.compaction() else { return Ok(0) };
+    let now_ms = now_ms().unsigned_abs();
+    let has_read = |position: &&Position| position.offsets.values().any(|offset| *offset > 0);
+    let Some(position) = request.position.as_ref().filter(has_read) else { return Ok(now_ms) };
+    // A tombstone stays for this time after the last record of its key is gone. So a reader that
+    // has begun more recently has seen no record whose tombstone is removed.
+    let is_recent = now_ms < position.reading_since_ms.saturating_add(rules.delete_retention_ms);
+    let is_behind = |start: &&PartitionOffset| {
+        position
+            .offsets
+            .get(&start.partition)
+            .is_some_and(|offset| (1..start.tombstones_deleted_before).contains(offset))
+    };
+    match starts.iter().find(is_behind) {
+        Some(start) if !is_recent && !request.allow_gaps => Err(Error::StalePosition(format!(
+            "{}/{}: compaction may have removed the tombstones before offset {}, so the \
+             reader could keep deleted keys; to allow longer breaks, raise delete.retention.ms",
+            topic.name, start.partition, start.tombstones_deleted_before
+        ))),
+        _ => Ok(position.reading_since_ms),
+    }
 }
 
 /// Fails if a gap in a stream without a group breaks the history that the reader has seen.

@@ -48,7 +48,7 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
         name: topic.name.clone(),
         id: topic.root.uuid().to_string(),
         config: Settings::of(topic).show(),
-        link: state.link_of(topic).map(|link| link.name.clone()).unwrap_or_default(),
+        link: state.link_of(topic).map_or_default(|link| link.name.clone()),
         partitions,
     })
 }
@@ -75,7 +75,7 @@ pub fn describe_partition(
         unavailable_replicas: unavailable.into_iter().map(unavailable_replica).collect(),
         size_bytes: None,
         all_replicas_bytes: None,
-        skips: status.map(|status| status.skips).unwrap_or_default(),
+        skips: status.map_or_default(|status| status.skips),
     }
 }
 

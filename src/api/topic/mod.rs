@@ -18,7 +18,7 @@ use quipu_engine::cluster::{
 };
 use quipu_engine::wait;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{NodeId, now_ms};
+use quipu_protocol::types::{Level, NodeId, now_ms};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -122,6 +122,8 @@ async fn create_named(
         return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
     }
     state.check_partition_quotas(&request.name, partitions)?;
+    let has_default_replicas =
+        request.replication_factor == 0 && chosen.is_empty() && notes_default_replicas(&state);
     // The empty slice stands for the existing partitions: a new topic has none.
     let placed = place(context, &state, &[], partitions, replicas, chosen)?;
     if request.validate_only {
@@ -132,8 +134,15 @@ async fn create_named(
     // This id is a placeholder. `propose` chooses the real one.
     let id = Id::default();
     let Settings { config, texts: settings } = settings;
-    let create =
-        CreateTopic { id, name: request.name, config, partitions: placed, settings, owner: None };
+    let create = CreateTopic {
+        id,
+        name: request.name,
+        config,
+        partitions: placed,
+        settings,
+        owner: None,
+        has_default_replicas,
+    };
     let id = propose(context, create, call.deadline).await?;
     drop(placing);
     // A slow node applies the command late. It must not answer that the topic does not exist.
@@ -277,7 +286,7 @@ pub async fn list(
             id: topic.root.uuid().to_string(),
             partition_count: topic.partitions.len() as u32,
             replication_factor: replicas.max().unwrap_or(0),
-            link: state.link_of(topic).map(|link| link.name.clone()).unwrap_or_default(),
+            link: state.link_of(topic).map_or_default(|link| link.name.clone()),
         });
     }
     Ok(api::ListTopicsResponse { topics, next_page_token })
@@ -312,7 +321,7 @@ pub async fn alter(
 async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<AlterTopic, Error> {
     let found = context.lookup(&request.name, "").await?;
     let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
-    let defaults = &context.limits().topic_defaults;
+    let defaults = &Settings::defaults_for(found.topic(), context.limits().topic_defaults);
     let settings = Settings::of(found.topic())
         .without(&request.reset, defaults)?
         .with_explicit(&request.set)?;
@@ -518,6 +527,11 @@ pub(super) fn partitions_of(requested: u32) -> Result<usize, Error> {
         count if count <= max => Ok(count),
         _ => Err(Error::field(PARTITIONS, format!("1 to {max}"))),
     }
+}
+
+/// Returns true if the metadata can store [`Topic::has_default_replicas`].
+pub fn notes_default_replicas(state: &State) -> bool {
+    state.level() >= Level::SECOND
 }
 
 pub fn replicas_of(requested: u32, state: &State) -> Result<usize, Error> {

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::bucket::BucketMode;
 use quipu_engine::cluster::command::{CommandKind, RecoverPartition};
+use quipu_engine::cluster::command::{Id, Topic};
 use quipu_engine::cluster::placement;
 use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
 use quipu_engine::storage;
@@ -18,6 +21,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
+use crate::topic_settings::REMOTE_STORAGE;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 16;
@@ -120,6 +124,7 @@ pub async fn recover(
     let is_empty = candidates.is_empty();
     let log_end_offset = if is_empty {
         check_empty(&request, &silent_nodes)?;
+        check_has_no_backup(&state, target.topic())?;
         if request.node_id == 0 {
             request.node_id = preferred_leader;
         }
@@ -221,6 +226,28 @@ fn check_empty(request: &api::RecoverPartitionRequest, silent_nodes: &[u64]) -> 
         )));
     }
     Ok(())
+}
+
+/// Fails if the bucket has the records of a topic.
+///
+/// DURABILITY: an empty partition does not continue its objects, so the cleaner would delete them.
+fn check_has_no_backup(state: &State, topic: Id) -> Result<(), Error> {
+    let uploads = state.bucket().is_some_and(|bucket| bucket.mode() != BucketMode::ReadOnly);
+    let is_backed_up = |topic: &&Topic| {
+        let is_off = topic.settings.get(REMOTE_STORAGE).is_some_and(|value| value == "false");
+        // A link or a standby copies its records again.
+        uploads
+            && !is_off
+            && !topic.config.is_memory
+            && topic.is_shared()
+            && topic.accepts_records()
+    };
+    let Some(Topic { name, .. }) = state.topic(topic).filter(is_backed_up) else { return Ok(()) };
+    Err(Error::Precondition(format!(
+        "the bucket has the records of {name}: run `quipu topic delete {name}`, and then `quipu \
+         backup restore --topics {name} --partial`; to give them up instead, first set \
+         {REMOTE_STORAGE}=false for the topic"
+    )))
 }
 
 /// Returns true if a replica has no known gaps, and has lost no entries at its end.

@@ -61,7 +61,7 @@ fn find_coordinator(context: &Context, id: &str) -> Option<LogId> {
 pub fn coordinators(context: &Context) -> Vec<LogId> {
     let state = context.node().state();
     let topic = state.topic_named(TRANSACTIONS_TOPIC);
-    topic.map(|topic| topic.logs().map(|(log, _)| log).collect()).unwrap_or_default()
+    topic.map_or_default(|topic| topic.logs().map(|(log, _)| log).collect())
 }
 
 /// Executes a step at a coordinator.

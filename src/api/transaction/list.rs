@@ -34,7 +34,7 @@ pub async fn list(
     let mut response = api::ListTransactionsResponse::default();
     let (transactions, next) = Page::beside(&response).take(shown, page_size(request.page_size));
     response.transactions = transactions;
-    response.next_page_token = next.map(|next| next.id).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|next| next.id);
     Ok(response)
 }
 

@@ -9,6 +9,7 @@
 //! [`quipu_engine::partition`] has the state: a coordinator for each transactional id, and the open
 //! transactions of each partition.
 
+mod content;
 pub mod coordinator;
 pub mod list;
 pub mod write;

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use quipu_engine::cluster::TOPIC_PARTITIONS_MAX;
 use quipu_engine::partition::{
     Command, Finish, HoldOffset, HoldRecords, OffsetCommit, ProducerEpoch, SettleRecords, Step,
     Write,
@@ -20,8 +21,10 @@ use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
 use quipu_protocol::proto::v1::{
     ErrorReason, ProduceRequest, WriteRequest, WriteResponse, WrittenBatch,
 };
-use quipu_protocol::types::{Id, LogId, sequence_after};
+use quipu_protocol::types::{Id, Level, LogId, sequence_after};
+use tokio::time::Instant;
 
+use super::content;
 use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
 use crate::access::user::unique_name;
 use crate::commands::execute_in_generation;
@@ -30,7 +33,6 @@ use crate::context::writers::{POOL_PREFIX, Writer};
 use crate::convert::check_name;
 use crate::counters::add;
 use crate::group::offsets::{CheckedCommits, check_commits};
-use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::peer::RequestContext;
 use crate::queue::settle::finishing;
 use crate::write::by_key::requests_of;
@@ -40,6 +42,8 @@ use crate::{Context, Error};
 
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;
+/// Maximum number of partitions: enough to transform one topic of the largest size into another.
+const PARTITIONS_MAX: usize = 2 * TOPIC_PARTITIONS_MAX;
 
 /// The changes of a transaction, after all checks that need no log.
 #[derive(Debug, Default)]
@@ -54,6 +58,8 @@ struct Changes {
     /// DURABILITY: an earlier attempt may have committed them, before a topic moved or a limit
     /// changed. So the client gets the refusal only if the coordinator knows no such commit.
     refusal: Option<Error>,
+    /// See [`content`]. 0 if the call has no number, or if the cluster cannot store it yet.
+    content_crc: u32,
 }
 
 /// Serves a Write call. `user` is empty on a cluster without users.
@@ -71,11 +77,15 @@ pub async fn write(
         if request.number != 0 {
             return Err(Error::field("number", "0, because `writer` is missing"));
         }
+        context.check_was_awake(Instant::now())?;
         context.writers().take()
     };
     // The calls of all users share the ids of the pool.
     let user = if has_writer { user } else { String::new() };
     let mut changes = Changes::default();
+    if has_writer && context.level() >= Level::SECOND {
+        changes.content_crc = content::checksum(context, &request).await?;
+    }
     if let Err(refusal) = changes.add(context, request, &writer, call).await {
         changes.refusal = Some(refusal);
     }
@@ -135,9 +145,9 @@ impl Changes {
         self.add_consumed(context, &request, call).await?;
         match self.logs().len() {
             0 => Err(Error::field("records", "given, or `offsets` or `acks`")),
-            1..=NAMED_PARTITIONS_MAX => Ok(()),
+            1..=PARTITIONS_MAX => Ok(()),
             _ => {
-                let expected = format!("for at most {NAMED_PARTITIONS_MAX} partitions");
+                let expected = format!("for at most {PARTITIONS_MAX} partitions");
                 Err(Error::field("records", expected))
             }
         }
@@ -258,6 +268,11 @@ async fn run(
         let ended = begun.ended.unwrap_or_default();
         if begun.is_repeated {
             deliver_soon(context, coordinator, ended).await;
+            let are_known = begun.content_crc != 0 && changes.content_crc != 0;
+            if are_known && begun.content_crc != changes.content_crc {
+                // DURABILITY: a success would acknowledge records that are not stored.
+                return Err(Error::WriteNumberReused(number).not_stored());
+            }
             if begun.batches_crc != 0 && begun.batches_crc != changes.batches_crc() {
                 // The earlier attempt had other batches, so its offsets would name other records.
                 return Ok(changes.respond(&[], true));
@@ -285,7 +300,7 @@ async fn run(
         // The coordinator knows no partitions, so no partition would get the commit from it.
         assert!(!is_committed, "the refused transaction {number} of {producer_id} would commit");
     }
-    let offsets = stored.as_ref().map(Clone::clone).unwrap_or_default();
+    let offsets = stored.as_ref().map_or_default(Clone::clone);
     let finish = Finish {
         producer,
         number,
@@ -293,6 +308,7 @@ async fn run(
         offsets,
         sender: None,
         batches_crc: changes.batches_crc(),
+        content_crc: changes.content_crc,
     };
     let finished = coordinate(context, coordinator, Step::Finish(finish), call).await;
     let offsets = match stored {

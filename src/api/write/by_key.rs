@@ -1,12 +1,13 @@
 //! Stores batches without a partition: assigns their records to partitions by key.
 //!
-//! Each partition gets batches of its own. If some of them fail, the error lists the stored
-//! records, so that the client does not send these again.
+//! Each partition gets batches of its own. If some of them fail, the error says so, and
+//! the client does not send the request again.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
+use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
 use uuid::Uuid;
 
@@ -187,7 +188,11 @@ fn respond(
     for (partition, outcome) in stored {
         offsets.insert(partition, outcome.offsets);
         response = response.or(outcome.last);
-        failed = failed.or(outcome.error);
+        // DURABILITY: the error of one partition must not hide that another may have its records.
+        let may_be_stored = |error: &Error| error.effect() == Effect::Unknown;
+        if !failed.as_ref().is_some_and(may_be_stored) {
+            failed = outcome.error.or(failed);
+        }
     }
     let record_count = record_partitions.len() as u32;
     let mut positions = Vec::with_capacity(record_partitions.len());
@@ -258,6 +263,13 @@ mod tests {
         let batch = batch(&keys, Codec::Lz4);
         let split_batch = split(&batch);
         assert_eq!(split_batch.batches, [(key::partition_of(b"a", 64), vec![(batch, 1_000)])]);
+    }
+
+    #[test]
+    fn a_refusal_does_not_hide_an_unknown_outcome() {
+        let failed = |error| Stored { offsets: VecDeque::new(), last: None, error: Some(error) };
+        let stored = vec![(0, failed(Error::NoLeader)), (1, failed(Error::OutcomeUnknown))];
+        assert_eq!(respond(vec![0, 1], stored).unwrap_err().effect(), Effect::Unknown);
     }
 
     #[test]

@@ -249,7 +249,7 @@ pub(super) async fn append(
         }
     }
     let scanned_bytes = (SCAN_BYTES_MAX - condition.budget) as u64;
-    match checked.response(context, outcome) {
+    match checked.checked_response(context, outcome).await {
         Err(error) if error.reason() == Some(ErrorReason::ConditionFailed) => {
             Err(error.amend(|detail| {
                 detail.metadata.insert(SCANNED_BYTES.to_owned(), scanned_bytes.to_string());

@@ -26,7 +26,7 @@ use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
     Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
 };
-use quipu_protocol::types::NodeId;
+use quipu_protocol::types::{Level, NodeId, now_ms};
 use tokio::time::{Instant, timeout_at};
 
 use super::by_key::produce_by_key;
@@ -138,6 +138,7 @@ async fn forward(
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<ProduceResponse, Error> {
+    checked.check_is_wanted(context)?;
     let forwarded = context.forward(node, checked.to_forward(), call);
     timeout_at(call.deadline, forwarded).await.unwrap_or(Err(Error::OutcomeUnknown))
 }
@@ -168,7 +169,13 @@ pub(crate) fn check_for(
     let admission = match admit(context, &request, target) {
         Either::Left(admitted) => match admitted.into_inner() {
             Ok((summary, crc)) if !room::is_limited_here(context, &target) => {
-                return Either::Left(ready(ValidatedRequest::new(request, target, summary, crc)));
+                return Either::Left(ready(ValidatedRequest::new(
+                    request,
+                    target,
+                    summary,
+                    crc,
+                    context.level(),
+                )));
             }
             admitted => Either::Left(ready(admitted)),
         },
@@ -180,7 +187,7 @@ pub(crate) fn check_for(
             Ok(admitted) => admitted,
             Err(refusal) => return find_first_attempt(&context, request, target, refusal).await,
         };
-        let checked = ValidatedRequest::new(request, target, summary, crc)?;
+        let checked = ValidatedRequest::new(request, target, summary, crc, context.level())?;
         if room::is_limited_here(&context, &target)
             && let Err(refusal) = room::check(&context, &target, &checked.batch).await
         {
@@ -341,6 +348,7 @@ pub(crate) struct ValidatedRequest {
     transaction: Option<TransactionRef>,
     /// The request for other nodes.
     request: ProduceRequest,
+    read_at: Instant,
 }
 
 impl ValidatedRequest {
@@ -353,12 +361,19 @@ impl ValidatedRequest {
         target: PartitionRef,
         summary: Summary,
         crc: u32,
+        level: Level,
     ) -> Result<Self, Error> {
         let acks = acks_of(request.acks)?;
         let mut batch = storage::Entry::new(EntryKind::Records, 0, 0, request.batch.clone(), crc)
             .with_records(0, summary.record_count);
         batch.header.format = summary.codec.number() as u8;
         batch.header.flags = flags_of(request.kafka)?;
+        if let Some(event_ms) = summary.latest_event_ms
+            && level >= Level::SECOND
+        {
+            // The leader appends the batch later, so the real lead is smaller.
+            batch.header.raise_lead(event_ms.saturating_sub(now_ms()).try_into().unwrap_or(0));
+        }
         if let Some(sequence) = request.producer {
             if sequence.producer_id == 0 || sequence.producer_id >= FIRST_MESSAGE_ID {
                 return Err(Error::field(
@@ -385,14 +400,14 @@ impl ValidatedRequest {
         if transaction.is_some() {
             batch.header.flags |= TRANSACTIONAL;
         }
-        Ok(Self { target, batch, acks, transaction, request })
+        Ok(Self { target, batch, acks, transaction, request, read_at: Instant::now() })
     }
 
     /// Creates a request that only looks for an earlier attempt, so the batch need not be valid.
     fn lookup(request: ProduceRequest, target: PartitionRef) -> Result<Self, Error> {
         let summary = batch::skim(&request.batch, &batch::Limits::LARGEST)?;
         let crc = payload_crc(&request.batch);
-        Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc)
+        Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc, Level::FIRST)
     }
 
     /// Submits the batch to the local replica if there is memory for it at once.
@@ -433,6 +448,16 @@ impl ValidatedRequest {
         self.request.kafka = KafkaBatch::Continues.into();
     }
 
+    /// Fails if the batch must not go to another node, because its client may have abandoned it.
+    pub(super) fn check_is_wanted(&self, context: &Context) -> Result<(), Error> {
+        // A partition rejects a late batch by its sequence number. A client that waits for no
+        // acknowledgement would not send its batch again.
+        if self.request.producer.is_some() || self.acks == Acks::None {
+            return Ok(());
+        }
+        context.check_was_awake(self.read_at)
+    }
+
     /// Returns the request for another node. It names the id of the topic, so that the batch
     /// cannot get into a new topic of the same name.
     pub(super) fn to_forward(&self) -> ProduceRequest {
@@ -447,9 +472,17 @@ impl ValidatedRequest {
         context: &Context,
         appending: PendingAppend,
     ) -> Result<ProduceResponse, Error> {
-        let appended = appending.outcome().await;
+        self.checked_response(context, appending.outcome().await).await
+    }
+
+    /// Like [`Self::response`], and fails if a duplicate differs from the stored batch.
+    pub(super) async fn checked_response(
+        &self,
+        context: &Context,
+        appended: Result<Appended, RequestError>,
+    ) -> Result<ProduceResponse, Error> {
         if let Ok(Appended { is_duplicate: true, base_offset, .. }) = appended
-            && self.is_from_kafka()
+            && (self.is_from_kafka() || self.has_message_id())
         {
             retry::check_local(context, self, base_offset).await?;
         }
@@ -462,18 +495,22 @@ impl ValidatedRequest {
         context: &Context,
         appending: &mut PendingAppend,
     ) -> Option<Result<ProduceResponse, Error>> {
-        if self.is_from_kafka() {
+        if self.is_from_kafka() || self.has_message_id() {
             return None;
         }
         Some(self.response(context, appending.try_outcome()?))
     }
 
-    fn is_from_kafka(&self) -> bool {
+    fn has_message_id(&self) -> bool {
+        !self.request.message_id.is_empty()
+    }
+
+    pub(super) fn is_from_kafka(&self) -> bool {
         self.batch.header.flags & MAY_REPEAT_CHANGED != 0
     }
 
     /// Creates the response for the result of the local replica. Counts a stored batch.
-    pub(super) fn response(
+    fn response(
         &self,
         context: &Context,
         appended: Result<Appended, RequestError>,

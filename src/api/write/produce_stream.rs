@@ -355,6 +355,9 @@ impl ProduceStream {
                 Err(error) => State::Failed(Some(error.into())),
             },
             Route::Remote(node) if info.call.may_forward => {
+                if let Err(error) = checked.check_is_wanted(&self.context) {
+                    return self.push(Some(log), info.failed(error));
+                }
                 let stream = match self.leaders.stream(&self.context, node, info.call.trace) {
                     Ok(stream) => stream,
                     Err(error) => return self.push(Some(log), info.failed(error)),

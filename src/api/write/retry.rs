@@ -1,12 +1,12 @@
-//! Tells a Kafka client's retry from another batch with the same sequence number.
+//! Tells a retry from another batch with the same message id or Kafka sequence number.
 //!
-//! A partition recognizes the retry of a gRPC client by its checksum. Some Kafka clients give their
-//! records new timestamps before a retry, so for Kafka batches the partition compares only the
-//! sequence numbers. But kafkajs gives the sequence number of a failed batch to its next batch.
+//! A partition recognizes the retry of a gRPC producer by its checksum. Other retries can differ in
+//! their times and encoding, so the partition compares only the id or the number. But applications
+//! reuse ids by mistake, and kafkajs gives the sequence number of a failed batch to its next batch.
 //!
-//! DURABILITY: if the failed batch was stored after all, the node would acknowledge records that it
-//! does not have. So the leader's node compares the records before it acknowledges a duplicate.
-//! If the stored records are gone, the duplicate passes, unless the client may be kafkajs.
+//! DURABILITY: the node would then acknowledge records that it does not have. So the leader's node
+//! compares the records before it acknowledges a duplicate. If the stored records are gone, the
+//! duplicate passes, unless the client may be kafkajs.
 
 use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access, Entry};
@@ -20,7 +20,7 @@ use crate::convert::stored_batch;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 use crate::read::fetch::fetch;
-use crate::{Context, Error};
+use crate::{Context, Error, PartitionRef};
 
 /// Fails unless the local batch at `base_offset` is an earlier attempt of this request.
 pub(super) async fn check_local(
@@ -127,11 +127,18 @@ async fn compare(
     let base_offset = stored.base_offset;
     let payload = checked.batch.payload.clone();
     let bytes = plain_bytes(&stored.batch) + plain_bytes(&payload);
-    let is_same = move |_: &mut Scratch| Ok(kafka::have_same_records(&stored.batch, &payload));
+    // An application that sends a message again can give it other headers, such as a new trace.
+    let is_from_kafka = checked.is_from_kafka();
+    let is_same =
+        move |_: &mut Scratch| Ok(kafka::have_same_records(&stored.batch, &payload, is_from_kafka));
     if context.compute(bytes, is_same).await? {
-        return Ok(());
+        Ok(())
+    } else if is_from_kafka {
+        Err(sequence_reused(checked, base_offset))
+    } else {
+        let PartitionRef { topic_id, partition, .. } = checked.target;
+        Err(Error::MessageIdReused { topic_id, partition, base_offset }.not_stored())
     }
-    Err(sequence_reused(checked, base_offset))
 }
 
 fn sequence_reused(checked: &ValidatedRequest, base_offset: u64) -> Error {

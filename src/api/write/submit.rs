@@ -146,6 +146,7 @@ impl Leaders {
                 submit_to(context, &handle, checked, call).await.map(Appending::Here)
             }
             Route::Remote(node) if call.may_forward => {
+                checked.check_is_wanted(context)?;
                 let sending =
                     self.lock().stream(context, node, call.trace)?.send(checked.to_forward());
                 let sent = timeout_at(call.deadline, sending).await;
@@ -191,7 +192,8 @@ pub async fn submit(
         },
         ..ProduceRequest::default()
     };
-    let checked = ValidatedRequest::new(request, target, records.summary, records.crc)?;
+    let checked =
+        ValidatedRequest::new(request, target, records.summary, records.crc, context.level())?;
     if room::is_limited_here(context, &target) {
         room::check(context, &target, &checked.batch).await?;
     }

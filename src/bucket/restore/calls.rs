@@ -85,7 +85,7 @@ pub async fn start(
 
     if request.validate_only {
         // A real restore lists the objects for its plan, and then stops for the same losses.
-        let suspects = state.bucket().map(|bucket| bucket.suspects.clone()).unwrap_or_default();
+        let suspects = state.bucket().map_or_default(|bucket| bucket.suspects.clone());
         let sources = Sources::find(&history, moment, suspects).await?;
         for source in sources.survey(&history).await? {
             let losses = source.listed_losses();

@@ -194,7 +194,7 @@ impl Job {
             BucketError::Missing(format!("the tails before {}", time(restore.time_ms)))
         })?;
         // These are the paths of objects that were found damaged earlier.
-        let suspects = state.bucket().map(|bucket| bucket.suspects.clone()).unwrap_or_default();
+        let suspects = state.bucket().map_or_default(|bucket| bucket.suspects.clone());
         let sources = Sources::find(&history, moment, suspects).await?;
         Ok(Self { context: context.clone(), restore: restore.clone(), history, sources })
     }
@@ -312,6 +312,8 @@ impl Job {
             partitions,
             settings: source.settings.clone(),
             owner: if target.name == source.name { owner } else { None },
+            has_default_replicas: source.has_default_replicas
+                && quipu_api::topic::notes_default_replicas(&state),
         };
         let restore = TopicRestore {
             target: target.clone(),
@@ -422,7 +424,9 @@ impl Job {
             tracing::warn!(loss, "the restore is partial");
         }
         let groups = outcome.final_groups();
-        let topology = outcome.topology().unless_empty();
+        let mut topology = outcome.topology();
+        topology.limit_to(self.context.level());
+        let topology = topology.unless_empty();
         let outcome = RestoreOutcome { groups, generation, report, topology };
         let finish =
             FinishRestore { restore_id: id, users, oldest_ms: owner.oldest_ms, outcome, pair };

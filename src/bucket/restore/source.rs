@@ -149,7 +149,7 @@ impl Sources {
                     && has_same_history(&moment.metadata, &now.metadata.state, *log)
             });
         }
-        let before_window = before_window.map(|before| before.rows).unwrap_or_default();
+        let before_window = before_window.map_or_default(|before| before.rows);
         Ok(Self { moment, before_window, newest, suspects })
     }
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use quipu_client::Position;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
-use quipu_protocol::batch::split_schema_id;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, PartitionOffset};
 
@@ -360,7 +359,8 @@ pub(super) fn announce_gap(gap: &Gap) {
     if *is_skip {
         eprintln!(
             "warning: {topic}/{partition} continues at offset {to_offset} after a recovery, a \
-             failover or a restore; its last records before that may be lost"
+             failover or a restore, which can have lost its last records, or because it was \
+             recreated"
         );
         return;
     }
@@ -483,7 +483,7 @@ impl Printer {
     fn print(&self, record: &Record, output: &mut Output) -> anyhow::Result<()> {
         match self {
             Self::Raw => {
-                output.bytes(split_schema_id(record.value.as_deref().unwrap_or_default()).1)?;
+                output.value(record.value.as_deref())?;
                 output.bytes(b"\n")
             }
             Self::Json => output.json_line(&line(record)),

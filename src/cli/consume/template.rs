@@ -3,7 +3,6 @@
 use std::str::FromStr;
 
 use quipu_client::Record;
-use quipu_protocol::batch::split_schema_id;
 
 use crate::output::{Output, time};
 
@@ -53,7 +52,7 @@ impl Template {
                 Part::Offset => output.bytes(record.offset.to_string().as_bytes())?,
                 Part::Key => output.bytes(record.key.as_deref().unwrap_or_default())?,
                 Part::Value => {
-                    output.bytes(split_schema_id(record.value.as_deref().unwrap_or_default()).1)?;
+                    output.value(record.value.as_deref())?;
                 }
                 Part::AppendTime => output.bytes(time(record.append_time_ms).as_bytes())?,
                 Part::Headers => print_headers(record, output)?,

@@ -263,7 +263,7 @@ fn member_table(members: &[GroupMember]) -> Table {
             member.node_id.to_string(),
             member.partition_count.to_string(),
             optional(member.lag),
-            or_dash(stalled_ms.map(duration).unwrap_or_default()),
+            or_dash(stalled_ms.map_or_default(duration)),
         ]);
         table.push(row);
     }

@@ -11,6 +11,9 @@ use super::{LineFormat, Lines, Sent};
 use crate::connection::with_topic_hint;
 use crate::record_json::InputLine;
 
+/// A short line takes much more memory than space in a batch.
+const LINES_MAX: u64 = 1_000_000;
+
 /// Reads all lines, and stores them as the records of `append`. Each record gets `common` headers.
 pub(super) async fn send(
     client: &Client,
@@ -24,8 +27,10 @@ pub(super) async fn send(
     while lines.read_next()? {
         bytes += lines.line.len() as u64;
         ensure!(
-            bytes + lines.number <= Limits::LARGEST.batch_bytes_max.into(),
-            "nothing was stored: with a condition, all lines must fit into one batch"
+            lines.number <= LINES_MAX
+                && bytes + lines.number <= Limits::LARGEST.batch_bytes_max.into(),
+            "nothing was stored: with a condition, all lines must fit into one batch, of at most \
+             {LINES_MAX} records"
         );
         parsed.push(parse(&lines.line, format).with_context(|| format!("line {}", lines.number))?);
     }

@@ -99,7 +99,7 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
             found.node = plan.replicas.first().copied();
             let files = plan.candidates.iter().find(|files| Some(files.node_id) == found.node);
             found.log_end_offset = files.map(|files| files.log_end_offset);
-            found.missing = files.map(missing_in).unwrap_or_default();
+            found.missing = files.map_or_default(missing_in);
             found.silent_nodes = plan.silent_node_ids;
         }
         Err(error) => found.error = Some(error.to_string()),

@@ -34,8 +34,8 @@ use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, Gap, Record};
 use crate::Position;
 
-/// The maximum number of partitions of a subscription.
-const PARTITIONS_MAX: usize = 1000;
+/// The maximum number of partitions of a subscription: all that a topic can have.
+const PARTITIONS_MAX: usize = 10_000;
 const CREDIT_BYTES_MIN: u32 = 64 << 10;
 const CREDIT_BYTES_MAX: u32 = 64 << 20;
 
@@ -126,6 +126,7 @@ pub struct Consumer {
     has_end: bool,
     positions: BTreeMap<u32, Offsets>,
     has_read_lost_records: bool,
+    reading_since_ms: u64,
     subscription: Option<Subscription>,
     /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
     /// application that polls with a short timeout would otherwise never finish connecting.
@@ -148,6 +149,7 @@ impl Client {
             has_end: false,
             positions: BTreeMap::new(),
             has_read_lost_records: false,
+            reading_since_ms: 0,
             subscription: None,
             opening: JoinSet::new(),
             events: VecDeque::new(),
@@ -231,6 +233,7 @@ impl Consumer {
         Position {
             offsets: start.offsets.into_iter().chain(received).chain(waiting).collect(),
             includes_lost_records: self.has_read_lost_records,
+            reading_since_ms: self.reading_since_ms,
             topic_id: self.topic_id.clone(),
             key: self.config.key.clone(),
         }
@@ -327,6 +330,7 @@ impl Consumer {
         self.positions.extend(assignments.iter().map(|a| (a.partition, position(a))));
         if let Some(first) = assignments.into_iter().next() {
             self.topic_id = first.topic_id;
+            self.reading_since_ms = first.reading_since_ms;
         }
         Ok(())
     }

@@ -197,12 +197,7 @@ impl InFlightBatches {
 
     /// Returns the next batch for the current stream, and marks it as sent.
     pub(super) fn next_to_send(&mut self) -> Option<BatchRequest> {
-        let holds_back =
-            self.needs_new_producer_epoch || (self.is_idempotent && self.identity.is_none());
-        let may_go = |entry: &Entry| {
-            entry.state == State::Waiting && (!holds_back || entry.sequence.is_some())
-        };
-        let at = self.entries.iter().position(may_go)?;
+        let at = self.next_waiting()?;
         let sequence = match self.entries[at].sequence {
             Some(sequence) => Some(sequence),
             None => self.assign_sequence(self.entries[at].batch.record_count),
@@ -217,6 +212,15 @@ impl InFlightBatches {
             bytes: entry.batch.bytes.clone(),
             crc: entry.batch.crc,
             sequence,
+        })
+    }
+
+    /// Returns the index of the batch that [`Self::next_to_send`] would return.
+    pub(super) fn next_waiting(&self) -> Option<usize> {
+        let holds_back =
+            self.needs_new_producer_epoch || (self.is_idempotent && self.identity.is_none());
+        self.entries.iter().position(|entry| {
+            entry.state == State::Waiting && (!holds_back || entry.sequence.is_some())
         })
     }
 

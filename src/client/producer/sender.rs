@@ -234,8 +234,9 @@ impl PartitionSender {
                     self.on_response(response)?;
                 }
                 next = accumulator.next(), if takes_more => self.accept(next),
-                // The next round uses the free place in the queue.
-                permit = requests.reserve(), if is_full => drop(permit),
+                // A dropped permit would go to the next partition that waits. If the stream has
+                // closed, `Responses::next` returns the reason.
+                Ok(permit) = requests.reserve(), if is_full => self.send_next(permit),
                 () = sleep_until(self.next_timeout().into()) => {
                     if self.in_flight.is_empty() {
                         return Ok(());
@@ -282,20 +283,23 @@ impl PartitionSender {
         Some(deadline.max(restarted_at + self.config.delivery_timeout))
     }
 
-    /// Sends all batches that can be sent now. Returns true if the queue of the stream is full.
+    /// Sends all batches that can be sent now. Returns true if one has to wait for a place in the
+    /// queue of the stream.
     fn send_all(&mut self, requests: &mpsc::Sender<ProduceStreamRequest>) -> bool {
-        loop {
-            let permit = match requests.try_reserve() {
-                Ok(permit) => permit,
+        while self.in_flight.next_waiting().is_some() {
+            match requests.try_reserve() {
+                Ok(permit) => self.send_next(permit),
                 Err(TrySendError::Full(())) => return true,
                 // `Responses::next` returns the reason.
-                Err(TrySendError::Closed(())) => return false,
-            };
-            let Some(outgoing) = self.in_flight.next_to_send() else {
-                return false;
-            };
-            permit.send(self.request(outgoing));
+                Err(TrySendError::Closed(())) => break,
+            }
         }
+        false
+    }
+
+    fn send_next(&mut self, permit: mpsc::Permit<'_, ProduceStreamRequest>) {
+        let outgoing = self.in_flight.next_to_send().expect("a batch was waiting");
+        permit.send(self.request(outgoing));
     }
 
     fn request(&self, outgoing: BatchRequest) -> ProduceStreamRequest {

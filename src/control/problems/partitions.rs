@@ -31,8 +31,7 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     findings
 }
 
-/// Returns a note for each topic with one or two replicas, if the cluster has room for three. A
-/// topic gets no further replicas when its cluster grows.
+/// Returns a note for each topic with one or two replicas, if the cluster has room for three.
 pub(super) fn of_few_replicas(state: &State) -> Vec<Finding> {
     let mut findings = Vec::new();
     if state.nodes().count() < 3 {
@@ -47,7 +46,11 @@ pub(super) fn of_few_replicas(state: &State) -> Vec<Finding> {
                 Some(2) => "two replicas: a partition stops while either of its nodes is down",
                 _ => continue,
             };
-        let remedy = "give each partition three nodes: see `quipu cluster move --help`";
+        let remedy = if topic.has_default_replicas {
+            "wait: the cluster adds replicas while three nodes are active and have room"
+        } else {
+            "give each partition three nodes: see `quipu cluster move --help`"
+        };
         findings.push(Finding::note(&topic.name, what, remedy));
     }
     findings

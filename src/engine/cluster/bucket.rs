@@ -434,7 +434,7 @@ impl State {
         }
         let new = places.iter().filter(|place| **place == GroupPlace::Free).count();
         if self.groups.iter().len() + new > GROUPS_MAX {
-            return Err(Rejection::LimitReached(GROUPS_MAX as u64));
+            return Err(Rejection::limit(GROUPS_MAX, "groups and queues"));
         }
         Ok(())
     }

@@ -199,6 +199,9 @@ pub struct CreateTopic {
     /// See [`Topic::owner`].
     #[prost(message, optional, tag = "6")]
     pub owner: Option<Id>,
+    /// See [`Topic::has_default_replicas`].
+    #[prost(bool, tag = "7")]
+    pub has_default_replicas: bool,
 }
 
 /// Changes the configuration of a topic.
@@ -313,6 +316,10 @@ pub struct RecoverPartition {
     #[prost(uint64, tag = "11")]
     pub preferred_leader: u64,
 }
+
+/// Makes a skip due in all partitions that accept records, after a loss that no node can see.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SkipOffsets {}
 
 /// Raises [`DueSkips::total`](crate::partition::DueSkips::total) to the skips that a partition has
 /// copied from another cluster.
@@ -503,13 +510,53 @@ commands! {
         56 CreateQueue,
         57 NoteSkips, 58 ChangePair, 59 Synchronize, 60 NoteResent,
     }
+    Level::SECOND => {
+        61 SkipOffsets,
+    }
 }
 
 /// A test for a field that a command gained after its first level, or for a new effect of it.
 type Addition = fn(&CommandKind) -> bool;
 
 /// The additions of each level. A node of the version before would stop at such a command.
-const ADDITIONS: &[(Level, Addition)] = &[];
+const ADDITIONS: &[(Level, Addition)] = &[
+    (Level::SECOND, has_default_replicas),
+    (Level::SECOND, has_virtual_host),
+    (Level::SECOND, has_used_name),
+];
+
+fn has_default_replicas(command: &CommandKind) -> bool {
+    match command {
+        CommandKind::CreateTopic(topic) => topic.has_default_replicas,
+        CommandKind::CreateMirror(create) => create.topic.has_default_replicas,
+        CommandKind::RestoreTopic(restore) => restore.topic.has_default_replicas,
+        CommandKind::CreateQueue(create) => create.topics.iter().any(|it| it.has_default_replicas),
+        CommandKind::Synchronize(sync) => sync.changes.iter().any(|change| match &change.kind {
+            Some(ChangeKind::PutTopic(put)) => put.topic.has_default_replicas,
+            _ => false,
+        }),
+        _ => false,
+    }
+}
+
+fn has_used_name(command: &CommandKind) -> bool {
+    let CommandKind::Synchronize(sync) = command else { return false };
+    sync.changes.iter().any(|change| matches!(change.kind, Some(ChangeKind::SetUsedName(_))))
+}
+
+fn has_virtual_host(command: &CommandKind) -> bool {
+    let has_host = |exchange: &Exchange| !exchange.virtual_host.is_empty();
+    match command {
+        CommandKind::CreateExchange(exchange) => has_host(exchange),
+        CommandKind::FinishRestore(finish) => {
+            finish.outcome.topology.iter().flat_map(|it| &it.exchanges).any(has_host)
+        }
+        CommandKind::Synchronize(sync) => sync.changes.iter().any(|change| {
+            matches!(&change.kind, Some(ChangeKind::PutExchange(exchange)) if has_host(exchange))
+        }),
+        _ => false,
+    }
+}
 
 impl Command {
     /// Returns the lowest level at which a cluster may store the command.
@@ -599,6 +646,10 @@ pub struct Checkpoint {
     pub skips_max: u64,
     #[prost(message, required, tag = "22")]
     pub pair: Pair,
+    /// The names of deleted topics whose offsets the members of a remaining group may still have,
+    /// each with the number of skips that a topic of that name has made. From level 4.
+    #[prost(btree_map = "string, uint64", tag = "23")]
+    pub used_names: BTreeMap<String, u64>,
 }
 
 /// Incarnations of nodes and replicas.

@@ -35,8 +35,8 @@ pub enum Rejection {
     #[error("the cluster has changed in the meantime; read its state again")]
     Stale,
     /// A limit of the cluster was reached.
-    #[error("the maximum of {0} was reached")]
-    LimitReached(u64),
+    #[error("the maximum of {max} {things} was reached")]
+    LimitReached { things: String, max: u64 },
     /// The command would exceed the quota of a user.
     #[error("{text}")]
     AboveQuota { text: String, max: u64 },
@@ -103,6 +103,10 @@ struct Encoded {
 }
 
 impl Rejection {
+    pub(crate) fn limit(max: usize, things: &str) -> Self {
+        Self::LimitReached { things: things.to_owned(), max: max as u64 }
+    }
+
     /// Encodes the rejection for another node.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, text, number) = match self {
@@ -113,7 +117,7 @@ impl Rejection {
             Self::NodeInUse(node) => (5, String::new(), *node),
             Self::NodeHasReplicas(node) => (6, String::new(), *node),
             Self::Stale => (7, String::new(), 0),
-            Self::LimitReached(max) => (8, String::new(), *max),
+            Self::LimitReached { things, max } => (8, things.clone(), *max),
             Self::Invalid(text) => (9, text.clone(), 0),
             Self::GroupExists(name) => (10, name.clone(), 0),
             Self::UnknownGroup(name) => (11, name.clone(), 0),
@@ -143,7 +147,7 @@ impl Rejection {
             5 => Self::NodeInUse(number),
             6 => Self::NodeHasReplicas(number),
             7 => Self::Stale,
-            8 => Self::LimitReached(number),
+            8 => Self::LimitReached { things: text, max: number },
             9 => Self::Invalid(text),
             10 => Self::GroupExists(text),
             11 => Self::UnknownGroup(text),
@@ -177,7 +181,7 @@ mod tests {
             Rejection::NodeInUse(5),
             Rejection::NodeHasReplicas(6),
             Rejection::Stale,
-            Rejection::LimitReached(9),
+            Rejection::limit(9, "users"),
             Rejection::Invalid("c".into()),
             Rejection::Precondition("c".into()),
             Rejection::GroupExists("d".into()),

@@ -87,6 +87,10 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
+    /// The virtual host in which an AMQP client has declared the exchange. Empty for `/`, and if it
+    /// is unknown. From level 4.
+    #[prost(string, tag = "9")]
+    pub virtual_host: String,
 }
 
 /// A rule by which an exchange passes records on. The order of the fields is the sort order.
@@ -173,7 +177,21 @@ pub struct Exchanges {
     bytes: usize,
 }
 
+impl Topology {
+    /// Removes what a cluster at `level` cannot store.
+    pub fn limit_to(&mut self, level: quipu_protocol::types::Level) {
+        if level < quipu_protocol::types::Level::SECOND {
+            self.exchanges.iter_mut().for_each(|exchange| exchange.virtual_host.clear());
+        }
+    }
+}
+
 impl Exchange {
+    /// Returns true if only `declared` has a virtual host. The declaration then adds it.
+    pub fn lacks_host_of(&self, declared: &Self) -> bool {
+        self.virtual_host.is_empty() && !declared.virtual_host.is_empty()
+    }
+
     /// Returns the exchange that exists under this name without a declaration, such as `amq.topic`,
     /// or `shop.amq.topic` in the virtual host `shop`.
     pub fn predeclared(name: &str) -> Option<Self> {
@@ -191,8 +209,13 @@ impl Exchange {
     /// # Errors
     /// [`Rejection::Invalid`], with the first setting that differs.
     pub fn check_same(&self, declared: &Self) -> Result<(), Rejection> {
+        let have_hosts = !self.virtual_host.is_empty() && !declared.virtual_host.is_empty();
         let settings = |exchange: &Self| {
             [
+                (
+                    "virtual host",
+                    if have_hosts { exchange.virtual_host.clone() } else { String::new() },
+                ),
                 ("type", format!("{:?}", exchange.kind()).to_lowercase()),
                 ("alternate exchange", format!("{:?}", exchange.alternate)),
                 ("delayed", exchange.is_delayed.to_string()),
@@ -424,7 +447,13 @@ impl Exchanges {
 
     pub(super) fn create(&mut self, exchange: &Exchange) -> Result<CommandResult, Rejection> {
         match self.get(&exchange.name) {
-            Some(known) => known.check_same(exchange)?,
+            Some(known) => {
+                known.check_same(exchange)?;
+                if known.lacks_host_of(exchange) {
+                    self.remove(&exchange.name);
+                    self.insert(exchange.clone());
+                }
+            }
             None => {
                 self.check_space(exchange)?;
                 self.insert(exchange.clone());

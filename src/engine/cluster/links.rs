@@ -6,7 +6,11 @@
 
 use std::fmt;
 
+use std::collections::BTreeSet;
+
 use prost::Message;
+
+use quipu_protocol::types::Level;
 
 use super::command::{
     AlterMirror, CreateMirror, Id, OriginTopic, RemoveLink, RoleState, SetLink, Topic, TopicRole,
@@ -162,21 +166,34 @@ impl State {
         Ok(0)
     }
 
-    /// Adopts what has changed in the copied topic, except for the durability, which is fixed. The
-    /// mirror keeps its own values of the other settings.
+    /// Adopts what has changed in the copied topic, except for the durability, which is fixed, and
+    /// for the values that an operator has chosen for the mirror.
     pub(super) fn alter_mirror(&mut self, alter: &AlterMirror) -> Result<CommandResult, Rejection> {
+        // Logs of level 3 must lead to the same state as at their time.
+        let keeps_own = self.level >= Level::SECOND;
         let topic = self.topics.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
         let Some(RoleState::Mirror(origin)) = &mut topic.role.state else {
             return Err(Rejection::Stale);
         };
         let before = std::mem::replace(&mut origin.config, alter.config);
-        topic.config.adopt_changes(before, alter.config);
+        // An entry among the texts marks a field as chosen.
+        let is_own =
+            |name: &str, differs| keeps_own && (differs || topic.settings.contains_key(name));
+        topic.config.adopt_changes(before, alter.config, is_own);
         let before = std::mem::replace(&mut topic.origin_settings, alter.settings.clone());
-        topic
-            .settings
-            .retain(|key, _| alter.settings.contains_key(key) || !before.contains_key(key));
-        let changed = alter.settings.iter().filter(|(key, value)| before.get(*key) != Some(value));
-        topic.settings.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
+        let names = BTreeSet::from_iter(before.keys().chain(alter.settings.keys()));
+        for name in names.into_iter().filter(|name| before.get(*name) != alter.settings.get(*name))
+        {
+            if keeps_own
+                && topic.settings.get(name).is_some_and(|own| Some(own) != before.get(name))
+            {
+                continue;
+            }
+            match alter.settings.get(name) {
+                Some(value) => topic.settings.insert(name.clone(), value.clone()),
+                None => topic.settings.remove(name),
+            };
+        }
         topic.role.copy_from(alter.origin_id);
         Ok(0)
     }
@@ -208,7 +225,7 @@ impl State {
             (Some(_), None) => return Err(Rejection::LinkExists(link.name.clone())),
             (None, Some(_)) => return Err(Rejection::UnknownLink(link.name.clone())),
             (None, None) if self.links.len() >= LINKS_MAX => {
-                return Err(Rejection::LimitReached(LINKS_MAX as u64));
+                return Err(Rejection::limit(LINKS_MAX, "links"));
             }
             // Otherwise, the caller would undo a change that another one has just made.
             (Some(known), Some(previous)) if known != previous => return Err(Rejection::Stale),

@@ -58,6 +58,7 @@ mod tests;
 mod timeline;
 mod topic;
 mod topics;
+mod used_names;
 mod users;
 
 pub use quipu_protocol::proto::internal::Resource;

@@ -487,7 +487,7 @@ impl Node {
         let topic = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
         let partition =
             topic.and_then(|(topic, n): (&Topic, u32)| topic.partitions.get(n as usize));
-        let replicas = partition.map(|partition| partition.replicas.as_slice()).unwrap_or_default();
+        let replicas = partition.map_or_default(|partition| partition.replicas.as_slice());
         replicas.iter().map(|id| ReplicaId(*id).node()).collect()
     }
 

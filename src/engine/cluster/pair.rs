@@ -295,6 +295,7 @@ impl State {
             | Kind::RemoveLink(_)
             | Kind::CreateMirror(_)
             | Kind::AlterMirror(_)
+            | Kind::SkipOffsets(_)
             | Kind::NoteGap(_) => false,
         };
         if is_allowed || self.pair.role() == PairRole::Primary {

@@ -93,7 +93,7 @@ impl State {
         let mut next = self.clone();
         let result = change(&mut next)?;
         let group = next.groups.get(id).expect("the change has succeeded");
-        let known = self.groups.get(id).map(|it| self.conflicts_of(it)).unwrap_or_default();
+        let known = self.groups.get(id).map_or_default(|it| self.conflicts_of(it));
         if let Some(new) = next.conflicts_of(group).into_iter().find(|it| !known.contains(it)) {
             return Err(Rejection::Invalid(new));
         }

@@ -109,7 +109,7 @@ impl ReplicaReports {
 /// one before.
 fn replace(of_log: &mut Vec<(NodeId, ReplicaReport)>, node: NodeId, report: ReplicaReport) -> bool {
     let before = of_log.extract_if(.., |(from, _)| *from == node).last();
-    let has_changed = before.map(|(_, before)| before).unwrap_or_default() != report;
+    let has_changed = before.map_or_default(|(_, before)| before) != report;
     if report != ReplicaReport::default() {
         // Most logs have one report.
         of_log.reserve_exact(1);

@@ -80,7 +80,7 @@ pub struct State {
     /// See [`Checkpoint::lost_incarnations`].
     lost_incarnations: Vec<IncarnationRange>,
     next_producer_id: u64,
-    /// Below [`Level::FIRST`] only while a [migration](crate::migration) is incomplete.
+    /// Below [`Level::FIRST`] only while a [`migration`] is incomplete.
     pub(crate) level: Level,
     upgrade: Option<SetLevel>,
     pub(super) timeline: Timeline,
@@ -88,6 +88,8 @@ pub struct State {
     pub(super) users: Users,
     pub(super) bucket: Option<Arc<Bucket>>,
     pub(super) skips_max: u64,
+    /// See [`Checkpoint::used_names`].
+    pub(super) used_names: Arc<BTreeMap<String, u64>>,
     pub(super) pair: Pair,
 }
 
@@ -116,6 +118,7 @@ impl State {
             users: Users::default(),
             bucket: None,
             skips_max: 0,
+            used_names: Arc::default(),
             pair: Pair::default(),
         }
     }
@@ -357,7 +360,7 @@ impl State {
             CommandKind::RemoveNode(remove) => self.remove_node(remove.node),
             CommandKind::RecoverMetadata(recover) => self.recover(*recover),
             CommandKind::ReplaceMetadata(replace) => self.replace_metadata(*replace),
-            CommandKind::CreateTopic(create) => self.create_topic(create),
+            CommandKind::CreateTopic(create) => self.create_topic_after_earlier(create),
             CommandKind::AlterTopic(alter) => {
                 self.change_topic(alter.id, |next| next.alter_topic(alter))
             }
@@ -383,6 +386,7 @@ impl State {
                 self.next_producer_id = first.saturating_add(allocate.count);
                 Ok(first)
             }
+            CommandKind::SkipOffsets(_) => Ok(self.skip_everywhere()),
             CommandKind::NoteSkips(note) => self.note_skips(*note),
             CommandKind::NoteGap(gap) => self.note_gap(gap, time_ms),
             CommandKind::SetBucket(set) => self.set_bucket(set),
@@ -512,7 +516,7 @@ impl State {
             return Err(Rejection::NodeInUse(new.id));
         }
         if known.is_none() && self.nodes.len() >= NODES_MAX {
-            return Err(Rejection::LimitReached(NODES_MAX as u64));
+            return Err(Rejection::limit(NODES_MAX, "nodes"));
         }
         let (incarnation, state) = match known {
             Some(known) if is_same => (known.incarnation, known.state),
@@ -633,7 +637,7 @@ impl State {
     ) -> Result<Vec<Partition>, Rejection> {
         let count = self.partitions();
         if count + placements.len() > PARTITIONS_MAX {
-            return Err(Rejection::LimitReached(PARTITIONS_MAX as u64));
+            return Err(Rejection::limit(PARTITIONS_MAX, "partitions in the cluster"));
         }
         // All checks come first, so that a rejected command uses no incarnation.
         for placement in placements {
@@ -693,9 +697,20 @@ impl State {
             return Err(Rejection::Invalid(text));
         }
         let partitions = self.new_partitions(&create.partitions)?;
-        let CreateTopic { id, name, config, settings, owner, .. } = create.clone();
+        let CreateTopic { id, name, config, settings, owner, has_default_replicas, .. } =
+            create.clone();
         let root = root_of(id);
-        Ok(Topic { id, root, name, config, partitions, settings, owner, ..Topic::default() })
+        Ok(Topic {
+            id,
+            root,
+            name,
+            config,
+            partitions,
+            settings,
+            owner,
+            has_default_replicas,
+            ..Topic::default()
+        })
     }
 
     pub(crate) fn alter_topic(&mut self, alter: &AlterTopic) -> Result<CommandResult, Rejection> {
@@ -723,7 +738,7 @@ impl State {
             return Err(Rejection::Stale);
         }
         if count + add.partitions.len() > TOPIC_PARTITIONS_MAX {
-            return Err(Rejection::LimitReached(TOPIC_PARTITIONS_MAX as u64));
+            return Err(Rejection::limit(TOPIC_PARTITIONS_MAX, "partitions in a topic"));
         }
         self.check_partition_quotas(&topic.name, add.partitions.len())?;
         let partitions = self.new_partitions(&add.partitions)?;
@@ -741,6 +756,7 @@ impl State {
             self.delete_group(DeleteGroup::forced(queue, false))?;
         }
         self.groups.forget_topic(id, &topic.name);
+        self.note_used_name(&topic);
         self.gaps.retain(|(topic, _), _| *topic != id);
         Ok(0)
     }
@@ -797,6 +813,11 @@ impl State {
             target.clear();
         }
         found.assign(replicas, target);
+        if r#move.nodes.len() < partition.desired_replicas().len() {
+            // The operator has chosen fewer replicas, so they must not come back.
+            self.topics.get_mut(&r#move.id).expect("it has the partition").has_default_replicas =
+                false;
+        }
         Ok(0)
     }
 
@@ -873,6 +894,14 @@ impl State {
         self.skips_max = self.skips_max.max(total);
     }
 
+    fn skip_everywhere(&mut self) -> CommandResult {
+        let topics = self.topics().filter(|it| it.is_shared() && it.accepts_records());
+        for id in topics.map(|topic| topic.id).collect::<Vec<_>>() {
+            self.add_skips(id, None, 1);
+        }
+        0
+    }
+
     fn note_skips(&mut self, note: NoteSkips) -> Result<CommandResult, Rejection> {
         let due = self.partition_mut(note.topic, note.partition)?.skips.get_or_insert_default();
         due.total = due.total.max(note.total);
@@ -915,6 +944,7 @@ impl State {
             lost_incarnations: self.lost_incarnations.clone(),
             bucket: self.bucket().cloned(),
             skips_max: self.skips_max,
+            used_names: BTreeMap::clone(&self.used_names),
             pair: self.pair.clone(),
             topology: self.exchanges.topology().unless_empty(),
         };
@@ -970,6 +1000,7 @@ impl TryFrom<Checkpoint> for State {
             lost_incarnations: checkpoint.lost_incarnations,
             bucket: checkpoint.bucket.map(Arc::new),
             skips_max: checkpoint.skips_max,
+            used_names: Arc::new(checkpoint.used_names),
             pair: checkpoint.pair,
         })
     }

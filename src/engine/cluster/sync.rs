@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use quipu_protocol::types::NAME_BYTES_MAX;
+use quipu_protocol::types::{Level, NAME_BYTES_MAX};
 use uuid::Uuid;
 
 use super::command::{
@@ -25,6 +25,7 @@ use super::metadata::COMMAND_BYTES_MAX;
 use super::placement::PlacementError;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
+use super::used_names::UsedName;
 use crate::group::{DeleteGroup, Group, StoredGroup};
 
 /// The beginning of the names of topics that are set aside.
@@ -42,6 +43,9 @@ pub struct Definitions {
     pub topology: Topology,
     #[prost(message, repeated, tag = "4")]
     pub users: Vec<User>,
+    /// See [`Checkpoint::used_names`](super::command::Checkpoint::used_names).
+    #[prost(btree_map = "string, uint64", tag = "5")]
+    pub used_names: BTreeMap<String, u64>,
 }
 
 /// The fields of a [`Topic`] that both clusters share.
@@ -69,6 +73,8 @@ pub struct SharedTopic {
     /// The number of replicas in the primary. The standby uses it only for new partitions.
     #[prost(uint32, tag = "10")]
     pub replicas: u32,
+    #[prost(bool, tag = "11")]
+    pub has_default_replicas: bool,
 }
 
 /// Changes the definitions of a standby, if its pair still has this version.
@@ -97,7 +103,7 @@ pub struct SyncTarget {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Change {
-    #[prost(oneof = "ChangeKind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "ChangeKind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub kind: Option<ChangeKind>,
 }
 
@@ -129,6 +135,8 @@ pub enum ChangeKind {
     CaughtUp(Id),
     #[prost(message, tag = "12")]
     SetAside(SetTopicAside),
+    #[prost(message, tag = "13")]
+    SetUsedName(UsedName),
 }
 
 /// Creates or updates a topic of a standby.
@@ -212,6 +220,17 @@ pub enum SyncError {
     Rejected(#[from] Rejection),
 }
 
+impl Definitions {
+    /// Removes what a standby at `level` cannot store. It follows after the standby's upgrade.
+    pub fn limit_to(&mut self, level: Level) {
+        if level < Level::SECOND {
+            self.topics.iter_mut().for_each(|topic| topic.has_default_replicas = false);
+            self.topology.limit_to(level);
+            self.used_names.clear();
+        }
+    }
+}
+
 impl SharedTopic {
     fn of(topic: &Topic, primary_id: Option<Id>, replicas: u32) -> Self {
         Self {
@@ -225,6 +244,7 @@ impl SharedTopic {
             downtime: topic.downtime,
             owner: topic.owner,
             replicas,
+            has_default_replicas: topic.has_default_replicas,
         }
     }
 }
@@ -249,6 +269,7 @@ impl State {
         }
         definitions.topology = exchanges.topology();
         definitions.users = self.users().cloned().collect();
+        definitions.used_names.clone_from(&self.used_names);
         definitions
     }
 
@@ -271,6 +292,14 @@ impl State {
         plan.put_topology(&wanted.topology)?;
         for user in wanted.users.iter().filter(|user| self.user(&user.name) != Some(user)) {
             plan.push(ChangeKind::PutUser(user.clone()))?;
+        }
+        // The removals come first, so that there is room for the other names.
+        let removed = self.used_names.keys().filter(|name| !wanted.used_names.contains_key(*name));
+        for name in removed.chain(wanted.used_names.keys()) {
+            let skips = wanted.used_names.get(name).copied();
+            if self.used_names.get(name).copied() != skips {
+                plan.push(ChangeKind::SetUsedName(UsedName { name: name.clone(), skips }))?;
+            }
         }
         Ok(split(plan.changes, self.pair.version, target))
     }
@@ -315,6 +344,7 @@ impl State {
             }
             ChangeKind::CaughtUp(id) => self.note_caught_up(*id)?,
             ChangeKind::SetAside(set) => self.set_aside(set)?,
+            ChangeKind::SetUsedName(used) => self.set_used_name(&used.name, used.skips),
         }
         Ok(())
     }
@@ -345,6 +375,7 @@ impl State {
         topic.additions.clone_from(&shared.additions);
         topic.downtime = shared.downtime;
         topic.owner = shared.owner;
+        topic.has_default_replicas = shared.has_default_replicas;
         Ok(())
     }
 

@@ -47,21 +47,34 @@ pub struct TopicConfig {
 }
 
 impl TopicConfig {
-    /// Takes the settings in which `after` differs from `before`, except for the durability.
-    pub(super) fn adopt_changes(&mut self, before: Self, after: Self) {
-        fn pick<T: Copy + PartialEq>(own: T, before: T, after: T) -> T {
-            if before == after { own } else { after }
+    /// Takes the settings in which `after` differs from `before`, except for the durability, and
+    /// for those that `is_own` selects by their name and by whether they differ from `before`.
+    pub(super) fn adopt_changes(
+        &mut self,
+        before: Self,
+        after: Self,
+        is_own: impl Fn(&str, bool) -> bool,
+    ) {
+        fn pick<T: Copy + PartialEq>(
+            is_own: impl Fn(bool) -> bool,
+            [own, before, after]: [T; 3],
+        ) -> T {
+            if before == after || is_own(own != before) { own } else { after }
         }
-        let retention = |config: Self| (config.is_kept_until_consumed, config.needs_subscribers);
-        let (is_kept_until_consumed, needs_subscribers) =
-            pick(retention(*self), retention(before), retention(after));
+        let configs = [*self, before, after];
+        let (is_kept_until_consumed, needs_subscribers) = pick(
+            |differs| is_own("retention", differs),
+            configs.map(|config| (config.is_kept_until_consumed, config.needs_subscribers)),
+        );
         *self = Self {
             is_memory: self.is_memory,
-            retention_ms: pick(self.retention_ms, before.retention_ms, after.retention_ms),
+            retention_ms: pick(
+                |differs| is_own("retention.ms", differs),
+                configs.map(|config| config.retention_ms),
+            ),
             retention_bytes: pick(
-                self.retention_bytes,
-                before.retention_bytes,
-                after.retention_bytes,
+                |differs| is_own("retention.bytes", differs),
+                configs.map(|config| config.retention_bytes),
             ),
             is_kept_until_consumed,
             needs_subscribers,
@@ -226,6 +239,10 @@ pub struct Topic {
     /// Present if the topic only keeps records that never reached the primary.
     #[prost(message, optional, tag = "13")]
     pub set_aside: Option<SetAside>,
+    /// True if nobody has chosen the number of replicas, so the topic gets more when the cluster
+    /// grows. From level 4.
+    #[prost(bool, tag = "14")]
+    pub has_default_replicas: bool,
 }
 
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.

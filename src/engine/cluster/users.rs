@@ -99,6 +99,10 @@ impl KafkaAcl {
     pub const GROUP: i8 = 3;
     pub const CLUSTER: i8 = 4;
     pub const TRANSACTIONAL_ID: i8 = 5;
+    /// Operations.
+    pub const ALL: i8 = 2;
+    pub const CREATE: i8 = 5;
+    pub const DELETE: i8 = 6;
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -160,6 +164,16 @@ impl User {
     /// Returns true if the user has a permission for the topics or groups with a name, or for all
     /// that match a pattern. An empty name stands for any topic or group.
     pub fn may(&self, permission: Permission, name: &str) -> bool {
+        self.may_by(permission, name, |_| true)
+    }
+
+    /// Like [`Self::may`], but only with the grants that `counts` accepts.
+    pub fn may_by(
+        &self,
+        permission: Permission,
+        name: &str,
+        counts: impl Fn(&Grant) -> bool,
+    ) -> bool {
         let is_link_group = permission == Permission::Group && name.starts_with(LINK_PREFIX);
         for grant in &self.grants {
             let granted = grant.permission();
@@ -184,7 +198,7 @@ impl User {
                 // A name that is too long matches no pattern, because matching could take seconds.
                 continue;
             }
-            if matches(&grant.name, name) {
+            if matches(&grant.name, name) && counts(grant) {
                 return true;
             }
         }
@@ -243,14 +257,10 @@ impl User {
         false
     }
 
-    /// Returns true if the user may see everything in lists. A link copies the definitions of all
-    /// topics and groups, so the user of a link may, too.
+    /// Returns true if the user may see everything in lists.
     pub fn sees_all(&self) -> bool {
-        self.grants.iter().any(|grant| match grant.permission() {
-            Permission::Admin | Permission::Monitor => true,
-            Permission::Group => grant.name.starts_with(LINK_PREFIX),
-            _ => false,
-        })
+        let mut granted = self.grants.iter().map(Grant::permission);
+        granted.any(|granted| matches!(granted, Permission::Admin | Permission::Monitor))
     }
 }
 
@@ -384,7 +394,7 @@ impl State {
             return Err(Rejection::Stale);
         }
         if before.is_none() && self.users.len() >= USERS_MAX {
-            return Err(Rejection::LimitReached(USERS_MAX as u64));
+            return Err(Rejection::limit(USERS_MAX, "users"));
         }
         let users = self.users_mut();
         match after {

@@ -73,7 +73,7 @@ impl Groups {
             return Err(Rejection::GroupExists(group.name.clone()));
         }
         if self.by_id.len() >= GROUPS_MAX {
-            return Err(Rejection::LimitReached(GROUPS_MAX as u64));
+            return Err(Rejection::limit(GROUPS_MAX, "groups and queues"));
         }
         let needs_topics =
             !matches!(group.mode(), Mode::Link | Mode::Classic) && !group.settings().is_share_group;
@@ -492,10 +492,10 @@ fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {
     }
     let topics = new.kafka.as_ref().map_or(0, |kafka| kafka.topics.len());
     if topics > KAFKA_TOPICS_MAX {
-        return Err(Rejection::LimitReached(KAFKA_TOPICS_MAX as u64));
+        return Err(Rejection::limit(KAFKA_TOPICS_MAX, "topics in a group"));
     }
     if !is_known && previous.is_none() && group.members.len() >= MEMBERS_MAX {
-        return Err(Rejection::LimitReached(MEMBERS_MAX as u64));
+        return Err(Rejection::limit(MEMBERS_MAX, "members in a group"));
     }
     Ok(())
 }

@@ -53,6 +53,8 @@ struct Checkpoint {
     skips: Vec<OffsetRange>,
     #[prost(uint64, tag = "15")]
     skipped_losses: u64,
+    #[prost(uint64, tag = "16")]
+    lead_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -86,6 +88,7 @@ impl From<&State> for Checkpoint {
             archive: state.archive(),
             skips: state.skips.clone(),
             skipped_losses: state.skipped_losses,
+            lead_ms: state.lead_ms,
         }
     }
 }
@@ -132,6 +135,7 @@ impl TryFrom<Checkpoint> for State {
             archive: checkpoint.archive.map(Box::new),
             skips: checkpoint.skips,
             skipped_losses: checkpoint.skipped_losses,
+            lead_ms: checkpoint.lead_ms,
         })
     }
 }

@@ -342,6 +342,11 @@ impl Command {
     /// set.
     pub fn level(&self) -> Level {
         match self {
+            Self::Coordinate(Coordinate { step: Some(super::Step::Finish(finish)), .. })
+                if finish.content_crc != 0 =>
+            {
+                Level::SECOND
+            }
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

@@ -103,7 +103,10 @@ pub enum Rejection {
         current: u64,
     },
     /// The producer has no open transaction in this partition.
-    #[error("the producer has no open transaction")]
+    #[error(
+        "the producer has no open transaction, or the partition has its maximum of {} of them",
+        super::transaction::OPEN_TRANSACTIONS_MAX
+    )]
     NoTransaction,
     /// Another transaction must end first.
     #[error("another transaction is still open; try again in a moment")]

@@ -332,7 +332,7 @@ impl Groups {
         request: &ListOpenRequest,
         leader: LeaderTime,
     ) -> Vec<OpenRecord> {
-        self.queues.get(id).map(|queue| queue.list(request, leader)).unwrap_or_default()
+        self.queues.get(id).map_or_default(|queue| queue.list(request, leader))
     }
 
     /// Adds the groups of an origin, up to the maximum number.

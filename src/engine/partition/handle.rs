@@ -488,7 +488,7 @@ impl Handle {
     /// [`RequestError`].
     pub async fn origin_group_positions(&self) -> Result<Vec<Position>, RequestError> {
         let positions = |mirror: &Mirror| mirror.state().groups().positions();
-        self.read(move |state| state.mirror().map(positions).unwrap_or_default()).await
+        self.read(move |state| state.mirror().map_or_default(positions)).await
     }
 
     /// Returns the open transactions of the partition.
@@ -557,6 +557,22 @@ impl Handle {
     pub async fn mirrored_deletions(&self) -> Result<u64, RequestError> {
         let deleted_before = |mirror: &Mirror| mirror.state().compaction().deleted_before;
         self.read(move |state| state.mirror().map_or(0, deleted_before)).await
+    }
+
+    /// Returns the offset before which tombstones can be missing in this partition.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn tombstones_deleted_before(&self) -> Result<u64, RequestError> {
+        Ok(self.compaction().await?.deleted_before.max(self.mirrored_deletions().await?))
+    }
+
+    /// See [`State::lead_ms`].
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn lead_ms(&self) -> Result<u64, RequestError> {
+        self.read(State::lead_ms).await
     }
 
     /// Returns the objects of the partition.

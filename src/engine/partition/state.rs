@@ -18,7 +18,7 @@ use super::mirror::role::Role;
 use super::producers::{AppendResult, ProducerUpdate, Producers, SequenceCheck};
 use super::queue::command::Settlement;
 use super::transaction::coordinator::Coordinator;
-use crate::storage::{EntryHeader, Kind};
+use crate::storage::{EntryHeader, Kind, LEAD_MS_MIN};
 
 /// The state of a partition after an entry.
 ///
@@ -39,6 +39,8 @@ pub struct State {
     pub(super) skips: Vec<OffsetRange>,
     /// The [`DueSkips::losses`](super::DueSkips::losses) of the last skip in this log.
     pub(super) skipped_losses: u64,
+    /// The largest [`EntryHeader::lead_ms`] so far, or 0 while no entry had more than the minimum.
+    pub(super) lead_ms: u64,
 }
 
 /// The time by which producers expire.
@@ -165,7 +167,14 @@ impl State {
             archive: None,
             skips: Vec::new(),
             skipped_losses: 0,
+            lead_ms: 0,
         }
+    }
+
+    /// Returns the largest [`EntryHeader::lead_ms`] of the partition's records.
+    pub fn lead_ms(&self) -> u64 {
+        let of_origin = self.mirror().map_or(LEAD_MS_MIN, |mirror| mirror.state().lead_ms());
+        self.lead_ms.max(of_origin)
     }
 
     /// Returns the state of a log that starts after entry `index`, without earlier entries.
@@ -220,6 +229,9 @@ impl State {
         assert!(index == next, "cannot apply entry {index}, because {next} comes next");
         self.applied_index = index;
         self.time.advance(header.append_time_ms);
+        if header.lead_ms() > LEAD_MS_MIN {
+            self.lead_ms = self.lead_ms.max(header.lead_ms());
+        }
         if let (Kind::Records, Some(mirror)) = (header.kind, &mut self.mirror) {
             let effect = Effect::Records(mirror.apply_records(header));
             return Applied { index, term: header.term, effect };

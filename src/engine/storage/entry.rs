@@ -34,8 +34,13 @@ pub(super) const COMPACTED: u16 = 4;
 pub const TRANSACTIONAL: u16 = 8;
 /// Flag of an entry that ends a transaction whose records are not shown to readers.
 pub const ABORTED: u16 = 16;
+/// The bits of the flags with the class of [`EntryHeader::lead_ms`]. From level 4.
+const LEAD: u16 = 0b1111 << LEAD_SHIFT;
+const LEAD_SHIFT: u32 = 5;
+/// The lead of class 0. Each further class has four times as much, and the last one has no limit.
+pub const LEAD_MS_MIN: u64 = 1_000;
 /// All flags of an entry.
-const FLAGS: u16 = 0b1_1111;
+const FLAGS: u16 = 0b1_1111 | LEAD;
 
 /// Type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
@@ -133,12 +138,32 @@ impl EntryHeader {
         self.flags & TRANSACTIONAL != 0
     }
 
+    /// Returns an upper limit of the time by which an event time in the batch is later than the
+    /// append time. Searches by event time begin that much earlier.
+    pub fn lead_ms(&self) -> u64 {
+        match self.flags & LEAD {
+            LEAD => u64::MAX,
+            class => LEAD_MS_MIN << (2 * (class >> LEAD_SHIFT)),
+        }
+    }
+
+    /// Raises [`Self::lead_ms`] to at least `lead_ms`.
+    pub fn raise_lead(&mut self, lead_ms: u64) {
+        while self.lead_ms() < lead_ms {
+            self.flags += 1 << LEAD_SHIFT;
+        }
+    }
+
     /// Returns the level to which the entry belongs, without its payload.
     pub fn level(&self) -> Level {
         const {
-            assert!(FLAGS == 0b1_1111 && FORMAT_MAX == 2, "give new flags and formats a level");
+            assert!(
+                FLAGS == 0b1_1111_1111 && FORMAT_MAX == 2,
+                "give new flags and formats a level"
+            );
         }
         match self.kind {
+            _ if self.flags & LEAD != 0 => Level::SECOND,
             Kind::Records
             | Kind::NoOp
             | Kind::Membership

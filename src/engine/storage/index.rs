@@ -214,7 +214,8 @@ impl SparseIndex {
         if !good {
             return None;
         }
-        let rows: Vec<IndexEntry> = rows.chunks_exact(ROW_BYTES).map(parse_row).collect();
+        let rows: Vec<IndexEntry> =
+            rows.as_chunks::<ROW_BYTES>().0.iter().map(|row| parse_row(row)).collect();
         let record_bytes = u64_at(header, 32);
         rows.is_sorted_by(follows).then(|| (Self { rows, record_bytes }, u64_at(header, 16)))
     }

@@ -292,7 +292,7 @@ pub async fn list(
     }
     let (topics, next) = Page::beside(&response).take(topics, usize::MAX);
     response.topics = topics;
-    response.next_page_token = next.map(|topic| topic.name).unwrap_or_default();
+    response.next_page_token = next.map_or_default(|topic| topic.name);
     Ok(response)
 }
 

@@ -142,7 +142,8 @@ async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
         // The topics would receive fewer replicas than the cluster can hold.
         return Err(Error::Starting);
     }
-    let (definitions, target) = fetch_definitions(context, state).await?;
+    let (mut definitions, target) = fetch_definitions(context, state).await?;
+    definitions.limit_to(state.level());
     let _placing = context.lock_placement().await;
     let slots = context.node().all_replica_slots();
     let default = topic::replicas_of(0, state)?;

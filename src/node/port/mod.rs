@@ -372,7 +372,7 @@ impl PortService {
     /// Serves a request of an AWS client.
     async fn call_aws(self, signature: Signature, mut request: Request<Body>) -> Response<Body> {
         let connection: Option<&Connection> = request.extensions().get();
-        let client = connection.map(|from| from.client.clone()).unwrap_or_default();
+        let client = connection.map_or_default(|from| from.client.clone());
         let is_encrypted = connection.is_some_and(|from| from.is_encrypted);
         let refusal = connection.and_then(|from| from.admission.err());
         let api = self.api.get().cloned();
@@ -417,7 +417,7 @@ impl PortService {
         let connection: Option<&Connection> = request.extensions().get();
         let refusal = connection.and_then(|from| from.admission.err());
         Source {
-            client: connection.map(|from| from.client.clone()).unwrap_or_default(),
+            client: connection.map_or_default(|from| from.client.clone()),
             lacks_tls: refusal == Some(Refusal::NoTls),
             has_certificate: connection.is_some_and(|from| from.certificate.is_some()),
             advertised: connection.and_then(|from| from.advertised.clone()),

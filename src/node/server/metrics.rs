@@ -254,7 +254,7 @@ impl Snapshot {
 
     /// Returns the number of bytes in use, and their maximum.
     fn client_memory(&self) -> (u64, u64) {
-        self.context.clients().memory.get().map(ClientMemory::used_bytes).unwrap_or_default()
+        self.context.clients().memory.get().map_or_default(ClientMemory::used_bytes)
     }
 
     fn open_connections(&self) -> u64 {

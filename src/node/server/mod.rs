@@ -400,7 +400,7 @@ fn registration(
         rack: config.rack.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: cluster::command::NodeState::Active as i32,
-        http_address: addresses.http.map(|http| http.to_string()).unwrap_or_default(),
+        http_address: addresses.http.map_or_default(|http| http.to_string()),
         has_tls: config.tls.dir.is_some(),
         level: Level::NEWEST.0,
         standby_peer: config.standby_peer.clone(),

@@ -35,5 +35,6 @@ pub(super) fn start(
     quipu_bucket::start_tasks(context, config.storage.segment_bytes, &mut tasks);
     quipu_link::start_tasks(context, &mut tasks);
     tasks.spawn(context.runner().guard("capacity", capacity.report(context.node().clone())));
+    tasks.spawn(context.runner().guard("pauses", context.clone().watch_pauses()));
     tasks
 }

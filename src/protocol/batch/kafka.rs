@@ -180,6 +180,7 @@ pub fn from_kafka(
     let mut builder = BatchBuilder::with_capacity(*limits, input.0.len() + growth);
     let mut headers = Vec::new();
     let mut has_all_keys = true;
+    let mut latest_event_ms = None;
     for ordinal in 0..header.record_count {
         let len = input.length()?.ok_or(invalid("a record has no length"))?;
         let mut record = Input(input.take(len)?);
@@ -189,6 +190,7 @@ pub fn from_kafka(
             read.event_time_ms = None;
         }
         has_all_keys &= read.key.is_some();
+        latest_event_ms = latest_event_ms.max(read.event_time_ms);
         builder.append(&Record { headers: &headers, ..read })?;
         if !record.0.is_empty() {
             return Err(invalid("a record is longer than its fields"));
@@ -203,7 +205,10 @@ pub fn from_kafka(
     }
     let (summary, crc) = match decompressed_bytes(&batch) {
         // The builder has checked each record.
-        None => (Summary::plain(header.record_count, batch.len() as u32), payload_crc(&batch)),
+        None => (
+            Summary::plain(header.record_count, batch.len() as u32, latest_event_ms),
+            payload_crc(&batch),
+        ),
         // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, records that
         // the server acknowledges would be lost.
         Some(_) => {
@@ -222,8 +227,9 @@ pub fn from_kafka(
     })
 }
 
-/// Returns true if two stored batches have the same records. Their times can differ.
-pub fn have_same_records(first: &[u8], second: &[u8]) -> bool {
+/// Returns true if two stored batches have the same keys and values, and with `compares_headers`
+/// also the same headers. Their times and their encodings can differ.
+pub fn have_same_records(first: &[u8], second: &[u8], compares_headers: bool) -> bool {
     let limits = Limits::STORED;
     let mut scratch = Scratch::default();
     let mut other_scratch = Scratch::default();
@@ -231,7 +237,7 @@ pub fn have_same_records(first: &[u8], second: &[u8]) -> bool {
     let Ok(second) = verify(second, None, &limits, &mut other_scratch) else { return false };
     let is_same = |(first, second): (RecordView<'_>, RecordView<'_>)| {
         (first.key, first.value) == (second.key, second.value)
-            && first.headers().eq(second.headers())
+            && (!compares_headers || first.headers().eq(second.headers()))
     };
     first.records().len() == second.records().len()
         && first.records().zip(second.records()).all(is_same)

@@ -14,13 +14,11 @@ fn murmur2(bytes: &[u8]) -> u32 {
     const MULTIPLIER: u32 = 0x5BD1_E995;
     const SEED: u32 = 0x9747_B28C;
     let mut hash = SEED ^ bytes.len() as u32;
-    let mut words = bytes.chunks_exact(4);
-    for word in &mut words {
-        let word = u32::from_le_bytes(word.try_into().expect("a chunk has four bytes"));
-        let word = word.wrapping_mul(MULTIPLIER);
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        let word = u32::from_le_bytes(*word).wrapping_mul(MULTIPLIER);
         hash = hash.wrapping_mul(MULTIPLIER) ^ (word ^ word >> 24).wrapping_mul(MULTIPLIER);
     }
-    let rest = words.remainder();
     if !rest.is_empty() {
         let rest = rest.iter().rev().fold(0, |rest, byte| rest << 8 | u32::from(*byte));
         hash = (hash ^ rest).wrapping_mul(MULTIPLIER);

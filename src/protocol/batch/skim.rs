@@ -65,13 +65,21 @@ pub struct Summary {
     /// The uncompressed size, in bytes. It equals the payload size if the batch is not compressed.
     /// For a compressed batch that was only skimmed, this is the declared size.
     pub uncompressed_bytes: u32,
+    /// The latest event time of a record. Unknown for a compressed batch that was only skimmed.
+    pub latest_event_ms: Option<i64>,
 }
 
 impl Summary {
     /// Creates the summary of an uncompressed batch.
     #[cfg(feature = "server")]
-    pub(super) fn plain(record_count: u32, bytes: u32) -> Self {
-        Self { codec: Codec::None, record_count, payload_bytes: bytes, uncompressed_bytes: bytes }
+    pub(super) fn plain(record_count: u32, bytes: u32, latest_event_ms: Option<i64>) -> Self {
+        Self {
+            codec: Codec::None,
+            record_count,
+            payload_bytes: bytes,
+            uncompressed_bytes: bytes,
+            latest_event_ms,
+        }
     }
 }
 
@@ -174,14 +182,15 @@ fn verify_any<'a>(
         return Ok(Verified { summary, crc, plain: payload, offset_deltas: form.offset_deltas });
     }
     let plain = scratch.decompress(&summary, form.compressed)?;
-    let Form { offset_deltas, records_found, .. } = skim_decompressed(plain, limits)?;
+    let Form { offset_deltas, records_found, latest_event_ms, .. } =
+        skim_decompressed(plain, limits)?;
     let declared = summary.record_count;
     if records_found != u64::from(declared) {
         let found = u32::try_from(records_found).unwrap_or(u32::MAX);
         let fault = Fault::RecordCount { declared, found };
         return Err(corrupt(form.compressed.position, fault));
     }
-    Ok(Verified { summary, crc, plain, offset_deltas })
+    Ok(Verified { summary: Summary { latest_event_ms, ..summary }, crc, plain, offset_deltas })
 }
 
 fn refuse_offset_deltas(deltas: Option<Wire<'_>>) -> Result<(), Error> {
@@ -265,7 +274,13 @@ fn skim_form<'a>(payload: &'a [u8], limits: &Limits) -> Result<(Summary, Form<'a
         Codec::None => (form.check_plain(limits)?, payload_bytes),
         Codec::Lz4 | Codec::Zstd => form.check_compressed(limits)?,
     };
-    let summary = Summary { codec, record_count, payload_bytes, uncompressed_bytes };
+    let summary = Summary {
+        codec,
+        record_count,
+        payload_bytes,
+        uncompressed_bytes,
+        latest_event_ms: form.latest_event_ms,
+    };
     Ok((summary, form))
 }
 
@@ -293,6 +308,7 @@ fn skim_decompressed<'a>(plain: &'a [u8], limits: &Limits) -> Result<Form<'a>, E
 struct Form<'a> {
     codec: u64,
     records_found: u64,
+    latest_event_ms: Option<i64>,
     record_count: u64,
     uncompressed_bytes: u64,
     compressed: Compressed<'a>,
@@ -309,8 +325,9 @@ impl<'a> Form<'a> {
             let start = wire.position();
             let key = wire.key()?;
             if key == batch_field::RECORDS {
-                skim_record(wire.message()?, limits)
+                let event_ms = skim_record(wire.message()?, limits)
                     .map_err(|error| with_ordinal(error, form.records_found))?;
+                form.latest_event_ms = form.latest_event_ms.max(event_ms);
                 form.records_found += 1;
             } else {
                 wire = form.read_rare_field(wire, key, start, &mut seen)?;
@@ -396,8 +413,9 @@ impl Seen {
 }
 
 /// Skims one record. Errors have the ordinal 0.
+/// Returns the event time of the record.
 #[inline]
-fn skim_record(mut wire: Wire<'_>, limits: &Limits) -> Result<(), Error> {
+fn skim_record(mut wire: Wire<'_>, limits: &Limits) -> Result<Option<i64>, Error> {
     if wire.remaining() > limits.record_bytes_max as usize {
         let found = wire.remaining();
         return Err(record_too_large(Measure::Bytes, found, limits.record_bytes_max));
@@ -419,7 +437,7 @@ fn skim_record(mut wire: Wire<'_>, limits: &Limits) -> Result<(), Error> {
     if rare.headers > limits.headers_max as usize {
         return Err(record_too_large(Measure::Headers, rare.headers, limits.headers_max));
     }
-    Ok(())
+    Ok(rare.event_ms)
 }
 
 /// The fields of a record except the key and the value.
@@ -427,6 +445,7 @@ fn skim_record(mut wire: Wire<'_>, limits: &Limits) -> Result<(), Error> {
 struct RareFields {
     seen: Seen,
     headers: usize,
+    event_ms: Option<i64>,
 }
 
 impl RareFields {
@@ -444,7 +463,7 @@ impl RareFields {
                 self.headers += 1;
             }
             record_field::EVENT_TIME_MS => {
-                wire.varint()?;
+                self.event_ms = Some(wire.varint()?.cast_signed());
                 self.seen.once(key, start)?;
             }
             _ => wire = wire.skip_unknown(key, start, record_field::END)?,

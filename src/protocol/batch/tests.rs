@@ -339,7 +339,9 @@ proptest! {
         let mut scratch = Scratch::default();
         let limits = Limits::default();
         let batch = verify(&payload, Some(payload_crc(&payload)), &limits, &mut scratch).unwrap();
-        prop_assert_eq!(batch.summary(), skim(&payload, &limits).unwrap());
+        let latest_event_ms = records.iter().filter_map(|record| record.event_time_ms).max();
+        let skimmed = skim(&payload, &limits).unwrap();
+        prop_assert_eq!(batch.summary(), crate::batch::Summary { latest_event_ms, ..skimmed });
         prop_assert_eq!(batch.summary().record_count as usize, records.len());
         prop_assert_eq!(batch.summary().uncompressed_bytes as usize, plain_bytes(&payload));
         for (ordinal, expected) in (0..).zip(&records) {

@@ -37,6 +37,8 @@ pub enum Object {
     Described,
     /// The name of a topic that the request creates. The permission to create it is enough.
     NewTopic,
+    /// The name of an object that the request deletes, or whose records it deletes.
+    Deleted,
     /// A name for which the permission is optional. A user with that permission needs no other one.
     Sufficient,
     /// The name of a group, which stands for all its topics.
@@ -118,6 +120,10 @@ pub(super) mod kinds {
 
     pub(crate) fn new_topic(permission: Permission, name: &str, visit: Visit<'_>) {
         visit(Need::new(permission, Object::NewTopic, name));
+    }
+
+    pub(crate) fn deleted(permission: Permission, name: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::Deleted, name));
     }
 
     pub(crate) fn sufficient(permission: Permission, name: &str, visit: Visit<'_>) {

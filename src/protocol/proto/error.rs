@@ -35,7 +35,7 @@ const NOT_STORED_HEADER: &str = "quipu-not-stored";
 pub enum Effect {
     /// Nothing was changed, and the same call may succeed now or later.
     NotApplied,
-    /// The call was applied completely or not at all.
+    /// The call may have been applied.
     Unknown,
     /// Nothing was changed, and the same call will fail again.
     Final,
@@ -102,7 +102,7 @@ impl Reason {
     /// Returns the effect of a call that failed for this reason.
     pub fn effect(self) -> Effect {
         match self {
-            Self::OutcomeUnknown => Effect::Unknown,
+            Self::OutcomeUnknown | Self::PartlyStored => Effect::Unknown,
             _ if self.handling().retry_after_ms.is_some() => Effect::NotApplied,
             _ => Effect::Final,
         }
@@ -156,7 +156,7 @@ fn is_after_end(error: &(dyn std::error::Error + 'static)) -> bool {
 pub fn detail_of(status: &Status) -> ErrorDetail {
     let details = status.get_error_details();
     let retry_after = details.retry_info().and_then(|info| info.retry_delay);
-    let metadata = details.error_info().map(|info| info.metadata.clone()).unwrap_or_default();
+    let metadata = details.error_info().map_or_default(|info| info.metadata.clone());
     ErrorDetail {
         code: status.code().into(),
         reason: reason_of(status).unwrap_or(Reason::Unspecified).into(),
@@ -213,7 +213,8 @@ mod tests {
         for reason in Reason::ALL {
             let code = reason.handling().code;
             let allows_retry = matches!(code, Code::Unavailable | Code::ResourceExhausted);
-            assert_eq!(allows_retry, reason.effect() != Effect::Final, "{reason:?} has {code:?}");
+            let may_help = reason.effect() != Effect::Final && *reason != Reason::PartlyStored;
+            assert_eq!(allows_retry, may_help, "{reason:?} has {code:?}");
         }
     }
 

@@ -187,7 +187,7 @@ mod tests {
         };
         let adds = [
             "Add", "Consume", "Create", "Delete", "Detach", "Drop", "Failover", "Produce",
-            "Publish", "Recover", "Redrive", "Reset", "Restore", "Work", "Write",
+            "Publish", "Recover", "Redrive", "Reset", "Restore", "Skip", "Work", "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

@@ -14,6 +14,8 @@ use crate::batch::{from_hex, to_hex};
 
 /// Precedes [`Position::key`] in hexadecimal.
 const KEY: &str = ".key-";
+/// Precedes [`Position::reading_since_ms`].
+const SINCE: &str = ".since-";
 /// The suffix of a position with [`Position::includes_lost_records`].
 const LOST: &str = ".lost";
 
@@ -33,6 +35,9 @@ impl fmt::Display for Position {
         if let Some(key) = &self.key {
             write!(f, "{KEY}{}", to_hex(key))?;
         }
+        if self.reading_since_ms > 0 {
+            write!(f, "{SINCE}{}", self.reading_since_ms)?;
+        }
         if self.includes_lost_records {
             f.write_str(LOST)?;
         }
@@ -49,6 +54,10 @@ impl FromStr for Position {
         let mut rest = text;
         if let Some(before) = rest.strip_suffix(LOST) {
             position.includes_lost_records = true;
+            rest = before;
+        }
+        if let Some((before, since_ms)) = rest.split_once(SINCE) {
+            position.reading_since_ms = number::<i64>(since_ms)?.cast_unsigned();
             rest = before;
         }
         if let Some((before, key)) = rest.split_once(KEY) {
@@ -112,6 +121,7 @@ mod tests {
                 topic_id: valid["topic_id"].as_str().unwrap_or_default().to_owned(),
                 key: valid["key_hex"].as_str().and_then(from_hex),
                 includes_lost_records: valid["lost"] == true,
+                reading_since_ms: valid["since_ms"].as_u64().unwrap_or(0),
             };
             assert_eq!(from_value::<Position>(valid["text"].clone()).unwrap(), expected);
             assert_eq!(&json!(expected), valid.get("canonical").unwrap_or(&valid["text"]));
@@ -128,10 +138,12 @@ mod tests {
             topic_id in "([0-9a-f-]{36})?",
             key: Option<Vec<u8>>,
             includes_lost_records: bool,
+            reading_since_ms in 0..=i64::MAX as u64,
         ) {
             let offsets = offsets.into_iter().collect();
             let key = key.map(Into::into);
-            let position = Position { offsets, topic_id, key, includes_lost_records };
+            let position =
+                Position { offsets, topic_id, key, includes_lost_records, reading_since_ms };
             prop_assert_eq!(position.to_string().parse(), Ok(position));
         }
 

@@ -217,7 +217,7 @@ impl Connector {
             Some(name) => name,
             None => ServerName::try_from(host)?,
         };
-        let server = uri.authority().map(ToString::to_string).unwrap_or_default();
+        let server = uri.authority().map_or_default(ToString::to_string);
         let tcp: TcpStream = self.tcp.call(uri.clone()).await?.into_inner();
         match TlsConnector::from(self.tls.config()).connect(name, tcp).await {
             Ok(stream) => Ok(Either::Right(Box::new(stream.into()))),

@@ -130,7 +130,7 @@ func fromStatus(err error, address string) *Error {
 			kind = ErrConditionFailed
 		case "STALE_POSITION":
 			kind = ErrStalePosition
-		case "OUTCOME_UNKNOWN":
+		case "OUTCOME_UNKNOWN", "PARTLY_STORED":
 			kind = ErrOutcomeUnknown
 		}
 		return &Error{Kind: kind, Reason: match[1], Message: match[2], cause: err}
@@ -141,8 +141,9 @@ func fromStatus(err error, address string) *Error {
 		cause:   err,
 	}
 	switch found.Code() {
-	// The gRPC library reports a broken connection with any of these codes.
-	case codes.Canceled, codes.DeadlineExceeded, codes.Internal, codes.Unavailable, codes.Unknown:
+	// The gRPC library reports a broken connection or an oversized response with these codes.
+	case codes.Canceled, codes.DeadlineExceeded, codes.Internal, codes.ResourceExhausted,
+		codes.Unavailable, codes.Unknown:
 		if !isNotConnected(found.Message()) {
 			converted.Kind = ErrOutcomeUnknown
 		} else {

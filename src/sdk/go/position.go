@@ -19,7 +19,8 @@ import (
 type Position string
 
 var positionPattern = regexp.MustCompile(
-	`^(\d+:\d+(?:,\d+:\d+)*)?(?:@([\da-fA-F-]{36}))?(\.key-((?:[\da-fA-F]{2})*))?(\.lost)?$`)
+	`^(\d+:\d+(?:,\d+:\d+)*)?(?:@([\da-fA-F-]{36}))?(\.key-((?:[\da-fA-F]{2})*))?` +
+		`(?:\.since-(\d+))?(\.lost)?$`)
 
 // ParsePosition validates the text of a position. It returns [ErrInvalidArgument] for other text.
 func ParsePosition(text string) (Position, error) {
@@ -67,7 +68,14 @@ func (p Position) message() (*pb.Position, error) {
 	message := &pb.Position{
 		Offsets:             map[uint32]uint64{},
 		TopicId:             match[2],
-		IncludesLostRecords: match[5] != "",
+		IncludesLostRecords: match[6] != "",
+	}
+	if match[5] != "" {
+		since, err := strconv.ParseUint(match[5], 10, 63)
+		if err != nil {
+			return nil, invalid
+		}
+		message.ReadingSinceMs = since
 	}
 	if match[3] != "" {
 		// The pattern has checked the digits. An empty key must not be nil.
@@ -96,6 +104,9 @@ func positionOf(message *pb.Position) Position {
 	}
 	if message.Key != nil {
 		text += ".key-" + hex.EncodeToString(message.Key)
+	}
+	if message.ReadingSinceMs > 0 {
+		text += ".since-" + strconv.FormatUint(message.ReadingSinceMs, 10)
 	}
 	if message.IncludesLostRecords {
 		text += ".lost"

@@ -267,6 +267,7 @@ func (r *Reader) yieldChunk(
 func (r *Reader) noteAssignments(assignments []*pb.Assignment) {
 	for _, assignment := range assignments {
 		r.position.TopicId, r.position.Key = assignment.TopicId, r.request.Key
+		r.position.ReadingSinceMs = assignment.ReadingSinceMs
 		r.position.Offsets[assignment.Partition] = assignment.NextOffset
 		r.ends[assignment.Partition] = assignment.GetEndOffset()
 	}

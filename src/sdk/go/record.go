@@ -110,7 +110,7 @@ func gapOf(topic string, partition int, gap *pb.ConsumeGap) *Gap {
 // String returns a human-readable description of the gap.
 func (g Gap) String() string {
 	if g.IsSkip {
-		return fmt.Sprintf("%s/%d may have lost records, and continues at offset %d",
+		return fmt.Sprintf("%s/%d was recreated or may have lost records, and continues at offset %d",
 			g.Topic, g.Partition, g.To)
 	}
 	return fmt.Sprintf("the records of %s/%d from offset %d to %d were deleted before they were read",

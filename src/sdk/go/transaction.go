@@ -71,8 +71,8 @@ func (tx *Tx) Ack(job *Job) {
 
 // SetNumber lets a program safely retry the transaction after a restart, as an outbox relay does.
 // The writer is a name that is stable across restarts, and the number increases with each
-// transaction. A transaction with the same number as the last one succeeds but has no effect, and
-// one with a lower number fails with [ErrConflict].
+// transaction. A transaction with the same number as the last one and the same records succeeds
+// but has no effect. One with other records or a lower number fails with [ErrConflict].
 func (tx *Tx) SetNumber(writer string, number uint64) {
 	tx.assertOpen()
 	if writer == "" {

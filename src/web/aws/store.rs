@@ -2,6 +2,7 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use prost::Message as _;
+use quipu_protocol::proto::error::detail_of;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
@@ -133,7 +134,10 @@ pub(super) async fn produce(
     for request in requests {
         let (response, fault) = match caller.call(request).await {
             Ok(response) => (response, None),
-            Err(status) => (partly_stored(&status), Some(status.into())),
+            Err(status) => match first_with_id(&status) {
+                Some(first) => (first, None),
+                None => (partly_stored(&status), Some(status.into())),
+            },
         };
         let topic = Uuid::try_parse(&response.topic_id).unwrap_or_default();
         stored.extend(response.positions.into_iter().map(|position| {
@@ -145,6 +149,18 @@ pub(super) async fn produce(
         }
     }
     (stored, None)
+}
+
+/// Returns the position of the message that has used a deduplication id first. By Amazon's rule, a
+/// later message with that id succeeds, whatever its content.
+fn first_with_id(status: &Status) -> Option<api::ProduceResponse> {
+    let detail = Some(detail_of(status)).filter(|it| it.reason() == api::ErrorReason::IdReused)?;
+    let position = api::RecordPosition {
+        partition: detail.metadata.get("partition")?.parse().ok()?,
+        offset: Some(detail.metadata.get("base_offset")?.parse().ok()?),
+    };
+    let topic_id = detail.metadata.get("topic_id")?.clone();
+    Some(api::ProduceResponse { topic_id, positions: vec![position], ..Default::default() })
 }
 
 /// Returns the positions of the records that a failed call has stored.
@@ -181,12 +197,13 @@ fn deduplication_id(message: &NewMessage, rules: Rules, is_fifo: bool) -> Result
         return Err(Fault::new(FaultKind::MissingParameter, text));
     }
     let id = match &message.message_deduplication_id {
+        // Amazon deduplicates only in FIFO queues and topics.
+        _ if !is_fifo => return Ok(String::new()),
         Some(id) if (1..=ID_BYTES_MAX).contains(&id.len()) => id.clone(),
         Some(id) => {
             let expected = format!("1 to {ID_BYTES_MAX} bytes");
             return Err(Fault::value("MessageDeduplicationId", id, &expected));
         }
-        None if !is_fifo => return Ok(String::new()),
         None if rules.deduplicates_content => {
             let hash = digest(&SHA256, message.message_body.as_bytes());
             hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

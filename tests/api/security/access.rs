@@ -105,6 +105,7 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::Rebalance => {
             one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() })
         }
+        Method::SkipOffsets => one(&[Admin], &api::SkipOffsetsRequest {}),
         Method::FinalizeUpgrade => one(&[Admin], &api::FinalizeUpgradeRequest {}),
         Method::VerifyBucket => one(&[Admin], &api::VerifyBucketRequest::default()),
         Method::SetBucket => one(&[Admin], &api::SetBucketRequest::default()),

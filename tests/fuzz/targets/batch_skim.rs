@@ -42,7 +42,9 @@ fn check(payload: &[u8], scratch: &mut Scratch) {
 }
 
 fn check_accepted(payload: &[u8], skimmed: Result<Summary, Error>, batch: &Verified<'_>) {
-    assert_eq!(skimmed, Ok(batch.summary()));
+    // Skimming does not see the times in a compressed batch.
+    let latest_event_ms = batch.records().filter_map(|record| record.event_time_ms).max();
+    assert_eq!(skimmed.map(|it| Summary { latest_event_ms, ..it }), Ok(batch.summary()));
     let prost = v1::RecordBatch::decode(payload).expect("prost must decode an accepted batch");
     assert_eq!(u64::try_from(prost.codec), Ok(batch.summary().codec.number()));
     if batch.summary().codec == Codec::None {

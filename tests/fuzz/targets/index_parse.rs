@@ -45,7 +45,7 @@ fn rows(bytes: &[u8]) -> Vec<IndexEntry> {
         append_time_ms: number(row, 16).cast_signed(),
         position: number(row, 24),
     };
-    bytes[HEAD_BYTES..].chunks_exact(ROW_BYTES).map(row).collect()
+    bytes[HEAD_BYTES..].as_chunks::<ROW_BYTES>().0.iter().map(|bytes| row(bytes)).collect()
 }
 
 fn follows(a: &IndexEntry, b: &IndexEntry) -> bool {

@@ -83,7 +83,7 @@ fn a_truncated_file_is_corrupt() {
     let (file, position) = position_of(&fixture, 20);
     change(&file, |bytes| bytes.truncate(position as usize + 10));
     expect_damage(&fixture, &file, position, "cannot be read: the file ends at");
-    change(&file, |bytes| bytes.truncate(0));
+    change(&file, Vec::clear);
     expect_damage(&fixture, &file, 0, "neither header can be read");
 }
 

@@ -40,7 +40,7 @@ fn the_documentation_names_existing_code() {
             let source = fs::read_to_string(base.join(file)).ok();
             let is_found = source.is_some_and(|text| name.is_none_or(|name| defines(&text, name)));
             if !is_found {
-                let name = name.map(|name| format!(":{name}")).unwrap_or_default();
+                let name = name.map_or_default(|name| format!(":{name}"));
                 missing.push(format!("{}: {file}{name}", page.display()));
             }
             count += 1;

@@ -110,7 +110,7 @@ async fn a_queue_gets_all_new_records_after_a_recovery() {
     let mut delivered = Vec::new();
     for _ in 0..20 {
         let job = queues::next(&client, "jobs").await;
-        delivered.push(queues::value(&job).parse::<u32>().unwrap());
+        delivered.push(queues::value(&job).split(' ').next().unwrap().parse::<u32>().unwrap());
         queues::ack(&client, &job).await;
     }
     delivered.sort_unstable();
@@ -269,4 +269,39 @@ async fn a_restore_passes_the_skip_that_another_cluster_has_made() {
     assert!(
         matches!(consumer.next().await.unwrap(), Event::Record(record) if record.offset == next)
     );
+}
+
+#[apply(simulated)]
+async fn a_partition_without_replicas_comes_back_from_the_bucket_instead_of_empty() {
+    let mut site = Site::start(3).await;
+    let client = site.client.clone();
+    client
+        .create_topic(quipu::client::NewTopic::new("single").partitions(3).replicas(1))
+        .await
+        .unwrap();
+    produce(&client, "single", 0..20).await;
+    let stored = super::content(&client, "single").await;
+    super::wait_for_backup(&client).await;
+    let node = quipu_testing::leader(&client, "single", 0).await;
+    site.cluster.node(node).lose_disk();
+    site.cluster.node(node).start();
+    let topic = "single".to_owned();
+    let recover = quipu::proto::v1::RecoverPartitionRequest {
+        topic,
+        allow_empty: true,
+        ..Default::default()
+    };
+    wait_for("the refusal", async || {
+        let error = client.call(recover.clone()).await.unwrap_err().to_string();
+        error.contains("backup restore --topics single --partial").then_some(()).ok_or(error)
+    })
+    .await;
+    client.delete_topic("single").await.unwrap();
+    let topics = vec!["single".to_owned()];
+    super::restore(
+        &client,
+        quipu::proto::v1::RestoreRequest { topics, is_partial: true, ..Default::default() },
+    )
+    .await;
+    assert_eq!(super::content(&client, "single").await, stored);
 }

@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quipu::batch::Record;
-use quipu::client::{ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
+use quipu::client::{
+    Append, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
+};
 use quipu::kafka::codec::Uuid;
 use quipu::kafka::messages::admin::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
@@ -627,4 +629,35 @@ async fn clients_of_sqs_kafka_and_grpc_read_each_others_records() {
             sqs("ReceiveMessage", json!({"QueueUrl": TOPIC, "WaitTimeSeconds": 20})).await;
         assert_eq!(received["Messages"][0]["Body"], value, "{received}");
     }
+}
+
+#[apply(simulated)]
+async fn a_search_by_time_finds_records_from_a_clock_that_is_ahead() {
+    let cluster = Cluster::start(3).await;
+    cluster.client().create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let ahead_ms = quipu::types::now_ms() + 3_600_000;
+    for event_time_ms in [None, Some(ahead_ms), None] {
+        let record = ProducerRecord { event_time_ms, ..Default::default() };
+        cluster.client().append(Append::new(TOPIC, &[record])).await.unwrap();
+    }
+    let mut client = connect_to_leader(&cluster.addresses()).await;
+    assert_eq!(find_offset_with(&mut client, ahead_ms, 1).await.unwrap().offset, 1);
+}
+
+#[apply(simulated)]
+async fn a_fetch_from_offset_0_of_a_mirror_has_no_deleted_records() {
+    let (origin, mirror) = (Cluster::start(1).await, Cluster::start(1).await);
+    origin.client().create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    store(&origin.addresses(), &nine_records()).await;
+    mirror.client().create_link(crate::links::link_to(&origin, &[TOPIC])).await.unwrap();
+    let offset = async |spec| {
+        let found = mirror.client().list_offsets(TOPIC, Vec::new(), spec).await;
+        found.map_or(0, |found| found[0].offset)
+    };
+    wait_for("the copy", async || offset(OffsetSpec::Latest).await == 9).await;
+    origin.client().delete_records(TOPIC, 0, 3).await.unwrap();
+    wait_for("the deletion", async || offset(OffsetSpec::Earliest).await == 3).await;
+    let mut client = connect_to_leader(&mirror.addresses()).await;
+    let found = poll(&mut client, &mut 0).await;
+    assert_eq!(found.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [3, 4, 5, 6, 7, 8]);
 }

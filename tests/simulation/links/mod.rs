@@ -411,3 +411,30 @@ async fn a_link_copies_all_topics_of_a_queue_or_none() {
     clusters.wait_for_copies(topics.len(), 0).await;
     assert_eq!(mirror.list_groups("").await.unwrap(), [], "a link copies no definitions");
 }
+
+#[apply(simulated)]
+async fn a_mirror_keeps_a_chosen_limit_until_it_is_reset() {
+    let clusters = Clusters::with_copy(1, 1).await;
+    let (origin, mirror) = (clusters.origin.client(), clusters.mirror.client());
+    let set = async |client: &Client, name: &str, value: &str| {
+        let values = [(name.to_owned(), value.to_owned())].into();
+        client.alter_topic("orders", values, Vec::new()).await.unwrap();
+    };
+    let value = async |name| mirror.describe_topic("orders").await.unwrap().config[name].clone();
+    set(&mirror, "retention.bytes", "1000000").await;
+    set(&origin, "retention.bytes", "9000000").await;
+    set(&origin, "retention.ms", "7000000").await;
+    wait_for("the origin's change", async || value("retention.ms").await == "7000000").await;
+    assert_eq!(value("retention.bytes").await, "1000000");
+    mirror.alter_topic("orders", [].into(), vec!["retention.bytes".to_owned()]).await.unwrap();
+    assert_eq!(value("retention.bytes").await, "9000000");
+}
+
+#[apply(simulated)]
+async fn a_link_takes_no_calls_from_the_clients_of_its_origin() {
+    let origin = Cluster::start_with(1, |config| config.limits.requests_in_flight_max = 30).await;
+    let clusters = Clusters { origin, mirror: Cluster::start(1).await };
+    clusters.create_copy(60, 1).await;
+    produce(&clusters.origin.client(), "orders", 1..100).await;
+    clusters.wait_for_copies(60, 100).await;
+}

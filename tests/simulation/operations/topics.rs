@@ -12,6 +12,7 @@ use quipu::proto::v1::{
 };
 use quipu_testing::load::{Load, TOPIC, read_all};
 use quipu_testing::tls::client_config;
+use quipu_testing::transactions::records;
 use quipu_testing::wait_for;
 
 use crate::cluster::Cluster;
@@ -119,4 +120,60 @@ async fn retention_by_size_applies_on_all_nodes() {
         "another segment may have been deleted"
     );
     assert_eq!(read.last().unwrap().offset, 31);
+}
+
+#[apply(simulated)]
+async fn a_topic_that_is_recreated_under_a_group_reuses_no_offset() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let store =
+        async || client.call(records(TOPIC, Some(0), &["a".into()])).await.unwrap().base_offset;
+    cluster.create_topic(1, 3).await;
+    let topics = vec![TOPIC.to_owned()];
+    let start = Some(OffsetSpec::Earliest.into());
+    let group = CreateGroupRequest { name: "sink".to_owned(), topics, start, ..Default::default() };
+    client.create_group(group).await.unwrap();
+    let mut last = store().await;
+    for _ in 0..2 {
+        client.delete_topic(TOPIC).await.unwrap();
+        cluster.create_topic(1, 3).await;
+        let first = store().await;
+        assert!(first > last, "{first} follows {last}");
+        last = first;
+    }
+}
+
+#[apply(simulated)]
+async fn a_topic_gets_the_default_replicas_when_its_cluster_grows() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new("chosen").replicas(1)).await.unwrap();
+    client.create_topic(NewTopic::new(TOPIC).partitions(6)).await.unwrap();
+    client.call(records(TOPIC, Some(0), &["a".into()])).await.unwrap();
+    cluster.add();
+    cluster.add();
+    cluster.start_all().await;
+    let replicas = async |name| {
+        let partitions = client.describe_topic(name).await.unwrap().partitions;
+        let settled = partitions.iter().filter(|it| it.target_replicas.is_empty());
+        settled.map(|it| it.replicas.len()).sum::<usize>()
+    };
+    wait_for("three replicas", async || replicas(TOPIC).await == 18).await;
+    assert_eq!(replicas("chosen").await, 1);
+    cluster.node(1).kill();
+    let ends = cluster.client().list_offsets(TOPIC, vec![0], OffsetSpec::Latest).await.unwrap();
+    assert_eq!(ends[0].offset, 1);
+}
+
+#[apply(simulated)]
+async fn an_operator_can_make_all_partitions_skip_offsets() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    cluster.create_topic(3, 3).await;
+    client.call(records(TOPIC, Some(0), &["a".into()])).await.unwrap();
+    client.call(quipu::proto::v1::SkipOffsetsRequest {}).await.unwrap();
+    for (partition, end) in [(0, 1), (1, 0), (2, 0)] {
+        let stored = client.call(records(TOPIC, Some(partition), &["b".into()])).await.unwrap();
+        assert_eq!(stored.base_offset, end + quipu::skips::SKIP_OFFSETS);
+    }
 }

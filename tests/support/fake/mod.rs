@@ -452,7 +452,6 @@ impl LogService for Node {
         let state = self.state();
         let place = request.spec.and_then(|spec| spec.spec);
         let offsets = (0..).zip(&state.partitions).map(|(partition, log)| api::PartitionOffset {
-            skips: Vec::new(),
             partition,
             offset: subscribe::resolve(log, place.as_ref())
                 .min(log.transaction_start.unwrap_or(u64::MAX)),
@@ -460,6 +459,7 @@ impl LogService for Node {
             high_watermark: log.transaction_start.unwrap_or(log.next_offset),
             leader_epoch: 1,
             acknowledged_end: log.next_offset,
+            ..api::PartitionOffset::default()
         });
         let offsets = offsets.collect();
         Ok(Response::new(api::ListOffsetsResponse { topic_id: TOPIC_ID.into(), offsets }))

@@ -160,6 +160,7 @@ impl ClusterService for Node {
         remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
         rebalance(RebalanceRequest) -> RebalanceResponse;
         finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;
+        skip_offsets(SkipOffsetsRequest) -> SkipOffsetsResponse;
         recover_metadata(RecoverMetadataRequest) -> RecoverMetadataResponse;
     }
 }

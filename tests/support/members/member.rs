@@ -48,7 +48,7 @@ pub fn group() -> CreateGroupRequest {
 
 /// Returns the reason in the details of an error.
 pub fn reason(status: &Status) -> String {
-    status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
+    status.get_details_error_info().map_or_default(|info| info.reason)
 }
 
 /// A member. Dropping it closes its stream.

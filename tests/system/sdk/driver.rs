@@ -223,8 +223,12 @@ impl Driver {
 
     async fn follow(&mut self) -> Result<()> {
         let mut reader = self.client.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
-        while let Some(Event::Record(record)) = self.wait(reader.next()).await? {
-            show("follower", &record);
+        while let Some(event) = self.wait(reader.next()).await? {
+            match event {
+                Event::Record(record) => show("follower", &record),
+                // A topic that is created again begins with a skip.
+                Event::Gap(gap) => assert!(gap.is_skip && !gap.follows_lost_records, "{gap:?}"),
+            }
         }
         Ok(())
     }

@@ -41,6 +41,8 @@ fn all_errors() -> Vec<Error> {
         Error::NotStarted("s".into()),
         Error::OutcomeUnknown,
         Error::Overloaded,
+        Error::MessageIdReused { topic_id: uuid::Uuid::nil(), partition: 1, base_offset: 2 },
+        Error::PartlyStored { error: Error::NoLeader.into(), stored: Default::default() },
         Error::LimitReached { limit: "topics", max: 7 },
         Error::MessageTooLarge { offset: 5, max: 4 },
         Error::SlowConsumer,

@@ -31,7 +31,7 @@ fn batch(codec: Codec, records: usize, len: usize) -> Bytes {
 
 fn check(request: ProduceRequest, config: TopicConfig) -> Result<ValidatedRequest, Error> {
     let (summary, crc) = validation(&request, target(config))(&mut Scratch::default())?;
-    ValidatedRequest::new(request, target(config), summary, crc)
+    ValidatedRequest::new(request, target(config), summary, crc, Level::NEWEST)
 }
 
 fn reason(outcome: Result<ValidatedRequest, Error>) -> ErrorReason {

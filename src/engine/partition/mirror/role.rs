@@ -105,6 +105,7 @@ impl State {
         if !is_complete {
             copied.raise_queue_epochs();
         }
+        self.lead_ms = self.lead_ms.max(copied.lead_ms);
         self.skips = copied.skips;
         self.producers = copied.producers;
         self.groups.merge(copied.groups);

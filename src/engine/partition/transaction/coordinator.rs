@@ -157,6 +157,9 @@ pub struct Finish {
     /// A checksum of the batches to which `offsets` belong, or 0.
     #[prost(uint32, tag = "6")]
     pub batches_crc: u32,
+    /// A checksum of the records and offsets of a numbered [`Write`], or 0. From level 4.
+    #[prost(uint32, tag = "7")]
+    pub content_crc: u32,
 }
 
 /// Returns the outcome of a transaction to a partition in which it is open.
@@ -258,6 +261,9 @@ pub(crate) struct TransactionalId {
     /// [`Finish::batches_crc`] of the last call.
     #[prost(uint32, tag = "14")]
     batches_crc: u32,
+    /// [`Finish::content_crc`] of the last call.
+    #[prost(uint32, tag = "15")]
+    content_crc: u32,
 }
 
 impl TransactionalId {
@@ -621,8 +627,13 @@ fn begin_write(
     if id.write_number == Some(write.number) && id.status() == Status::Committed {
         // The client retries a call that is committed, and gets the same offsets again.
         let offsets = id.offsets.clone();
-        let result =
-            Coordinated { offsets, batches_crc: id.batches_crc, is_repeated: true, ..id.result() };
+        let result = Coordinated {
+            offsets,
+            batches_crc: id.batches_crc,
+            content_crc: id.content_crc,
+            is_repeated: true,
+            ..id.result()
+        };
         *known = Some(id);
         return Ok(result);
     }
@@ -691,6 +702,7 @@ fn finish_transaction(
             id.set_status(Status::Committed);
             id.offsets.clone_from(&finish.offsets);
             id.batches_crc = finish.batches_crc;
+            id.content_crc = finish.content_crc;
         }
         (Status::Open | Status::Expired, false) => id.set_status(Status::Aborted),
         // The client retries the command.

@@ -240,7 +240,7 @@ fn read_index(
         // Index files are not synced, so a power failure may have torn this one.
         report.add_note(&path, 0, "the index is torn or corrupt; it is rebuilt on its next use");
     }
-    index.map(|(index, _)| index).unwrap_or_default()
+    index.map_or_default(|(index, _)| index)
 }
 
 /// Checks both copies of the header and the unused bytes around them.

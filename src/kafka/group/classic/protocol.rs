@@ -134,7 +134,7 @@ impl Member {
 
     fn subscription(&self, protocol: &str) -> Bytes {
         let known = self.protocols.iter().find(|(name, _)| name == protocol);
-        known.map(|(_, subscription)| subscription.clone()).unwrap_or_default()
+        known.map_or_default(|(_, subscription)| subscription.clone())
     }
 
     fn answer_sync(&mut self, error_code: i16, group: (&str, &str), now: Instant) {
@@ -329,7 +329,7 @@ impl Classic {
             self.protocol_type.clone_from(&joining.protocol_type);
         }
         let can_skip = joining.can_skip_assignment;
-        let assignment = known.map(|known| known.assignment.clone()).unwrap_or_default();
+        let assignment = known.map_or_default(|known| known.assignment.clone());
         let mut member = Member { assignment, ..Member::new(joining, now) };
         if can_keep {
             // The client asks for its assignment next.

@@ -117,6 +117,7 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 //   - `names`, `topic_id`, `receipts` and `cluster_id`.
 //   - `start_group`, which describes the group that a position names, if it names one.
 //   - `new_topic`, for which PERMISSION_CREATE is enough.
+//   - `deleted`, for which an ACL of Kafka counts only if it allows deletion.
 //   - `topics_of`, which stands for all topics of the named group.
 //   - `owned_by`, which needs no permission unless the named group owns topics.
 //   - `own_topic`, which stands for a new topic of that name if its second field is set.

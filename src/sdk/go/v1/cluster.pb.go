@@ -3102,6 +3102,80 @@ func (x *RebalanceResponse) GetSilentNodeIds() []uint64 {
 	return nil
 }
 
+// Request of SkipOffsets.
+type SkipOffsetsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkipOffsetsRequest) Reset() {
+	*x = SkipOffsetsRequest{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkipOffsetsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkipOffsetsRequest) ProtoMessage() {}
+
+func (x *SkipOffsetsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkipOffsetsRequest.ProtoReflect.Descriptor instead.
+func (*SkipOffsetsRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{41}
+}
+
+// Response of SkipOffsets. No partition accepts a further record before its skip.
+type SkipOffsetsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkipOffsetsResponse) Reset() {
+	*x = SkipOffsetsResponse{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkipOffsetsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkipOffsetsResponse) ProtoMessage() {}
+
+func (x *SkipOffsetsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkipOffsetsResponse.ProtoReflect.Descriptor instead.
+func (*SkipOffsetsResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{42}
+}
+
 // Request of FinalizeUpgrade.
 type FinalizeUpgradeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3111,7 +3185,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3123,7 +3197,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3136,7 +3210,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 // Response of FinalizeUpgrade.
@@ -3148,7 +3222,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3160,7 +3234,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3173,7 +3247,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 var File_quipu_v1_cluster_proto protoreflect.FileDescriptor
@@ -3403,7 +3477,9 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x05moves\x18\x01 \x03(\v2\x15.quipu.v1.ReplicaMoveR\x05moves\x125\n" +
 	"\x16reassigning_partitions\x18\x02 \x01(\rR\x15reassigningPartitions\x12\x18\n" +
 	"\arunning\x18\x03 \x01(\bR\arunning\x12&\n" +
-	"\x0fsilent_node_ids\x18\x04 \x03(\x04R\rsilentNodeIds\"\x18\n" +
+	"\x0fsilent_node_ids\x18\x04 \x03(\x04R\rsilentNodeIds\"\x14\n" +
+	"\x12SkipOffsetsRequest\"\x15\n" +
+	"\x13SkipOffsetsResponse\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"\x19\n" +
 	"\x17FinalizeUpgradeResponse*p\n" +
 	"\tNodeState\x12\x1a\n" +
@@ -3424,7 +3500,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x1cREBALANCE_ACTION_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REBALANCE_ACTION_DESCRIBE\x10\x01\x12\x1a\n" +
 	"\x16REBALANCE_ACTION_START\x10\x02\x12\x19\n" +
-	"\x15REBALANCE_ACTION_STOP\x10\x032\x94\n" +
+	"\x15REBALANCE_ACTION_STOP\x10\x032\xe8\n" +
 	"\n" +
 	"\x0eClusterService\x12a\n" +
 	"\x0fDescribeCluster\x12 .quipu.v1.DescribeClusterRequest\x1a!.quipu.v1.DescribeClusterResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
@@ -3442,7 +3518,8 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x12TransferLeadership\x12#.quipu.v1.TransferLeadershipRequest\x1a$.quipu.v1.TransferLeadershipResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
 	"\n" +
 	"RemoveNode\x12\x1b.quipu.v1.RemoveNodeRequest\x1a\x1c.quipu.v1.RemoveNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12^\n" +
-	"\x0fRecoverMetadata\x12 .quipu.v1.RecoverMetadataRequest\x1a!.quipu.v1.RecoverMetadataResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
+	"\x0fRecoverMetadata\x12 .quipu.v1.RecoverMetadataRequest\x1a!.quipu.v1.RecoverMetadataResponse\"\x06\x9a\xb7\x18\x02(\x01\x12R\n" +
+	"\vSkipOffsets\x12\x1c.quipu.v1.SkipOffsetsRequest\x1a\x1d.quipu.v1.SkipOffsetsResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\tRebalance\x12\x1a.quipu.v1.RebalanceRequest\x1a\x1b.quipu.v1.RebalanceResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12a\n" +
 	"\x0fFinalizeUpgrade\x12 .quipu.v1.FinalizeUpgradeRequest\x1a!.quipu.v1.FinalizeUpgradeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
@@ -3460,7 +3537,7 @@ func file_quipu_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_quipu_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                     // 0: quipu.v1.NodeState
 	(SilenceCause)(0),                  // 1: quipu.v1.SilenceCause
@@ -3506,12 +3583,14 @@ var file_quipu_v1_cluster_proto_goTypes = []any{
 	(*RebalanceRequest)(nil),           // 41: quipu.v1.RebalanceRequest
 	(*ReplicaMove)(nil),                // 42: quipu.v1.ReplicaMove
 	(*RebalanceResponse)(nil),          // 43: quipu.v1.RebalanceResponse
-	(*FinalizeUpgradeRequest)(nil),     // 44: quipu.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),    // 45: quipu.v1.FinalizeUpgradeResponse
-	nil,                                // 46: quipu.v1.DescribeNodeResponse.SilentNodesEntry
-	nil,                                // 47: quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
-	(*OffsetRange)(nil),                // 48: quipu.v1.OffsetRange
-	(*ErrorDetail)(nil),                // 49: quipu.v1.ErrorDetail
+	(*SkipOffsetsRequest)(nil),         // 44: quipu.v1.SkipOffsetsRequest
+	(*SkipOffsetsResponse)(nil),        // 45: quipu.v1.SkipOffsetsResponse
+	(*FinalizeUpgradeRequest)(nil),     // 46: quipu.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),    // 47: quipu.v1.FinalizeUpgradeResponse
+	nil,                                // 48: quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	nil,                                // 49: quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
+	(*OffsetRange)(nil),                // 50: quipu.v1.OffsetRange
+	(*ErrorDetail)(nil),                // 51: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.Node.state:type_name -> quipu.v1.NodeState
@@ -3519,15 +3598,15 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	1,  // 2: quipu.v1.Silence.cause:type_name -> quipu.v1.SilenceCause
 	3,  // 3: quipu.v1.DescribeClusterResponse.nodes:type_name -> quipu.v1.Node
 	5,  // 4: quipu.v1.DescribeClusterResponse.upgrade:type_name -> quipu.v1.Upgrade
-	48, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
+	50, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
 	9,  // 6: quipu.v1.DescribeNodeResponse.stopped_replicas:type_name -> quipu.v1.StoppedReplica
 	10, // 7: quipu.v1.DescribeNodeResponse.quarantined_logs:type_name -> quipu.v1.QuarantinedLog
-	46, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	48, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
 	14, // 9: quipu.v1.DescribeNodeResponse.refused_calls:type_name -> quipu.v1.RefusedCall
 	13, // 10: quipu.v1.DescribeNodeResponse.uncompacted_partitions:type_name -> quipu.v1.UncompactedPartition
 	12, // 11: quipu.v1.DescribeNodeResponse.task_failures:type_name -> quipu.v1.TaskFailure
-	47, // 12: quipu.v1.DescribeNodeResponse.duplicate_nodes:type_name -> quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
-	49, // 13: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
+	49, // 12: quipu.v1.DescribeNodeResponse.duplicate_nodes:type_name -> quipu.v1.DescribeNodeResponse.DuplicateNodesEntry
+	51, // 13: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
 	16, // 14: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
 	19, // 15: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
 	22, // 16: quipu.v1.ListClientsResponse.clients:type_name -> quipu.v1.ConnectedClient
@@ -3552,24 +3631,26 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	34, // 35: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
 	36, // 36: quipu.v1.ClusterService.RemoveNode:input_type -> quipu.v1.RemoveNodeRequest
 	38, // 37: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
-	41, // 38: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
-	44, // 39: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
-	7,  // 40: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
-	11, // 41: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
-	17, // 42: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
-	20, // 43: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
-	23, // 44: quipu.v1.ClusterService.ListClients:output_type -> quipu.v1.ListClientsResponse
-	27, // 45: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
-	29, // 46: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
-	31, // 47: quipu.v1.ClusterService.ResumeNode:output_type -> quipu.v1.ResumeNodeResponse
-	33, // 48: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
-	35, // 49: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
-	37, // 50: quipu.v1.ClusterService.RemoveNode:output_type -> quipu.v1.RemoveNodeResponse
-	40, // 51: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
-	43, // 52: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
-	45, // 53: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
-	40, // [40:54] is the sub-list for method output_type
-	26, // [26:40] is the sub-list for method input_type
+	44, // 38: quipu.v1.ClusterService.SkipOffsets:input_type -> quipu.v1.SkipOffsetsRequest
+	41, // 39: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
+	46, // 40: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
+	7,  // 41: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
+	11, // 42: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
+	17, // 43: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
+	20, // 44: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
+	23, // 45: quipu.v1.ClusterService.ListClients:output_type -> quipu.v1.ListClientsResponse
+	27, // 46: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
+	29, // 47: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
+	31, // 48: quipu.v1.ClusterService.ResumeNode:output_type -> quipu.v1.ResumeNodeResponse
+	33, // 49: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
+	35, // 50: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
+	37, // 51: quipu.v1.ClusterService.RemoveNode:output_type -> quipu.v1.RemoveNodeResponse
+	40, // 52: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
+	45, // 53: quipu.v1.ClusterService.SkipOffsets:output_type -> quipu.v1.SkipOffsetsResponse
+	43, // 54: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
+	47, // 55: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
+	41, // [41:56] is the sub-list for method output_type
+	26, // [26:41] is the sub-list for method input_type
 	26, // [26:26] is the sub-list for extension type_name
 	26, // [26:26] is the sub-list for extension extendee
 	0,  // [0:26] is the sub-list for field type_name
@@ -3590,7 +3671,7 @@ func file_quipu_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_cluster_proto_rawDesc), len(file_quipu_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   45,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

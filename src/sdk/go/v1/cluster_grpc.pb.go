@@ -33,6 +33,7 @@ const (
 	ClusterService_TransferLeadership_FullMethodName = "/quipu.v1.ClusterService/TransferLeadership"
 	ClusterService_RemoveNode_FullMethodName         = "/quipu.v1.ClusterService/RemoveNode"
 	ClusterService_RecoverMetadata_FullMethodName    = "/quipu.v1.ClusterService/RecoverMetadata"
+	ClusterService_SkipOffsets_FullMethodName        = "/quipu.v1.ClusterService/SkipOffsets"
 	ClusterService_Rebalance_FullMethodName          = "/quipu.v1.ClusterService/Rebalance"
 	ClusterService_FinalizeUpgrade_FullMethodName    = "/quipu.v1.ClusterService/FinalizeUpgrade"
 )
@@ -73,6 +74,9 @@ type ClusterServiceClient interface {
 	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
 	// leader or a majority of its replicas is running.
 	RecoverMetadata(ctx context.Context, in *RecoverMetadataRequest, opts ...grpc.CallOption) (*RecoverMetadataResponse, error)
+	// Makes all partitions skip a billion offsets. Use it after all nodes were restored from disk
+	// snapshots, so that new records do not get the offsets of lost ones.
+	SkipOffsets(ctx context.Context, in *SkipOffsetsRequest, opts ...grpc.CallOption) (*SkipOffsetsResponse, error)
 	// Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
 	// the background, and each call reports its progress.
 	Rebalance(ctx context.Context, in *RebalanceRequest, opts ...grpc.CallOption) (*RebalanceResponse, error)
@@ -209,6 +213,16 @@ func (c *clusterServiceClient) RecoverMetadata(ctx context.Context, in *RecoverM
 	return out, nil
 }
 
+func (c *clusterServiceClient) SkipOffsets(ctx context.Context, in *SkipOffsetsRequest, opts ...grpc.CallOption) (*SkipOffsetsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SkipOffsetsResponse)
+	err := c.cc.Invoke(ctx, ClusterService_SkipOffsets_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) Rebalance(ctx context.Context, in *RebalanceRequest, opts ...grpc.CallOption) (*RebalanceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RebalanceResponse)
@@ -265,6 +279,9 @@ type ClusterServiceServer interface {
 	// replicas is lost. Changes stored only on other replicas are lost. Fails if the metadata has a
 	// leader or a majority of its replicas is running.
 	RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error)
+	// Makes all partitions skip a billion offsets. Use it after all nodes were restored from disk
+	// snapshots, so that new records do not get the offsets of lost ones.
+	SkipOffsets(context.Context, *SkipOffsetsRequest) (*SkipOffsetsResponse, error)
 	// Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
 	// the background, and each call reports its progress.
 	Rebalance(context.Context, *RebalanceRequest) (*RebalanceResponse, error)
@@ -316,6 +333,9 @@ func (UnimplementedClusterServiceServer) RemoveNode(context.Context, *RemoveNode
 }
 func (UnimplementedClusterServiceServer) RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverMetadata not implemented")
+}
+func (UnimplementedClusterServiceServer) SkipOffsets(context.Context, *SkipOffsetsRequest) (*SkipOffsetsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SkipOffsets not implemented")
 }
 func (UnimplementedClusterServiceServer) Rebalance(context.Context, *RebalanceRequest) (*RebalanceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Rebalance not implemented")
@@ -560,6 +580,24 @@ func _ClusterService_RecoverMetadata_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_SkipOffsets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SkipOffsetsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).SkipOffsets(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_SkipOffsets_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).SkipOffsets(ctx, req.(*SkipOffsetsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_Rebalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RebalanceRequest)
 	if err := dec(in); err != nil {
@@ -650,6 +688,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RecoverMetadata",
 			Handler:    _ClusterService_RecoverMetadata_Handler,
+		},
+		{
+			MethodName: "SkipOffsets",
+			Handler:    _ClusterService_SkipOffsets_Handler,
 		},
 		{
 			MethodName: "Rebalance",

@@ -175,6 +175,11 @@ const (
 	ErrorReason_ERROR_REASON_STALE_POSITION ErrorReason = 73
 	// The request met a change that is still in progress, which the message names.
 	ErrorReason_ERROR_REASON_NOT_READY ErrorReason = 74
+	// An earlier request has stored other content under this message id, or under this number of the
+	// writer.
+	ErrorReason_ERROR_REASON_ID_REUSED ErrorReason = 75
+	// Some partitions have stored their records of the batch, and another one has failed.
+	ErrorReason_ERROR_REASON_PARTLY_STORED ErrorReason = 76
 )
 
 // Enum value maps for ErrorReason.
@@ -248,6 +253,8 @@ var (
 		72: "ERROR_REASON_CONDITION_FAILED",
 		73: "ERROR_REASON_STALE_POSITION",
 		74: "ERROR_REASON_NOT_READY",
+		75: "ERROR_REASON_ID_REUSED",
+		76: "ERROR_REASON_PARTLY_STORED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -318,6 +325,8 @@ var (
 		"ERROR_REASON_CONDITION_FAILED":        72,
 		"ERROR_REASON_STALE_POSITION":          73,
 		"ERROR_REASON_NOT_READY":               74,
+		"ERROR_REASON_ID_REUSED":               75,
+		"ERROR_REASON_PARTLY_STORED":           76,
 	}
 )
 
@@ -561,7 +570,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\x8aE\n" +
+	"\x0f_retry_after_ms*\xd9G\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -703,7 +712,11 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1bERROR_REASON_STALE_POSITION\x10I\x1an\xa2\xb7\x18j\n" +
 	"\x13FAILED_PRECONDITION\x1aSdiscard the position and the state built from it, and read from the earliest record\x12m\n" +
 	"\x16ERROR_REASON_NOT_READY\x10J\x1aQ\xa2\xb7\x18M\n" +
-	"\vUNAVAILABLE\x102\x1a<no action: clients retry; if it persists, see `quipu doctor`:X\n" +
+	"\vUNAVAILABLE\x102\x1a<no action: clients retry; if it persists, see `quipu doctor`\x12\x9e\x01\n" +
+	"\x16ERROR_REASON_ID_REUSED\x10K\x1a\x81\x01\xa2\xb7\x18}\n" +
+	"\aABORTED\x1aPuse a new id or number for new content, and the same keys and values for a retry\"\btopic_id\"\tpartition\"\vbase_offset\x12\xab\x01\n" +
+	"\x1aERROR_REASON_PARTLY_STORED\x10L\x1a\x8a\x01\xa2\xb7\x18\x85\x01\n" +
+	"\aUNKNOWN\x1acdo not repeat the request, which would store records twice; to store all records or none, use Write\"\x05cause\"\x0estored_records:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

@@ -102,7 +102,10 @@ type Exchange struct {
 	// The exchange is deleted when its last binding is removed.
 	AutoDelete bool `protobuf:"varint,6,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
 	// AMQP clients declare the exchange as non-durable. It still survives restarts.
-	Transient     bool `protobuf:"varint,7,opt,name=transient,proto3" json:"transient,omitempty"`
+	Transient bool `protobuf:"varint,7,opt,name=transient,proto3" json:"transient,omitempty"`
+	// The virtual host in which AMQP clients declare the exchange. Empty for `/`. The name must begin
+	// with it and a dot.
+	VirtualHost   string `protobuf:"bytes,8,opt,name=virtual_host,json=virtualHost,proto3" json:"virtual_host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -184,6 +187,13 @@ func (x *Exchange) GetTransient() bool {
 		return x.Transient
 	}
 	return false
+}
+
+func (x *Exchange) GetVirtualHost() string {
+	if x != nil {
+		return x.VirtualHost
+	}
+	return ""
 }
 
 // A routing rule of an exchange.
@@ -992,7 +1002,7 @@ var File_quipu_v1_exchange_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_exchange_proto_rawDesc = "" +
 	"\n" +
-	"\x17quipu/v1/exchange.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x15quipu/v1/record.proto\"\xdd\x01\n" +
+	"\x17quipu/v1/exchange.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x15quipu/v1/record.proto\"\x80\x02\n" +
 	"\bExchange\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x04type\x18\x02 \x01(\x0e2\x16.quipu.v1.ExchangeTypeR\x04type\x12\x1c\n" +
@@ -1001,7 +1011,8 @@ const file_quipu_v1_exchange_proto_rawDesc = "" +
 	"\binternal\x18\x05 \x01(\bR\binternal\x12\x1f\n" +
 	"\vauto_delete\x18\x06 \x01(\bR\n" +
 	"autoDelete\x12\x1c\n" +
-	"\ttransient\x18\a \x01(\bR\ttransient\"\xf4\x01\n" +
+	"\ttransient\x18\a \x01(\bR\ttransient\x12!\n" +
+	"\fvirtual_host\x18\b \x01(\tR\vvirtualHost\"\xf4\x01\n" +
 	"\aBinding\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12 \n" +
 	"\vdestination\x18\x02 \x01(\tR\vdestination\x12\x1f\n" +
@@ -1055,13 +1066,12 @@ const file_quipu_v1_exchange_proto_rawDesc = "" +
 	"\x14EXCHANGE_TYPE_DIRECT\x10\x01\x12\x18\n" +
 	"\x14EXCHANGE_TYPE_FANOUT\x10\x02\x12\x17\n" +
 	"\x13EXCHANGE_TYPE_TOPIC\x10\x03\x12\x19\n" +
-	"\x15EXCHANGE_TYPE_HEADERS\x10\x042\x8c\x06\n" +
+	"\x15EXCHANGE_TYPE_HEADERS\x10\x042\x95\x06\n" +
 	"\x0fExchangeService\x12\xa3\x01\n" +
 	"\x0eCreateExchange\x12\x1f.quipu.v1.CreateExchangeRequest\x1a .quipu.v1.CreateExchangeResponse\"N\x9a\xb7\x18G\n" +
 	"\x18with_alternate(exchange)\x12\x1cif_named(exchange.alternate)\x1a\rexchange.name\x90\x02\x02\x12[\n" +
-	"\rListExchanges\x12\x1e.quipu.v1.ListExchangesRequest\x1a\x1f.quipu.v1.ListExchangesResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12_\n" +
-	"\x0eDeleteExchange\x12\x1f.quipu.v1.DeleteExchangeRequest\x1a .quipu.v1.DeleteExchangeResponse\"\n" +
-	"\x9a\xb7\x18\x06\x1a\x04name\x12c\n" +
+	"\rListExchanges\x12\x1e.quipu.v1.ListExchangesRequest\x1a\x1f.quipu.v1.ListExchangesResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12h\n" +
+	"\x0eDeleteExchange\x12\x1f.quipu.v1.DeleteExchangeRequest\x1a .quipu.v1.DeleteExchangeResponse\"\x13\x9a\xb7\x18\x0f\x1a\rdeleted(name)\x12c\n" +
 	"\x04Bind\x12\x15.quipu.v1.BindRequest\x1a\x16.quipu.v1.BindResponse\",\x9a\xb7\x18%\n" +
 	"\x0ebinding.source\x12\x13binding.destination\x90\x02\x02\x12\x85\x01\n" +
 	"\x06Unbind\x12\x17.quipu.v1.UnbindRequest\x1a\x18.quipu.v1.UnbindResponse\"H\x9a\xb7\x18A\n" +

@@ -3900,7 +3900,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x96\v\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x9f\v\n" +
 	"\fGroupService\x12\xf8\x01\n" +
 	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"\xab\x01\x9a\xb7\x18\xa6\x01\n" +
 	"'own_topic(name,own_topic) names(topics)\x129route(dead_letter_route) topic_settings(own_topic.config)\x1a\x19own_topic(name,own_topic)\"\x1cname start_group(start.spec):\awebhook\x12k\n" +
@@ -3914,8 +3914,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05topic\"\x1dgroup start_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
 	"\vTraceRecord\x12\x1c.quipu.v1.TraceRecordRequest\x1a\x1d.quipu.v1.TraceRecordResponse\"\x15\x9a\xb7\x18\x0e\n" +
-	"\x05topic\x1a\x05topic\x90\x02\x01\x12h\n" +
-	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\x1c\x9a\xb7\x18\x18\x1a\x0fowned_by(group)\"\x05group\x12r\n" +
+	"\x05topic\x1a\x05topic\x90\x02\x01\x12q\n" +
+	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"%\x9a\xb7\x18!\x1a\x0fowned_by(group)\"\x0edeleted(group)\x12r\n" +
 	"\rCommitOffsets\x12\x1e.quipu.v1.CommitOffsetsRequest\x1a\x1f.quipu.v1.CommitOffsetsResponse\" \x9a\xb7\x18\x19\n" +
 	"\x10topics_of(group)\"\x05group\x90\x02\x02\x12h\n" +
 	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12\x85\x01\n" +

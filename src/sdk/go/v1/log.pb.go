@@ -388,9 +388,10 @@ type ProduceRequest struct {
 	// Makes the request idempotent. Without it, a retry may store the batch twice.
 	Producer *ProducerSequence `protobuf:"bytes,7,opt,name=producer,proto3" json:"producer,omitempty"`
 	// A deduplication id for a single record, at most 1,024 bytes. For five minutes, a request with
-	// the same id from any client stores nothing and returns the original record's offset, even if
-	// the content differs. Ids are scoped to a partition. If neither a key nor a partition is given,
-	// the id determines the partition. A conditional append can have one id for several records.
+	// the same id from any client stores nothing and returns the original record's offset, or fails
+	// with ID_REUSED if its key or value differs. Ids are scoped to a partition. If neither a key nor
+	// a partition is given, the id determines the partition. A conditional append can have one id for
+	// several records.
 	MessageId string `protobuf:"bytes,8,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Set only by nodes, when they forward a Kafka client's batch.
 	Kafka KafkaBatch `protobuf:"varint,9,opt,name=kafka,proto3,enum=quipu.v1.KafkaBatch" json:"kafka,omitempty"`
@@ -549,8 +550,11 @@ type Position struct {
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// Set this after a ConsumeGap with `follows_lost_records`.
 	IncludesLostRecords bool `protobuf:"varint,4,opt,name=includes_lost_records,json=includesLostRecords,proto3" json:"includes_lost_records,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// `Assignment.reading_since_ms`. Without it, the position is stale as soon as compaction may have
+	// removed a tombstone after it, even one for a record that the reader has never seen.
+	ReadingSinceMs uint64 `protobuf:"varint,5,opt,name=reading_since_ms,json=readingSinceMs,proto3" json:"reading_since_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Position) Reset() {
@@ -609,6 +613,13 @@ func (x *Position) GetIncludesLostRecords() bool {
 		return x.IncludesLostRecords
 	}
 	return false
+}
+
+func (x *Position) GetReadingSinceMs() uint64 {
+	if x != nil {
+		return x.ReadingSinceMs
+	}
+	return 0
 }
 
 // Response of Produce. The batch is stored as `acks` requires.
@@ -2578,9 +2589,12 @@ type Assignment struct {
 	// The first offset that can be read.
 	LogStartOffset uint64 `protobuf:"varint,10,opt,name=log_start_offset,json=logStartOffset,proto3" json:"log_start_offset,omitempty"`
 	// The offset after the last record that the server sends, if `assign` has an end.
-	EndOffset     *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	EndOffset *uint64 `protobuf:"varint,11,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
+	// Without a group and in a compacted topic, the time at which the reader has begun without a
+	// position, in milliseconds since 1970. Copy it into the position. Otherwise 0.
+	ReadingSinceMs uint64 `protobuf:"varint,13,opt,name=reading_since_ms,json=readingSinceMs,proto3" json:"reading_since_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Assignment) Reset() {
@@ -2686,6 +2700,13 @@ func (x *Assignment) GetLogStartOffset() uint64 {
 func (x *Assignment) GetEndOffset() uint64 {
 	if x != nil && x.EndOffset != nil {
 		return *x.EndOffset
+	}
+	return 0
+}
+
+func (x *Assignment) GetReadingSinceMs() uint64 {
+	if x != nil {
+		return x.ReadingSinceMs
 	}
 	return 0
 }
@@ -3548,9 +3569,14 @@ type PartitionOffset struct {
 	AcknowledgedEnd uint64 `protobuf:"varint,6,opt,name=acknowledged_end,json=acknowledgedEnd,proto3" json:"acknowledged_end,omitempty"`
 	// The offset ranges that the partition skipped after data loss, in order. They contain no
 	// records.
-	Skips         []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Skips []*OffsetRange `protobuf:"bytes,7,rep,name=skips,proto3" json:"skips,omitempty"`
+	// In a compacted topic, the offset before which tombstones may have been removed.
+	TombstonesDeletedBefore uint64 `protobuf:"varint,8,opt,name=tombstones_deleted_before,json=tombstonesDeletedBefore,proto3" json:"tombstones_deleted_before,omitempty"`
+	// After a look-up by time, an upper limit of the milliseconds by which a record's event time is
+	// later than its append time.
+	EventTimeLeadMs uint64 `protobuf:"varint,9,opt,name=event_time_lead_ms,json=eventTimeLeadMs,proto3" json:"event_time_lead_ms,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PartitionOffset) Reset() {
@@ -3630,6 +3656,20 @@ func (x *PartitionOffset) GetSkips() []*OffsetRange {
 		return x.Skips
 	}
 	return nil
+}
+
+func (x *PartitionOffset) GetTombstonesDeletedBefore() uint64 {
+	if x != nil {
+		return x.TombstonesDeletedBefore
+	}
+	return 0
+}
+
+func (x *PartitionOffset) GetEventTimeLeadMs() uint64 {
+	if x != nil {
+		return x.EventTimeLeadMs
+	}
+	return 0
 }
 
 // Response of ListOffsets.
@@ -3882,12 +3922,13 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tif_absent\x18\r \x01(\bR\bifAbsentB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
-	"\x04_crc\"\xef\x01\n" +
+	"\x04_crc\"\x99\x02\n" +
 	"\bPosition\x129\n" +
 	"\aoffsets\x18\x01 \x03(\v2\x1f.quipu.v1.Position.OffsetsEntryR\aoffsets\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x15\n" +
 	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x88\x01\x01\x122\n" +
-	"\x15includes_lost_records\x18\x04 \x01(\bR\x13includesLostRecords\x1a:\n" +
+	"\x15includes_lost_records\x18\x04 \x01(\bR\x13includesLostRecords\x12(\n" +
+	"\x10reading_since_ms\x18\x05 \x01(\x04R\x0ereadingSinceMs\x1a:\n" +
 	"\fOffsetsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x06\n" +
@@ -4046,7 +4087,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12,\n" +
 	"\x12session_timeout_ms\x18\x03 \x01(\rR\x10sessionTimeoutMs\x122\n" +
 	"\x15heartbeat_interval_ms\x18\x04 \x01(\rR\x13heartbeatIntervalMs\x122\n" +
-	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\x81\x03\n" +
+	"\x15disconnect_timeout_ms\x18\x05 \x01(\rR\x13disconnectTimeoutMs\"\xab\x03\n" +
 	"\n" +
 	"Assignment\x12#\n" +
 	"\rassignment_id\x18\x01 \x01(\x04R\fassignmentId\x12\x14\n" +
@@ -4064,7 +4105,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x10log_start_offset\x18\n" +
 	" \x01(\x04R\x0elogStartOffset\x12\"\n" +
 	"\n" +
-	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01B\r\n" +
+	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12(\n" +
+	"\x10reading_since_ms\x18\r \x01(\x04R\x0ereadingSinceMsB\r\n" +
 	"\v_end_offsetJ\x04\b\f\x10\r\"I\n" +
 	"\x0fConsumeAssigned\x126\n" +
 	"\vassignments\x18\x01 \x03(\v2\x14.quipu.v1.AssignmentR\vassignments\"W\n" +
@@ -4126,7 +4168,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x03(\rR\n" +
 	"partitions\x12(\n" +
-	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\x93\x02\n" +
+	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\xfc\x02\n" +
 	"\x0fPartitionOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12(\n" +
@@ -4134,7 +4176,9 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12!\n" +
 	"\fleader_epoch\x18\x05 \x01(\x04R\vleaderEpoch\x12)\n" +
 	"\x10acknowledged_end\x18\x06 \x01(\x04R\x0facknowledgedEnd\x12+\n" +
-	"\x05skips\x18\a \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips\"e\n" +
+	"\x05skips\x18\a \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips\x12:\n" +
+	"\x19tombstones_deleted_before\x18\b \x01(\x04R\x17tombstonesDeletedBefore\x12+\n" +
+	"\x12event_time_lead_ms\x18\t \x01(\x04R\x0feventTimeLeadMs\"e\n" +
 	"\x13ListOffsetsResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x123\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x19.quipu.v1.PartitionOffsetR\aoffsets\"\x85\x01\n" +

@@ -56,8 +56,9 @@ type LogServiceClient interface {
 	// server retries internally until the deadline of the call. If it returns OUTCOME_UNKNOWN, or the
 	// deadline is exceeded, the batch may still have been stored.
 	//
-	// If the records go to several partitions and only some of them fail, the call fails, and its
-	// status details include a ProduceResponse in which the stored records have an offset.
+	// If the records go to several partitions and only some of them fail, the call fails with
+	// PARTLY_STORED. For up to 100 records, its status details include a ProduceResponse in which the
+	// records that are certainly stored have an offset.
 	Produce(ctx context.Context, in *ProduceRequest, opts ...grpc.CallOption) (*ProduceResponse, error)
 	// Appends record batches with many requests in flight. For each partition, responses arrive in
 	// request order.
@@ -192,8 +193,9 @@ type LogServiceServer interface {
 	// server retries internally until the deadline of the call. If it returns OUTCOME_UNKNOWN, or the
 	// deadline is exceeded, the batch may still have been stored.
 	//
-	// If the records go to several partitions and only some of them fail, the call fails, and its
-	// status details include a ProduceResponse in which the stored records have an offset.
+	// If the records go to several partitions and only some of them fail, the call fails with
+	// PARTLY_STORED. For up to 100 records, its status details include a ProduceResponse in which the
+	// records that are certainly stored have an offset.
 	Produce(context.Context, *ProduceRequest) (*ProduceResponse, error)
 	// Appends record batches with many requests in flight. For each partition, responses arrive in
 	// request order.

@@ -1965,7 +1965,7 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x1bREPLICA_FILES_STATE_RUNNING\x10\x01\x12\x1f\n" +
 	"\x1bREPLICA_FILES_STATE_STOPPED\x10\x02\x12#\n" +
 	"\x1fREPLICA_FILES_STATE_QUARANTINED\x10\x03\x12 \n" +
-	"\x1cREPLICA_FILES_STATE_DIVERGED\x10\x042\x9a\b\n" +
+	"\x1cREPLICA_FILES_STATE_DIVERGED\x10\x042\xac\b\n" +
 	"\fTopicService\x12y\n" +
 	"\vCreateTopic\x12\x1c.quipu.v1.CreateTopicRequest\x1a\x1d.quipu.v1.CreateTopicResponse\"-\x9a\xb7\x18)\x12\x16topic_settings(config)\x1a\x0fnew_topic(name)\x12j\n" +
 	"\rDescribeTopic\x12\x1e.quipu.v1.DescribeTopicRequest\x1a\x1f.quipu.v1.DescribeTopicResponse\"\x18\x9a\xb7\x18\x11\n" +
@@ -1975,10 +1975,9 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"AlterTopic\x12\x1b.quipu.v1.AlterTopicRequest\x1a\x1c.quipu.v1.AlterTopicResponse\"\"\x9a\xb7\x18\x1b\x12\x13topic_settings(set)\x1a\x04name\x90\x02\x02\x12\\\n" +
 	"\rAddPartitions\x12\x1e.quipu.v1.AddPartitionsRequest\x1a\x1f.quipu.v1.AddPartitionsResponse\"\n" +
-	"\x9a\xb7\x18\x06\x1a\x04name\x12V\n" +
-	"\vDeleteTopic\x12\x1c.quipu.v1.DeleteTopicRequest\x1a\x1d.quipu.v1.DeleteTopicResponse\"\n" +
 	"\x9a\xb7\x18\x06\x1a\x04name\x12_\n" +
-	"\rDeleteRecords\x12\x1e.quipu.v1.DeleteRecordsRequest\x1a\x1f.quipu.v1.DeleteRecordsResponse\"\r\x9a\xb7\x18\x06\x1a\x04name\x90\x02\x02\x12e\n" +
+	"\vDeleteTopic\x12\x1c.quipu.v1.DeleteTopicRequest\x1a\x1d.quipu.v1.DeleteTopicResponse\"\x13\x9a\xb7\x18\x0f\x1a\rdeleted(name)\x12h\n" +
+	"\rDeleteRecords\x12\x1e.quipu.v1.DeleteRecordsRequest\x1a\x1f.quipu.v1.DeleteRecordsResponse\"\x16\x9a\xb7\x18\x0f\x1a\rdeleted(name)\x90\x02\x02\x12e\n" +
 	"\x10DeleteAllRecords\x12!.quipu.v1.DeleteAllRecordsRequest\x1a\".quipu.v1.DeleteAllRecordsResponse\"\n" +
 	"\x9a\xb7\x18\x06\x1a\x04name\x12\x80\x01\n" +
 	"\x14DescribeReplicaFiles\x12%.quipu.v1.DescribeReplicaFilesRequest\x1a&.quipu.v1.DescribeReplicaFilesResponse\"\x19\x9a\xb7\x18\x12\n" +

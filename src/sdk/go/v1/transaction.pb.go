@@ -24,7 +24,7 @@ const (
 )
 
 // Request of Write. At least one of the first three fields is required. Together they may name at
-// most 1,000 partitions.
+// most 20,000 partitions.
 type WriteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records, without `acks`, `producer` and `message_id`.
@@ -34,8 +34,9 @@ type WriteRequest struct {
 	// The receipts of queue records to acknowledge. These records are not redelivered.
 	Acks []*AckRequest `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
 	// An optional client name of at most 249 bytes, which makes the call idempotent: a retry has no
-	// further effect and returns the same offsets. A new call aborts any call with the same name that
-	// is still in progress. Names are scoped to the user.
+	// further effect and returns the same offsets. If its keys, values or offsets differ, it fails
+	// with ID_REUSED. A new call aborts any call with the same name that is still in progress. Names
+	// are scoped to the user.
 	Writer string `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	// A number that increases with each of the writer's calls, such as the id of the last outbox row.
 	// A call with a lower number is rejected, even if the higher-numbered call failed and stored

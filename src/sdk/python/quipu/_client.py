@@ -235,8 +235,9 @@ class Client:
         `Producer.send` describes the other arguments. For many records, a producer is much faster.
 
         With a `message_id`, a record is not stored if its partition has stored one with the same id
-        in the last five minutes. The call then returns the offset of that record. This is the only
-        safe way to send a record again after `OutcomeUnknownError`.
+        in the last five minutes. The call then returns the offset of that record, or raises
+        `ConflictError` if the key or the value differs. This is the only safe way to send a record
+        again after `OutcomeUnknownError`.
 
         Raises:
             NotFoundError: The topic or the partition does not exist.

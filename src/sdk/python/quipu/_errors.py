@@ -146,13 +146,15 @@ _CLASSES: dict[StatusCode, type[QuipuError]] = {
 _CLASSES_BY_REASON: dict[str, type[QuipuError]] = {
     "CONDITION_FAILED": ConditionFailedError,
     "OUTCOME_UNKNOWN": OutcomeUnknownError,
+    "PARTLY_STORED": OutcomeUnknownError,
     "STALE_POSITION": StalePositionError,
 }
-# The gRPC library reports a broken connection with any of these codes.
+# The gRPC library reports a broken connection or an oversized response with these codes.
 _BROKEN = {
     StatusCode.CANCELLED,
     StatusCode.DEADLINE_EXCEEDED,
     StatusCode.INTERNAL,
+    StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.UNAVAILABLE,
     StatusCode.UNKNOWN,
 }

@@ -17,7 +17,7 @@ Place = Literal["earliest", "latest"] | int | datetime | timedelta
 
 _TEXT = re.compile(
     r"(?P<offsets>\d+:\d+(?:,\d+:\d+)*)?(?:@(?P<topic_id>[\da-fA-F-]{36}))?"
-    r"(?:\.key-(?P<key>(?:[\da-fA-F]{2})*))?(?P<lost>\.lost)?",
+    r"(?:\.key-(?P<key>(?:[\da-fA-F]{2})*))?(?:\.since-(?P<since>\d{1,19}))?(?P<lost>\.lost)?",
     re.ASCII,
 )
 
@@ -63,12 +63,13 @@ def parse_position(text: str) -> log_pb2.Position:
         f"invalid position {text!r}: use the position of a reader, or pairs such as '0:42,1:7'"
     )
     match = _TEXT.fullmatch(text)
-    if not match:
+    if not match or int(match["since"] or 0) >= 2**63:
         raise invalid
     message = log_pb2.Position(
         topic_id=match["topic_id"],
         key=None if match["key"] is None else bytes.fromhex(match["key"]),
         includes_lost_records=bool(match["lost"]),
+        reading_since_ms=int(match["since"] or 0),
     )
     for pair in match["offsets"].split(",") if match["offsets"] else ():
         partition, offset = map(int, pair.split(":"))
@@ -87,6 +88,8 @@ def position_of(message: log_pb2.Position) -> Position:
         text += f"@{message.topic_id}"
     if message.HasField("key"):
         text += f".key-{message.key.hex()}"
+    if message.reading_since_ms:
+        text += f".since-{message.reading_since_ms}"
     if message.includes_lost_records:
         text += ".lost"
     return str.__new__(Position, text)

@@ -257,6 +257,7 @@ class Cursor:
         for assignment in response.assigned.assignments:
             self._has_started = True
             self._position.topic_id = assignment.topic_id
+            self._position.reading_since_ms = assignment.reading_since_ms
             self._position.offsets[assignment.partition] = assignment.next_offset
             self._ends[assignment.partition] = assignment.end_offset
         if response.HasField("gap"):

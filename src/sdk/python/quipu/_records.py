@@ -211,7 +211,7 @@ class Gap(NamedTuple):
     def __str__(self) -> str:
         if self.is_skip:
             return (
-                f"{self.topic}/{self.partition} may have lost records, "
+                f"{self.topic}/{self.partition} was recreated or may have lost records, "
                 f"and continues at offset {self.to_offset}"
             )
         return (

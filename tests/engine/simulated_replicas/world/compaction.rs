@@ -242,7 +242,7 @@ impl World {
             }
         }
         // A copy begins again if no replica answers.
-        *copy = Some(file).filter(|_| self.rng.chance(950));
+        *copy = self.rng.chance(950).then_some(file);
         Ok(false)
     }
 

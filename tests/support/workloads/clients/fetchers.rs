@@ -101,7 +101,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: usize) {
         match shared.connect(host).await {
             Some(channel) => {
                 let mut client = LogServiceClient::new(channel);
-                let host = Some(host).filter(|_| forward == Forward::Off);
+                let host = (forward == Forward::Off).then_some(host);
                 let session = Session { reader, session, host, forward };
                 read(&shared, &mut client, session, &mut next).await;
             }

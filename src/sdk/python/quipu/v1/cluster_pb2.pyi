@@ -529,6 +529,14 @@ class RebalanceResponse(_message.Message):
     silent_node_ids: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., reassigning_partitions: _Optional[int] = ..., running: _Optional[bool] = ..., silent_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class SkipOffsetsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class SkipOffsetsResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class FinalizeUpgradeRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -95,6 +95,11 @@ class ClusterServiceStub:
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.RecoverMetadataRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_cluster__pb2.RecoverMetadataResponse.FromString,
                 _registered_method=True)
+        self.SkipOffsets = channel.unary_unary(
+                '/quipu.v1.ClusterService/SkipOffsets',
+                request_serializer=quipu_dot_v1_dot_cluster__pb2.SkipOffsetsRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_cluster__pb2.SkipOffsetsResponse.FromString,
+                _registered_method=True)
         self.Rebalance = channel.unary_unary(
                 '/quipu.v1.ClusterService/Rebalance',
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.RebalanceRequest.SerializeToString,
@@ -201,6 +206,14 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SkipOffsets(self, request, context):
+        """Makes all partitions skip a billion offsets. Use it after all nodes were restored from disk
+        snapshots, so that new records do not get the offsets of lost ones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Rebalance(self, request, context):
         """Moves replicas until they are spread about evenly across the nodes. The rebalance continues in
         the background, and each call reports its progress.
@@ -279,6 +292,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.RecoverMetadata,
                     request_deserializer=quipu_dot_v1_dot_cluster__pb2.RecoverMetadataRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_cluster__pb2.RecoverMetadataResponse.SerializeToString,
+            ),
+            'SkipOffsets': grpc.unary_unary_rpc_method_handler(
+                    servicer.SkipOffsets,
+                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.SkipOffsetsRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_cluster__pb2.SkipOffsetsResponse.SerializeToString,
             ),
             'Rebalance': grpc.unary_unary_rpc_method_handler(
                     servicer.Rebalance,
@@ -616,6 +634,33 @@ class ClusterService:
             '/quipu.v1.ClusterService/RecoverMetadata',
             quipu_dot_v1_dot_cluster__pb2.RecoverMetadataRequest.SerializeToString,
             quipu_dot_v1_dot_cluster__pb2.RecoverMetadataResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SkipOffsets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.ClusterService/SkipOffsets',
+            quipu_dot_v1_dot_cluster__pb2.SkipOffsetsRequest.SerializeToString,
+            quipu_dot_v1_dot_cluster__pb2.SkipOffsetsResponse.FromString,
             options,
             channel_credentials,
             insecure,

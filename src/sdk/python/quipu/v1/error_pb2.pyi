@@ -78,6 +78,8 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_CONDITION_FAILED: _ClassVar[ErrorReason]
     ERROR_REASON_STALE_POSITION: _ClassVar[ErrorReason]
     ERROR_REASON_NOT_READY: _ClassVar[ErrorReason]
+    ERROR_REASON_ID_REUSED: _ClassVar[ErrorReason]
+    ERROR_REASON_PARTLY_STORED: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_INVALID_FIELD: ErrorReason
 ERROR_REASON_INVALID_NAME: ErrorReason
@@ -146,6 +148,8 @@ ERROR_REASON_UNKNOWN_EXCHANGE: ErrorReason
 ERROR_REASON_CONDITION_FAILED: ErrorReason
 ERROR_REASON_STALE_POSITION: ErrorReason
 ERROR_REASON_NOT_READY: ErrorReason
+ERROR_REASON_ID_REUSED: ErrorReason
+ERROR_REASON_PARTLY_STORED: ErrorReason
 HANDLING_FIELD_NUMBER: _ClassVar[int]
 handling: _descriptor.FieldDescriptor
 

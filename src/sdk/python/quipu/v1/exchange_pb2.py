@@ -26,7 +26,7 @@ from quipu.v1 import access_pb2 as quipu_dot_v1_dot_access__pb2
 from quipu.v1 import record_pb2 as quipu_dot_v1_dot_record__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quipu/v1/exchange.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x15quipu/v1/record.proto\"\x9c\x01\n\x08\x45xchange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04type\x18\x02 \x01(\x0e\x32\x16.quipu.v1.ExchangeType\x12\x11\n\talternate\x18\x03 \x01(\t\x12\x0f\n\x07\x64\x65layed\x18\x04 \x01(\x08\x12\x10\n\x08internal\x18\x05 \x01(\x08\x12\x13\n\x0b\x61uto_delete\x18\x06 \x01(\x08\x12\x11\n\ttransient\x18\x07 \x01(\x08\"\xb7\x01\n\x07\x42inding\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x13\n\x0bto_exchange\x18\x03 \x01(\x08\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x33\n\targuments\x18\x05 \x03(\x0b\x32 .quipu.v1.Binding.ArgumentsEntry\x1a\x30\n\x0e\x41rgumentsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x15\x43reateExchangeRequest\x12$\n\x08\x65xchange\x18\x01 \x01(\x0b\x32\x12.quipu.v1.Exchange\">\n\x16\x43reateExchangeResponse\x12$\n\x08\x65xchange\x18\x01 \x01(\x0b\x32\x12.quipu.v1.Exchange\"M\n\x14ListExchangesRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x15ListExchangesResponse\x12%\n\texchanges\x18\x01 \x03(\x0b\x32\x12.quipu.v1.Exchange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"4\n\x15\x44\x65leteExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x18\n\x16\x44\x65leteExchangeResponse\"1\n\x0b\x42indRequest\x12\"\n\x07\x62inding\x18\x01 \x01(\x0b\x32\x11.quipu.v1.Binding\"\x1f\n\x0c\x42indResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"3\n\rUnbindRequest\x12\"\n\x07\x62inding\x18\x01 \x01(\x0b\x32\x11.quipu.v1.Binding\"!\n\x0eUnbindResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"a\n\x13ListBindingsRequest\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"T\n\x14ListBindingsResponse\x12#\n\x08\x62indings\x18\x01 \x03(\x0b\x32\x11.quipu.v1.Binding\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"H\n\x0ePublishRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12$\n\x07records\x18\x02 \x03(\x0b\x32\x13.quipu.v1.LogRecord\"\'\n\x0fPublishResponse\x12\x14\n\x0cqueue_counts\x18\x01 \x03(\r*\x95\x01\n\x0c\x45xchangeType\x12\x1d\n\x19\x45XCHANGE_TYPE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45XCHANGE_TYPE_DIRECT\x10\x01\x12\x18\n\x14\x45XCHANGE_TYPE_FANOUT\x10\x02\x12\x17\n\x13\x45XCHANGE_TYPE_TOPIC\x10\x03\x12\x19\n\x15\x45XCHANGE_TYPE_HEADERS\x10\x04\x32\x8c\x06\n\x0f\x45xchangeService\x12\xa3\x01\n\x0e\x43reateExchange\x12\x1f.quipu.v1.CreateExchangeRequest\x1a .quipu.v1.CreateExchangeResponse\"N\x90\x02\x02\x9a\xb7\x18G\n\x18with_alternate(exchange)\x12\x1cif_named(exchange.alternate)\x1a\rexchange.name\x12[\n\rListExchanges\x12\x1e.quipu.v1.ListExchangesRequest\x1a\x1f.quipu.v1.ListExchangesResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12_\n\x0e\x44\x65leteExchange\x12\x1f.quipu.v1.DeleteExchangeRequest\x1a .quipu.v1.DeleteExchangeResponse\"\n\x9a\xb7\x18\x06\x1a\x04name\x12\x63\n\x04\x42ind\x12\x15.quipu.v1.BindRequest\x1a\x16.quipu.v1.BindResponse\",\x90\x02\x02\x9a\xb7\x18%\n\x0e\x62inding.source\x12\x13\x62inding.destination\x12\x85\x01\n\x06Unbind\x12\x17.quipu.v1.UnbindRequest\x1a\x18.quipu.v1.UnbindResponse\"H\x90\x02\x02\x9a\xb7\x18\x41\n\x0e\x62inding.source\x12\x13\x62inding.destination\x1a\x1asufficient(binding.source)\x12X\n\x0cListBindings\x12\x1d.quipu.v1.ListBindingsRequest\x1a\x1e.quipu.v1.ListBindingsResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12N\n\x07Publish\x12\x18.quipu.v1.PublishRequest\x1a\x19.quipu.v1.PublishResponse\"\x0e\x9a\xb7\x18\n\x12\x08\x65xchangeB!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quipu/v1/exchange.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x15quipu/v1/record.proto\"\xb2\x01\n\x08\x45xchange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04type\x18\x02 \x01(\x0e\x32\x16.quipu.v1.ExchangeType\x12\x11\n\talternate\x18\x03 \x01(\t\x12\x0f\n\x07\x64\x65layed\x18\x04 \x01(\x08\x12\x10\n\x08internal\x18\x05 \x01(\x08\x12\x13\n\x0b\x61uto_delete\x18\x06 \x01(\x08\x12\x11\n\ttransient\x18\x07 \x01(\x08\x12\x14\n\x0cvirtual_host\x18\x08 \x01(\t\"\xb7\x01\n\x07\x42inding\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x13\n\x0bto_exchange\x18\x03 \x01(\x08\x12\x0b\n\x03key\x18\x04 \x01(\t\x12\x33\n\targuments\x18\x05 \x03(\x0b\x32 .quipu.v1.Binding.ArgumentsEntry\x1a\x30\n\x0e\x41rgumentsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x15\x43reateExchangeRequest\x12$\n\x08\x65xchange\x18\x01 \x01(\x0b\x32\x12.quipu.v1.Exchange\">\n\x16\x43reateExchangeResponse\x12$\n\x08\x65xchange\x18\x01 \x01(\x0b\x32\x12.quipu.v1.Exchange\"M\n\x14ListExchangesRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x15ListExchangesResponse\x12%\n\texchanges\x18\x01 \x03(\x0b\x32\x12.quipu.v1.Exchange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"4\n\x15\x44\x65leteExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x18\n\x16\x44\x65leteExchangeResponse\"1\n\x0b\x42indRequest\x12\"\n\x07\x62inding\x18\x01 \x01(\x0b\x32\x11.quipu.v1.Binding\"\x1f\n\x0c\x42indResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"3\n\rUnbindRequest\x12\"\n\x07\x62inding\x18\x01 \x01(\x0b\x32\x11.quipu.v1.Binding\"!\n\x0eUnbindResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"a\n\x13ListBindingsRequest\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"T\n\x14ListBindingsResponse\x12#\n\x08\x62indings\x18\x01 \x03(\x0b\x32\x11.quipu.v1.Binding\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"H\n\x0ePublishRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12$\n\x07records\x18\x02 \x03(\x0b\x32\x13.quipu.v1.LogRecord\"\'\n\x0fPublishResponse\x12\x14\n\x0cqueue_counts\x18\x01 \x03(\r*\x95\x01\n\x0c\x45xchangeType\x12\x1d\n\x19\x45XCHANGE_TYPE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45XCHANGE_TYPE_DIRECT\x10\x01\x12\x18\n\x14\x45XCHANGE_TYPE_FANOUT\x10\x02\x12\x17\n\x13\x45XCHANGE_TYPE_TOPIC\x10\x03\x12\x19\n\x15\x45XCHANGE_TYPE_HEADERS\x10\x04\x32\x95\x06\n\x0f\x45xchangeService\x12\xa3\x01\n\x0e\x43reateExchange\x12\x1f.quipu.v1.CreateExchangeRequest\x1a .quipu.v1.CreateExchangeResponse\"N\x90\x02\x02\x9a\xb7\x18G\n\x18with_alternate(exchange)\x12\x1cif_named(exchange.alternate)\x1a\rexchange.name\x12[\n\rListExchanges\x12\x1e.quipu.v1.ListExchangesRequest\x1a\x1f.quipu.v1.ListExchangesResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12h\n\x0e\x44\x65leteExchange\x12\x1f.quipu.v1.DeleteExchangeRequest\x1a .quipu.v1.DeleteExchangeResponse\"\x13\x9a\xb7\x18\x0f\x1a\rdeleted(name)\x12\x63\n\x04\x42ind\x12\x15.quipu.v1.BindRequest\x1a\x16.quipu.v1.BindResponse\",\x90\x02\x02\x9a\xb7\x18%\n\x0e\x62inding.source\x12\x13\x62inding.destination\x12\x85\x01\n\x06Unbind\x12\x17.quipu.v1.UnbindRequest\x1a\x18.quipu.v1.UnbindResponse\"H\x90\x02\x02\x9a\xb7\x18\x41\n\x0e\x62inding.source\x12\x13\x62inding.destination\x1a\x1asufficient(binding.source)\x12X\n\x0cListBindings\x12\x1d.quipu.v1.ListBindingsRequest\x1a\x1e.quipu.v1.ListBindingsResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12N\n\x07Publish\x12\x18.quipu.v1.PublishRequest\x1a\x19.quipu.v1.PublishResponse\"\x0e\x9a\xb7\x18\n\x12\x08\x65xchangeB!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,7 +41,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXCHANGESERVICE'].methods_by_name['ListExchanges']._loaded_options = None
   _globals['_EXCHANGESERVICE'].methods_by_name['ListExchanges']._serialized_options = b'\220\002\001\232\267\030\0020\001'
   _globals['_EXCHANGESERVICE'].methods_by_name['DeleteExchange']._loaded_options = None
-  _globals['_EXCHANGESERVICE'].methods_by_name['DeleteExchange']._serialized_options = b'\232\267\030\006\032\004name'
+  _globals['_EXCHANGESERVICE'].methods_by_name['DeleteExchange']._serialized_options = b'\232\267\030\017\032\rdeleted(name)'
   _globals['_EXCHANGESERVICE'].methods_by_name['Bind']._loaded_options = None
   _globals['_EXCHANGESERVICE'].methods_by_name['Bind']._serialized_options = b'\220\002\002\232\267\030%\n\016binding.source\022\023binding.destination'
   _globals['_EXCHANGESERVICE'].methods_by_name['Unbind']._loaded_options = None
@@ -50,42 +50,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXCHANGESERVICE'].methods_by_name['ListBindings']._serialized_options = b'\220\002\001\232\267\030\0020\001'
   _globals['_EXCHANGESERVICE'].methods_by_name['Publish']._loaded_options = None
   _globals['_EXCHANGESERVICE'].methods_by_name['Publish']._serialized_options = b'\232\267\030\n\022\010exchange'
-  _globals['_EXCHANGETYPE']._serialized_start=1276
-  _globals['_EXCHANGETYPE']._serialized_end=1425
+  _globals['_EXCHANGETYPE']._serialized_start=1298
+  _globals['_EXCHANGETYPE']._serialized_end=1447
   _globals['_EXCHANGE']._serialized_start=84
-  _globals['_EXCHANGE']._serialized_end=240
-  _globals['_BINDING']._serialized_start=243
-  _globals['_BINDING']._serialized_end=426
-  _globals['_BINDING_ARGUMENTSENTRY']._serialized_start=378
-  _globals['_BINDING_ARGUMENTSENTRY']._serialized_end=426
-  _globals['_CREATEEXCHANGEREQUEST']._serialized_start=428
-  _globals['_CREATEEXCHANGEREQUEST']._serialized_end=489
-  _globals['_CREATEEXCHANGERESPONSE']._serialized_start=491
-  _globals['_CREATEEXCHANGERESPONSE']._serialized_end=553
-  _globals['_LISTEXCHANGESREQUEST']._serialized_start=555
-  _globals['_LISTEXCHANGESREQUEST']._serialized_end=632
-  _globals['_LISTEXCHANGESRESPONSE']._serialized_start=634
-  _globals['_LISTEXCHANGESRESPONSE']._serialized_end=721
-  _globals['_DELETEEXCHANGEREQUEST']._serialized_start=723
-  _globals['_DELETEEXCHANGEREQUEST']._serialized_end=775
-  _globals['_DELETEEXCHANGERESPONSE']._serialized_start=777
-  _globals['_DELETEEXCHANGERESPONSE']._serialized_end=801
-  _globals['_BINDREQUEST']._serialized_start=803
-  _globals['_BINDREQUEST']._serialized_end=852
-  _globals['_BINDRESPONSE']._serialized_start=854
-  _globals['_BINDRESPONSE']._serialized_end=885
-  _globals['_UNBINDREQUEST']._serialized_start=887
-  _globals['_UNBINDREQUEST']._serialized_end=938
-  _globals['_UNBINDRESPONSE']._serialized_start=940
-  _globals['_UNBINDRESPONSE']._serialized_end=973
-  _globals['_LISTBINDINGSREQUEST']._serialized_start=975
-  _globals['_LISTBINDINGSREQUEST']._serialized_end=1072
-  _globals['_LISTBINDINGSRESPONSE']._serialized_start=1074
-  _globals['_LISTBINDINGSRESPONSE']._serialized_end=1158
-  _globals['_PUBLISHREQUEST']._serialized_start=1160
-  _globals['_PUBLISHREQUEST']._serialized_end=1232
-  _globals['_PUBLISHRESPONSE']._serialized_start=1234
-  _globals['_PUBLISHRESPONSE']._serialized_end=1273
-  _globals['_EXCHANGESERVICE']._serialized_start=1428
-  _globals['_EXCHANGESERVICE']._serialized_end=2208
+  _globals['_EXCHANGE']._serialized_end=262
+  _globals['_BINDING']._serialized_start=265
+  _globals['_BINDING']._serialized_end=448
+  _globals['_BINDING_ARGUMENTSENTRY']._serialized_start=400
+  _globals['_BINDING_ARGUMENTSENTRY']._serialized_end=448
+  _globals['_CREATEEXCHANGEREQUEST']._serialized_start=450
+  _globals['_CREATEEXCHANGEREQUEST']._serialized_end=511
+  _globals['_CREATEEXCHANGERESPONSE']._serialized_start=513
+  _globals['_CREATEEXCHANGERESPONSE']._serialized_end=575
+  _globals['_LISTEXCHANGESREQUEST']._serialized_start=577
+  _globals['_LISTEXCHANGESREQUEST']._serialized_end=654
+  _globals['_LISTEXCHANGESRESPONSE']._serialized_start=656
+  _globals['_LISTEXCHANGESRESPONSE']._serialized_end=743
+  _globals['_DELETEEXCHANGEREQUEST']._serialized_start=745
+  _globals['_DELETEEXCHANGEREQUEST']._serialized_end=797
+  _globals['_DELETEEXCHANGERESPONSE']._serialized_start=799
+  _globals['_DELETEEXCHANGERESPONSE']._serialized_end=823
+  _globals['_BINDREQUEST']._serialized_start=825
+  _globals['_BINDREQUEST']._serialized_end=874
+  _globals['_BINDRESPONSE']._serialized_start=876
+  _globals['_BINDRESPONSE']._serialized_end=907
+  _globals['_UNBINDREQUEST']._serialized_start=909
+  _globals['_UNBINDREQUEST']._serialized_end=960
+  _globals['_UNBINDRESPONSE']._serialized_start=962
+  _globals['_UNBINDRESPONSE']._serialized_end=995
+  _globals['_LISTBINDINGSREQUEST']._serialized_start=997
+  _globals['_LISTBINDINGSREQUEST']._serialized_end=1094
+  _globals['_LISTBINDINGSRESPONSE']._serialized_start=1096
+  _globals['_LISTBINDINGSRESPONSE']._serialized_end=1180
+  _globals['_PUBLISHREQUEST']._serialized_start=1182
+  _globals['_PUBLISHREQUEST']._serialized_end=1254
+  _globals['_PUBLISHRESPONSE']._serialized_start=1256
+  _globals['_PUBLISHRESPONSE']._serialized_end=1295
+  _globals['_EXCHANGESERVICE']._serialized_start=1450
+  _globals['_EXCHANGESERVICE']._serialized_end=2239
 # @@protoc_insertion_point(module_scope)

@@ -23,7 +23,7 @@ EXCHANGE_TYPE_TOPIC: ExchangeType
 EXCHANGE_TYPE_HEADERS: ExchangeType
 
 class Exchange(_message.Message):
-    __slots__ = ("name", "type", "alternate", "delayed", "internal", "auto_delete", "transient")
+    __slots__ = ("name", "type", "alternate", "delayed", "internal", "auto_delete", "transient", "virtual_host")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     ALTERNATE_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +31,7 @@ class Exchange(_message.Message):
     INTERNAL_FIELD_NUMBER: _ClassVar[int]
     AUTO_DELETE_FIELD_NUMBER: _ClassVar[int]
     TRANSIENT_FIELD_NUMBER: _ClassVar[int]
+    VIRTUAL_HOST_FIELD_NUMBER: _ClassVar[int]
     name: str
     type: ExchangeType
     alternate: str
@@ -38,7 +39,8 @@ class Exchange(_message.Message):
     internal: bool
     auto_delete: bool
     transient: bool
-    def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExchangeType, str]] = ..., alternate: _Optional[str] = ..., delayed: _Optional[bool] = ..., internal: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., transient: _Optional[bool] = ...) -> None: ...
+    virtual_host: str
+    def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExchangeType, str]] = ..., alternate: _Optional[str] = ..., delayed: _Optional[bool] = ..., internal: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., transient: _Optional[bool] = ..., virtual_host: _Optional[str] = ...) -> None: ...
 
 class Binding(_message.Message):
     __slots__ = ("source", "destination", "to_exchange", "key", "arguments")

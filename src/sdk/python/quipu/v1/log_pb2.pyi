@@ -100,7 +100,7 @@ class ProduceRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., batch: _Optional[_Union[_record_pb2.RecordBatch, _Mapping]] = ..., crc: _Optional[int] = ..., acks: _Optional[_Union[Acks, str]] = ..., producer: _Optional[_Union[ProducerSequence, _Mapping]] = ..., message_id: _Optional[str] = ..., kafka: _Optional[_Union[KafkaBatch, str]] = ..., transaction: _Optional[bytes] = ..., unchanged_since: _Optional[_Union[Position, _Mapping]] = ..., is_lookup: _Optional[bool] = ..., if_absent: _Optional[bool] = ...) -> None: ...
 
 class Position(_message.Message):
-    __slots__ = ("offsets", "topic_id", "key", "includes_lost_records")
+    __slots__ = ("offsets", "topic_id", "key", "includes_lost_records", "reading_since_ms")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -112,11 +112,13 @@ class Position(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCLUDES_LOST_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    READING_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.ScalarMap[int, int]
     topic_id: str
     key: bytes
     includes_lost_records: bool
-    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ..., includes_lost_records: _Optional[bool] = ...) -> None: ...
+    reading_since_ms: int
+    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ..., topic_id: _Optional[str] = ..., key: _Optional[bytes] = ..., includes_lost_records: _Optional[bool] = ..., reading_since_ms: _Optional[int] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("topic_id", "base_offset", "record_count", "durability", "positions", "is_duplicate", "scanned_bytes")
@@ -405,7 +407,7 @@ class ConsumeJoined(_message.Message):
     def __init__(self, group_id: _Optional[str] = ..., member_id: _Optional[str] = ..., session_timeout_ms: _Optional[int] = ..., heartbeat_interval_ms: _Optional[int] = ..., disconnect_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset")
+    __slots__ = ("assignment_id", "topic", "topic_id", "partition", "generation", "next_offset", "resumed", "metadata", "high_watermark", "log_start_offset", "end_offset", "reading_since_ms")
     ASSIGNMENT_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +419,7 @@ class Assignment(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    READING_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     assignment_id: int
     topic: str
     topic_id: str
@@ -428,7 +431,8 @@ class Assignment(_message.Message):
     high_watermark: int
     log_start_offset: int
     end_offset: int
-    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: _Optional[bool] = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+    reading_since_ms: int
+    def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: _Optional[bool] = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., reading_since_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssigned(_message.Message):
     __slots__ = ("assignments",)
@@ -549,7 +553,7 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., spec: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class PartitionOffset(_message.Message):
-    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end", "skips")
+    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end", "skips", "tombstones_deleted_before", "event_time_lead_ms")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -557,6 +561,8 @@ class PartitionOffset(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_END_FIELD_NUMBER: _ClassVar[int]
     SKIPS_FIELD_NUMBER: _ClassVar[int]
+    TOMBSTONES_DELETED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    EVENT_TIME_LEAD_MS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     offset: int
     log_start_offset: int
@@ -564,7 +570,9 @@ class PartitionOffset(_message.Message):
     leader_epoch: int
     acknowledged_end: int
     skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
-    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
+    tombstones_deleted_before: int
+    event_time_lead_ms: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., tombstones_deleted_before: _Optional[int] = ..., event_time_lead_ms: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("topic_id", "offsets")

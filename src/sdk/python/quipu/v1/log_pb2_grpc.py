@@ -110,8 +110,9 @@ class LogServiceServicer:
         server retries internally until the deadline of the call. If it returns OUTCOME_UNKNOWN, or the
         deadline is exceeded, the batch may still have been stored.
 
-        If the records go to several partitions and only some of them fail, the call fails, and its
-        status details include a ProduceResponse in which the stored records have an offset.
+        If the records go to several partitions and only some of them fail, the call fails with
+        PARTLY_STORED. For up to 100 records, its status details include a ProduceResponse in which the
+        records that are certainly stored have an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
