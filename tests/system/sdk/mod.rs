@@ -14,38 +14,56 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// Go compiles its gRPC library first, while other tests run.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Defines a test for each program: its commands to build and to run, which find the project in
+async fn build(
+    directory: &'static str,
+    script: &str,
+    run: &'static str,
+    is_library: bool,
+) -> Program {
+    let built = shell(directory, script, BUILD_TIMEOUT, |shell| {
+        shell.env("ROOT", ROOT);
+    });
+    expect_success("the build", &built.await);
+    Program { directory, run, is_library }
+}
+
+/// Defines the tests for each program: its commands to build and to run, which find the project in
 /// `$ROOT`.
 macro_rules! conformance {
     ($(
         $(#[$attribute:meta])*
-        $name:ident: is_library = $is_library:literal, $build:literal, $run:literal;
+        $name:ident $(and $wide:ident)?: is_library = $is_library:literal,
+        $build:literal, $run:literal;
     )*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         $(#[$attribute])*
         async fn $name() {
             let directory = concat!("sdk/", stringify!($name));
-            let built = shell(directory, $build, BUILD_TIMEOUT, |shell| {
-                shell.env("ROOT", ROOT);
-            });
-            expect_success("the build", &built.await);
-            conformance::check(Program { directory, run: $run, is_library: $is_library }).await;
+            conformance::check(build(directory, $build, $run, $is_library).await).await;
         }
+        $(
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "takes minutes"]
+            async fn $wide() {
+                let program = build(concat!("sdk/", stringify!($wide)), $build, $run, true).await;
+                conformance::wide::check(program).await;
+            }
+        )?
     )*};
 }
 
 conformance! {
-    the_python_library_conforms: is_library = true, "",
+    the_python_library_conforms and python_uses_a_wide_topic: is_library = true, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver.py" "$@""#;
     the_python_library_conforms_with_asyncio: is_library = true, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver_async.py" "$@""#;
-    the_go_library_conforms: is_library = true,
+    the_go_library_conforms and go_uses_a_wide_topic: is_library = true,
         r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
             "$ROOT/tests/system/sdk/driver.go""#,
         r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
-    the_rust_library_conforms: is_library = true, "",
+    the_rust_library_conforms and rust_uses_a_wide_topic: is_library = true, "",
         r#"exec "$(dirname "$SERVER_PROGRAM")/examples/driver" "$@""#;
     generated_python_conforms: is_library = false,
         r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \

@@ -27,6 +27,7 @@ mod libraries;
 mod lost_response;
 mod sink;
 mod slow_network;
+pub(super) mod wide;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
