@@ -78,7 +78,7 @@ pub(crate) struct Reassignments {
     task: ReassignmentTask,
     ongoing: Ongoing,
     changed: ChangedLogs,
-    /// The result of [`may_lead`] for this node in the last step. If it is false, the node
+    /// The result of `may_lead` for this node in the last step. If it is false, the node
     /// transfers its leaderships.
     may_keep: bool,
 }

@@ -1,6 +1,6 @@
 //! The progress of clusters that copy topics of this one.
 //!
-//! Each of them is a consumer group of the mode [`Mode::Link`]. So topics with `retention=consumed`
+//! Each of them is a consumer group of the mode `Mode::Link`. So topics with `retention=consumed`
 //! keep the records that it needs, and operators see its progress like that of any other group.
 //!
 //! # Invariants

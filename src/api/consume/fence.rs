@@ -45,7 +45,7 @@ pub(super) struct FencedPartition {
 /// partition.
 ///
 /// # Errors
-/// [`ErrorReason::IllegalGeneration`] if the partition has a later generation, which the next
+/// `ILLEGAL_GENERATION` if the partition has a later generation, which the next
 /// metadata shows. All other errors are final.
 pub(super) async fn fence_and_load(
     context: Context,

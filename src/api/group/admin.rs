@@ -41,7 +41,7 @@ const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
 const SESSION_TIMEOUT_MS_MAX: u32 = 3_600_000;
 /// Time limit for the lags of members.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum of [`Group::failures_max`].
+/// Maximum of a queue's `failures_max`.
 const ATTEMPTS_MAX: u32 = 1_000;
 
 /// Serves a CreateGroup request: validates the group, resolves its start to an offset in each

@@ -86,7 +86,7 @@ pub struct Limits {
     /// Maximum number of concurrent calls, including streams.
     pub requests_in_flight_max: usize,
     /// Memory for all that the node holds for clients. One half is for converted records that they
-    /// have not read yet: see [`super::read_buffer`]. The other one is for the rest: see
+    /// have not read yet: see [`read_buffer`]. The other one is for the rest: see
     /// [`quipu_protocol::proto::stream::ClientMemory`].
     pub client_memory_bytes: usize,
     /// Maximum number of concurrent reads that may wait for a disk.

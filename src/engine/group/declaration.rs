@@ -9,7 +9,7 @@ use super::Group;
 use super::command::Member;
 use crate::cluster::Rejection;
 
-/// The value of [`Group::failures_max`] with which no record ever becomes a dead letter.
+/// The value of `failures_max` with which no record ever becomes a dead letter.
 pub const UNLIMITED_FAILURES: u32 = u32::MAX;
 /// The beginning of the name that the server gives to a queue which a client declares without one.
 pub const GENERATED_PREFIX: &str = "amq.gen-";

@@ -11,7 +11,7 @@
 //! | environment | `QUIPU_STORAGE_SEGMENT_SIZE` | file |
 //! | flag | `--storage-segment-size` | environment |
 //!
-//! [`load`] rejects unknown names and values out of range. It reports all problems at once, each
+//! [`load()`] rejects unknown names and values out of range. It reports all problems at once, each
 //! with its source, the value and the allowed values. It returns data; it opens and starts nothing.
 //! Each key writes into the struct of the component that uses it, so no key is without effect.
 //!

@@ -5,7 +5,7 @@
 //! records and allocates nothing. This module contains the skimmer, a lazy view of the records, the
 //! codecs and the builder for clients. It uses neither the generated API types nor the log.
 //!
-//! * [`skim`] checks the encoding. [`verify`] also checks the checksum and the content of a
+//! * [`skim()`] checks the encoding. [`verify`] also checks the checksum and the content of a
 //!   compressed batch. The server stores only verified batches.
 //! * Compaction by key removes records and merges batches. Only such batches have `offset_deltas`,
 //!   and only [`verify_stored`] accepts them.

@@ -7,8 +7,8 @@
 //!
 //! * [`clients`], [`checker`]: producers and readers of one topic. No record is lost, repeated,
 //!   reordered or changed.
-//! * [`members`]: a consumer group on that topic. Each partition has one owner, and no record is
-//!   skipped.
+//! * [`crate::members`]: a consumer group on that topic. Each partition has one owner, and no
+//!   record is skipped.
 //! * [`workers`]: workers of queues. Each record is finished, by one worker at a time.
 //! * `transfers`: transactions over gRPC and over Kafka's protocol. The sum never changes.
 //! * `tables`: writers of a compacted topic. Each replica has the latest value of each key.

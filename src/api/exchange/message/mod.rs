@@ -37,7 +37,7 @@ pub const BCC: &str = "BCC";
 /// client has last published or rejected it. Commas separate their names in the cluster. The list
 /// begins with the topic of the record, and has no effect in another topic.
 pub(crate) const PASSED: &str = "amqp:passed";
-/// The header of a record that proves its property `user_id`: see [`super::user_id`].
+/// The header of a record that proves its property `user_id`.
 pub const SIGNATURE: &str = "amqp:signature";
 /// The reason of a message that a consumer has rejected.
 pub const REJECTED: &str = "rejected";

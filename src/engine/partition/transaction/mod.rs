@@ -1,6 +1,6 @@
 //! The transactions in which a partition takes part.
 //!
-//! A [coordinator](self::coordinator) decides whether a transaction is committed. The partition
+//! A [coordinator] decides whether a transaction is committed. The partition
 //! only follows:
 //!
 //! | command | effect |

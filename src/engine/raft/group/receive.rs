@@ -123,7 +123,7 @@ impl Group {
 
     /// Stops the replica if its leader has a different entry where one is committed, or another one
     /// of the same term. This happens if a majority lost acknowledged entries in a power failure,
-    /// with [`Durability::Memory`], or if the nodes were restored from backups of different times.
+    /// with `Durability::Memory`, or if the nodes were restored from backups of different times.
     fn check_history(&mut self, message: &PeerMessage) -> Result<(), Dropped> {
         if message.term < self.term() {
             return Ok(());
