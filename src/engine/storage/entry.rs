@@ -504,7 +504,7 @@ mod tests {
             (44, 99, "kind"),
             (45, 3, "format"),
             (45, 0x10, "format"),
-            (46, 0x20, "flags"),
+            (47, 0x02, "flags"),
             (47, 0x80, "flags"),
             (74, 1, "reserved field"),
             (75, 1, "reserved field"),
