@@ -134,7 +134,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
     cluster.nodes[0].stop().await;
     produce(&address).await;
     read(&address, records + PARTITIONS).await;
-    for n in 1..3 {
-        cluster.nodes[n].stop().await;
+    for node in &mut cluster.nodes[1..3] {
+        node.stop().await;
     }
 }

@@ -489,9 +489,9 @@ async fn an_abandoned_transaction_ends_although_all_nodes_restart() {
     let (mut cluster, nodes) = start().await;
     Producer::start(&nodes, 10_000).await.write("abandoned").await;
     super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
-    for n in 0..nodes.len() {
-        cluster.nodes[n].stop().await;
-        cluster.nodes[n].restart().await;
+    for node in &mut cluster.nodes[..nodes.len()] {
+        node.stop().await;
+        node.restart().await;
     }
     let nodes = cluster.addresses();
     wait_for_end(&nodes, 2).await;

@@ -81,10 +81,10 @@ async fn no_call_fails_while_the_nodes_restart_one_by_one() {
         repeat(&nodes, &is_over, async move |channel, n| produce(channel, value(n)).await)
     });
     let restarting = async {
-        for n in 0..3 {
+        for node in &mut cluster.nodes[..3] {
             sleep(Duration::from_millis(300)).await;
-            cluster.nodes[n].stop().await;
-            cluster.nodes[n].restart().await;
+            node.stop().await;
+            node.restart().await;
         }
         is_over.store(true, Ordering::Relaxed);
     };

@@ -82,7 +82,7 @@ impl Network {
         let address = format!("{}/24", self.address(last));
         let mtu = PACKET_BYTES.to_string();
         // `ip netns exec` would copy all mounts, and a disk could not be unmounted then.
-        let enter = namespace.map(enter).unwrap_or_default();
+        let enter = namespace.map_or_default(enter);
         let run_inside = |args: &[&str]| {
             let enter = enter.iter().map(String::as_str);
             let words: Vec<_> = enter.chain(["ip"]).chain(args.iter().copied()).collect();
