@@ -158,6 +158,9 @@ impl Channel {
     async fn execute(&mut self, command: Command) -> Result<(), Exception> {
         let Command { method, content, received_at, held } = command;
         if let Method::BasicPublish(publish) = method {
+            if self.publishes.refuse_abandoned(received_at) {
+                return Ok(());
+            }
             // A client that does not wait for responses can send a binding and a message together.
             let freshness = Freshness::Since(received_at.max(self.changed_at));
             let content = content.expect("basic.publish is complete with its message");
@@ -165,9 +168,12 @@ impl Channel {
             let routed = route(&self.client, publish, content, reply_queue, freshness).await?;
             match &mut self.transaction {
                 Some(transaction) => transaction.add(routed, held.share),
-                None => self.publishes.store(routed, held).await?,
+                None => self.publishes.store(routed, received_at, held).await?,
             }
             return Ok(());
+        }
+        if matches!(method, Method::TxCommit(_)) {
+            self.client.gate().check_was_awake(received_at)?;
         }
         self.client.throttle.change(held.share.bytes(), Duration::MAX).await?;
         let (tag, multiple, outcome) = match method {

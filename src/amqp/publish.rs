@@ -238,16 +238,33 @@ impl Publishes {
         self.confirmed.is_some()
     }
 
+    /// Refuses a message, and returns true, if its client may have sent it to another node while
+    /// this one was frozen. A client without confirms would not send it again.
+    pub(super) fn refuse_abandoned(&mut self, received_at: Instant) -> bool {
+        if !self.has_confirms() {
+            return false;
+        }
+        let Err(error) = self.client.gate().check_was_awake(received_at) else { return false };
+        self.storing.push_back(Box::pin(async { Err(error) }));
+        true
+    }
+
     /// Begins to store a message. `held` counts the message and its copies until they have their
     /// outcome. If memory is scarce, waits for that outcome.
     ///
     /// # Errors
     /// As [`Self::confirm_next`].
-    pub(super) async fn store(&mut self, routed: Routed, mut held: Held) -> Result<(), Exception> {
+    pub(super) async fn store(
+        &mut self,
+        routed: Routed,
+        received_at: Instant,
+        mut held: Held,
+    ) -> Result<(), Exception> {
         let client = &self.client;
+        let awaited_since = self.has_confirms().then_some(received_at);
         let storing = match routed {
             Routed::Copies(timed, destinations, turn) => {
-                Some(client.gate().publish(turn, timed.start(), &destinations))
+                Some(client.gate().publish(turn, timed.start(), &destinations, awaited_since))
             }
             Routed::Returned(message) => {
                 send_back(client, self.channel, *message);

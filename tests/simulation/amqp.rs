@@ -520,6 +520,22 @@ async fn an_operator_cannot_route_dead_letters_to_a_missing_exchange() {
 }
 
 #[apply(simulated)]
+async fn a_node_that_was_frozen_stores_no_message_that_its_publisher_may_have_abandoned() {
+    let (mut cluster, mut first) = start(3, Table::default()).await;
+    let mut second = connect(&cluster, 2).await;
+    publish(&mut first, &["2"]).await;
+    cluster.node(1).suspend();
+    first.send(&message("", JOBS, Properties::default(), "3")).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    publish(&mut second, &["3", "4"]).await;
+    cluster.node(1).resume();
+    assert_ne!(first.confirm().await, Ok(Confirm::Stored));
+    sleep(Duration::from_secs(2)).await;
+    publish(&mut first, &["5"]).await;
+    assert_eq!(second.drain(JOBS).await.unwrap(), ["2", "3", "4", "5"]);
+}
+
+#[apply(simulated)]
 async fn a_new_dead_letter_route_applies_to_unacknowledged_messages() {
     let (cluster, mut client) = start(1, Table::default()).await;
     client.declare(durable("parked", Table::default())).await.unwrap();

@@ -60,11 +60,16 @@ impl Context {
     /// DURABILITY: call this before a write leaves the node. A write to the local replica needs no
     /// check: if this node still leads, no other node has stored a newer record.
     pub(crate) fn check_was_awake(&self, read_at: Instant) -> Result<(), Error> {
-        match self.0.pauses.note_running() {
-            Some(end) if read_at < end && self.node().state().nodes().len() > 1 => {
-                Err(Error::WasPaused)
-            }
+        match self.abandoned_before() {
+            Some(end) if read_at < end => Err(Error::WasPaused),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the time before which the node has read the writes that may be abandoned.
+    pub(crate) fn abandoned_before(&self) -> Option<Instant> {
+        let end = self.0.pauses.note_running()?;
+        // A client of a single node has no other node to continue with.
+        (self.node().state().nodes().len() > 1).then_some(end)
     }
 }

@@ -184,7 +184,8 @@ pub async fn publish(
     add(&context.counters().unroutable, unroutable as u64);
     let records_at_once = WAITING_COPIES_MAX / queue_counts.iter().fold(1, |a, b| a.max(*b));
     let store = |record| {
-        let storing = route(record).map(|(it, targets)| publisher.send(context, it, &targets));
+        let storing =
+            route(record).map(|(it, targets)| publisher.send(context, it, &targets, Some(read_at)));
         async { storing?.outcome().await }
     };
     // A return at the first error would cancel waiting copies, so one user's full queue would keep

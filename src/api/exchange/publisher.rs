@@ -89,6 +89,8 @@ struct Copy {
     /// The size of the record in a batch.
     bytes: usize,
     deadline: Instant,
+    /// See [`Publisher::send`].
+    awaited_since: Option<Instant>,
     outcome: oneshot::Sender<Result<(), CallError>>,
 }
 
@@ -115,11 +117,15 @@ impl Default for Publisher {
 impl Publisher {
     /// Begins to store a copy of a record in each partition. If the result is dropped, the copies
     /// may be stored or not.
+    ///
+    /// `awaited_since` is the arrival of a record whose client waits for the outcome, and sends the
+    /// record elsewhere if this node freezes.
     pub(crate) fn send(
         &self,
         context: &Context,
         record: api::LogRecord,
         targets: &[Target],
+        awaited_since: Option<Instant>,
     ) -> Storing {
         let bytes = prost::encoding::message::encoded_len(RECORDS_FIELD, &record);
         let record = Arc::new(record);
@@ -147,7 +153,8 @@ impl Publisher {
                 waiting.copies.pop_front();
             }
             let (outcome, receiver) = oneshot::channel();
-            waiting.copies.push_back(Copy { record: record.clone(), bytes, deadline, outcome });
+            let record = record.clone();
+            waiting.copies.push_back(Copy { record, bytes, deadline, awaited_since, outcome });
             waiting.arrived.notify_one();
             outcomes.push(receiver);
         }
@@ -182,6 +189,16 @@ impl Storing {
             result = result.and(stored.and_then(|stored| Ok(stored?)));
         }
         result
+    }
+}
+
+impl Copy {
+    /// Returns true if the client may have sent the record to another node.
+    ///
+    /// DURABILITY: the sequence numbers of a lane do not cover that retry, so this copy would follow
+    /// the client's newer records.
+    fn may_be_abandoned(&self, abandoned_before: Option<Instant>) -> bool {
+        self.awaited_since.zip(abandoned_before).is_some_and(|(since, end)| since < end)
     }
 }
 
@@ -258,7 +275,12 @@ impl Lane {
             .is_some_and(|(queue, max)| queue.has_consumers() && room as u64 >= max.max(1))
     }
 
-    async fn store_accepted(&mut self, batch: Vec<Copy>) {
+    async fn store_accepted(&mut self, mut batch: Vec<Copy>) {
+        let before = self.context.abandoned_before();
+        let abandoned: Vec<_> = batch.extract_if(.., |it| it.may_be_abandoned(before)).collect();
+        if !abandoned.is_empty() {
+            self.finish(abandoned, &Err(Error::WasPaused));
+        }
         if batch.is_empty() {
             return;
         }
@@ -319,7 +341,10 @@ impl Lane {
             );
             let may_repeat = error.effect() != Effect::Final || is_forgotten || is_deleted;
             if may_repeat && pauses.wait(batch[0].deadline).await {
-                continue;
+                let before = self.context.abandoned_before();
+                if !batch.iter().all(|copy| copy.may_be_abandoned(before)) {
+                    continue;
+                }
             }
             if may_be_stored {
                 // DURABILITY: the partition would take the next batch for a repetition of this one,

@@ -104,8 +104,20 @@ impl Destinations {
 
 impl Gate {
     /// Begins to store the copies of a record, after those of the earlier calls.
-    pub fn publish(&self, _: WriteTurn, record: LogRecord, to: &Destinations) -> Storing {
-        self.0.publisher.send(self.context(), record, &to.targets)
+    /// `awaited_since` is the arrival of a message that the client wants confirmed.
+    pub fn publish(
+        &self,
+        _: WriteTurn,
+        record: LogRecord,
+        to: &Destinations,
+        awaited_since: Option<tokio::time::Instant>,
+    ) -> Storing {
+        self.0.publisher.send(self.context(), record, &to.targets, awaited_since)
+    }
+
+    /// Fails if the node was frozen since it read a write, which its client may have abandoned.
+    pub fn check_was_awake(&self, read_at: tokio::time::Instant) -> Result<(), Error> {
+        self.context().check_was_awake(read_at)
     }
 }
 

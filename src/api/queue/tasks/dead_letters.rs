@@ -164,7 +164,7 @@ impl DeadLetterRouter {
                     let topic = state.topic(target.topic).expect("the target is in this state");
                     let mut copy = record.clone();
                     copy.headers.extend(passed_header(&topic.name, &passed));
-                    copies.push((target, self.publisher.send(context, copy, &[target])));
+                    copies.push((target, self.publisher.send(context, copy, &[target], None)));
                 }
             }
             storing.push((letter, copies));
