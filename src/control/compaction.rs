@@ -21,6 +21,7 @@ use quipu_api::{Context, peer};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::group::Mode;
+use quipu_engine::group::subscription::reads;
 use quipu_engine::partition::{
     self, Command, CompactError, CompactFacts, CompactReport, CompactionConfig, FetchError, Handle,
     compacted_before, is_compaction_due,
@@ -279,6 +280,7 @@ impl Compaction {
             "the clock of its leader differs from those of the other nodes; correct it";
         let time = time.ok_or_else(|| Cause::Clock.with(wrong_clock))?;
         let mirrored_before = mirrored_before(handle, metadata, topic).await;
+        let Ok(slowest) = slowest_group(handle, metadata, topic).await else { return Ok(()) };
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end_of_older = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
@@ -286,10 +288,14 @@ impl Compaction {
             |error| Cause::Disk.with(format!("cannot read the age of records: {error}"));
         let before = end_of_older(lag_ms).await.map_err(unreadable)?;
         // Tombstones from `last_record` on stay. The last record of a log stays, so that Kafka
-        // clients reach its end. So do the tombstones that a linked cluster has not copied.
+        // clients reach its end. So do the tombstones that a linked cluster has not copied, or a
+        // group has not read.
         let Ok(skips) = handle.skips().await else { return Ok(()) };
         let mut last_record =
             skips::rewind(&skips, handle.status().high_watermark, 1).min(mirrored_before);
+        if let Some((offset, _)) = slowest {
+            last_record = last_record.min(offset);
+        }
         if self.context.bucket().keeps_tombstones(handle.log()) {
             // An upload is running. If it missed a tombstone, a restore would bring the key back.
             last_record = 0;
@@ -336,6 +342,14 @@ impl Compaction {
         if next.finished_ms <= facts.deletable_ms && mirrored_before < next.finished_before {
             return Err(Cause::Link.with(format!(
                 "{stay} a linked cluster has copied them; see `quipu link status` there"
+            )));
+        }
+        if let Some((offset, group)) = slowest
+            && next.finished_ms <= facts.deletable_ms
+            && offset.max(handle.reader().compacted().first_deletion) < next.finished_before
+        {
+            return Err(Cause::Group.with(format!(
+                "{stay} group {group} has read them; start its consumers, or delete the group"
             )));
         }
         Ok(())
@@ -429,6 +443,28 @@ async fn mirrored_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     };
     let links = offsets.iter().filter(|found| found.group.mode() == Mode::Link);
     links.map(|found| found.offset).min().unwrap_or(u64::MAX)
+}
+
+/// Returns the lowest offset that a consumer group has committed in a partition, with the name of
+/// the group.
+///
+/// DURABILITY: the group may have stored a key, and would keep it forever without its tombstone. No
+/// protocol can tell a member of that, so the tombstone stays. A standby keeps it for the groups of
+/// its primary.
+async fn slowest_group<'a>(
+    handle: &Handle,
+    state: &'a State,
+    topic: &Topic,
+) -> Result<Option<(u64, &'a str)>, partition::RequestError> {
+    let mut positions = handle.group_positions().await?;
+    positions.extend(handle.origin_group_positions().await?);
+    let committed = positions.into_iter().filter_map(|position| {
+        let group = state.defined_groups().get(position.group)?;
+        let offset = position.offset.filter(|offset| *offset > 0)?;
+        let is_ordered = matches!(group.mode(), Mode::Ordered | Mode::Classic);
+        (is_ordered && reads(group, topic)).then_some((offset, group.name.as_str()))
+    });
+    Ok(committed.min())
 }
 
 /// Returns the length of the compacted records, and of the later ones.

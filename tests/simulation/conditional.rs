@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu::client::{
-    Append, Client, Condition, ConsumerConfig, Error, ErrorReason, NewTopic, OffsetSpec, Position,
-    ProducerRecord,
+    Append, Client, Condition, ConsumerConfig, Error, ErrorReason, Event, NewTopic, OffsetSpec,
+    Position, ProducerRecord,
 };
 use quipu::proto::error::detail_of;
-use quipu::proto::v1::{AlterTopicRequest, DeleteRecordsRequest, ProduceRequest, WriteRequest};
+use quipu::proto::v1::{
+    AlterTopicRequest, CommitOffsetsRequest, DeleteRecordsRequest, FindProblemsRequest,
+    OffsetCommit, ProduceRequest, WriteRequest,
+};
 use quipu_testing::http1::{self, post};
 use quipu_testing::load::TOPIC;
 use quipu_testing::stubs::LogServiceClient;
@@ -325,4 +328,57 @@ async fn a_position_is_stale_after_compaction_has_removed_a_tombstone_behind_it(
     // This reader is behind the tombstone too, but has never seen its key.
     let new = read(None, 1).await.unwrap();
     read(Some(new.to_string().parse().unwrap()), 1).await.unwrap();
+}
+
+/// Deletes the key `z`, and gives compaction the time to remove its tombstone.
+async fn delete_last_key(client: &Client) {
+    let retention = [("delete.retention.ms".to_owned(), "20000".to_owned())];
+    client.alter_topic(TOPIC, retention.into(), Vec::new()).await.unwrap();
+    let tombstone = ProducerRecord { key: Some(b"z"), ..Default::default() };
+    client.append(Append::new(TOPIC, &[tombstone])).await.unwrap();
+    for _ in 0..30 {
+        client.call(records(TOPIC, Some(0), &["later".to_owned()])).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_tombstone_stays_until_each_group_has_read_it() {
+    let (_cluster, client) = start_compacted().await;
+    write_all_keys(&client, 1).await;
+    quipu_testing::queues::create_group_of(&client, "cache", &[TOPIC]).await;
+    let commit = async |next_offset| {
+        let offset = OffsetCommit { topic: TOPIC.to_owned(), next_offset, ..Default::default() };
+        let request = CommitOffsetsRequest { group: "cache".to_owned(), ..Default::default() };
+        client.call(CommitOffsetsRequest { offsets: vec![offset], ..request }).await.unwrap();
+    };
+    let has_tombstone = async || {
+        let mut replay = client.replay(ConsumerConfig::new(TOPIC, OffsetSpec::Offset(26)));
+        matches!(replay.next().await.unwrap(), Some(Event::Record(it)) if it.value.is_none())
+    };
+    commit(26).await;
+    delete_last_key(&client).await;
+    assert!(has_tombstone().await);
+    let found = client.call(FindProblemsRequest::default()).await.unwrap();
+    assert!(format!("{found:?}").contains("until group cache has read them"), "{found:?}");
+    commit(27).await;
+    quipu_testing::wait_for("its removal", async || !has_tombstone().await).await;
+}
+
+#[apply(simulated)]
+async fn a_connected_reader_fails_after_compaction_has_removed_a_tombstone_ahead_of_it() {
+    let (_cluster, client) = start_compacted().await;
+    client.call(records(TOPIC, Some(0), &["z".to_owned()])).await.unwrap();
+    write_all_keys(&client, 10_000).await;
+    let config = ConsumerConfig::new(TOPIC, OffsetSpec::Earliest);
+    let mut reader = client.consumer(ConsumerConfig { credit_bytes: 64 << 10, ..config });
+    reader.next().await.unwrap();
+    delete_last_key(&client).await;
+    let error = loop {
+        match reader.next().await {
+            Ok(Event::Record(record)) => assert!(record.offset < 27, "{}", record.offset),
+            other => break other,
+        }
+    };
+    assert!(matches!(error, Err(Error::StalePosition(_))), "{error:?}");
 }

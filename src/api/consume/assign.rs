@@ -57,6 +57,7 @@ pub(super) async fn assign(
             end_offset,
             expects_all_keys: wanted.expects_all_keys,
             reading_since_ms,
+            tombstones_deleted_before: Some(start.tombstones_deleted_before),
         };
         assigned.push((wanted.target, position));
     }

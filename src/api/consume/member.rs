@@ -517,6 +517,7 @@ impl Member {
             end_offset: None,
             expects_all_keys: false,
             reading_since_ms: 0,
+            tombstones_deleted_before: None,
         };
         let assignment = api::Assignment {
             reading_since_ms: 0,

@@ -31,6 +31,7 @@ use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 use crate::read::fetch;
+use crate::read::position::check_tombstones;
 use crate::{Context, Error, Freshness};
 
 /// Approximate size of a message with records, in bytes.
@@ -65,6 +66,9 @@ pub(super) struct Position {
     pub(super) expects_all_keys: bool,
     /// See `Assignment.reading_since_ms`.
     pub(super) reading_since_ms: u64,
+    /// The offset before which tombstones were missing when the stream began. `None` for a group,
+    /// whose tombstones stay until it has read them.
+    pub(super) tombstones_deleted_before: Option<u64>,
 }
 
 impl Position {
@@ -335,9 +339,16 @@ impl MultiFetcher {
             let client = self.client.clone();
             let call = RequestContext::with_default_timeout(self.origin);
             let group = self.group;
+            let PartitionReader { target, position: from, .. } = *part;
             let read = async move {
                 let topic = request.topic.clone();
                 let found = fetch::fetch(&context, request, call, &client).await?;
+                if let Some(known_before) = from.tombstones_deleted_before
+                    && found.compacted_end > from.next_offset
+                {
+                    let reader = (from.reading_since_ms, known_before);
+                    check_tombstones(&context, target, from.next_offset, reader, call).await?;
+                }
                 // The filter is looked up after the read, so that it is not older than the records.
                 if let Some(group) = group
                     && !found.batches.is_empty()

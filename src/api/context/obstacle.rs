@@ -24,6 +24,7 @@ pub enum Cause {
     Damage,
     Disk,
     Durability,
+    Group,
     Link,
     Memory,
     Replica,

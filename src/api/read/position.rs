@@ -12,6 +12,10 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::skips;
 use quipu_protocol::types::now_ms;
 
+use super::offsets::look_up;
+use crate::context::lookup::PartitionRef;
+use crate::convert::OffsetSpec;
+use crate::peer::RequestContext;
 use crate::{Context, Error};
 
 const LOST: &str =
@@ -86,27 +90,65 @@ pub(crate) fn reading_since_ms(
     request: &ConsumeAssign,
     starts: &[PartitionOffset],
 ) -> Result<u64, Error> {
-    let Some(rules) = topic.compaction() else { return Ok(0) };
+    if topic.compaction().is_none() {
+        return Ok(0);
+    }
     let now_ms = now_ms().unsigned_abs();
     let has_read = |position: &&Position| position.offsets.values().any(|offset| *offset > 0);
     let Some(position) = request.position.as_ref().filter(has_read) else { return Ok(now_ms) };
-    // A tombstone stays for this time after the last record of its key is gone. So a reader that
-    // has begun more recently has seen no record whose tombstone is removed.
-    let is_recent = now_ms < position.reading_since_ms.saturating_add(rules.delete_retention_ms);
     let is_behind = |start: &&PartitionOffset| {
         position
             .offsets
             .get(&start.partition)
             .is_some_and(|offset| (1..start.tombstones_deleted_before).contains(offset))
     };
+    // No gap can tell a reader of a missing tombstone. So `allow_gaps` excuses only a reader that
+    // does not say when it began.
+    let is_checked = !request.allow_gaps || position.reading_since_ms > 0;
     match starts.iter().find(is_behind) {
-        Some(start) if !is_recent && !request.allow_gaps => Err(Error::StalePosition(format!(
-            "{}/{}: compaction may have removed the tombstones before offset {}, so the \
-             reader could keep deleted keys; to allow longer breaks, raise delete.retention.ms",
-            topic.name, start.partition, start.tombstones_deleted_before
-        ))),
+        Some(start) if is_checked && !is_recent(topic, position.reading_since_ms) => {
+            Err(missed_tombstones(topic, start))
+        }
         _ => Ok(position.reading_since_ms),
     }
+}
+
+/// Fails if compaction may have removed a tombstone at `offset` or later, since a connected reader
+/// began at `since_ms`. When it connected, the tombstones before `known_before` were gone already.
+pub(crate) async fn check_tombstones(
+    context: &Context,
+    target: PartitionRef,
+    offset: u64,
+    (since_ms, known_before): (u64, u64),
+    call: RequestContext,
+) -> Result<(), Error> {
+    let state = context.node().state();
+    let Some(topic) = state.topic(target.topic()) else { return Ok(()) };
+    if offset == 0 || is_recent(topic, since_ms) {
+        return Ok(());
+    }
+    let found = look_up(context, &topic.name, vec![(OffsetSpec::Earliest, target)], call).await?;
+    match found.first() {
+        Some(found) if found.tombstones_deleted_before > offset.max(known_before) => {
+            Err(missed_tombstones(topic, found))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if a reader that began at `since_ms` has seen no record whose tombstone is removed:
+/// a tombstone stays for `delete.retention.ms` after the last record of its key is gone.
+fn is_recent(topic: &Topic, since_ms: u64) -> bool {
+    let age_ms = now_ms().unsigned_abs().saturating_sub(since_ms);
+    topic.compaction().is_none_or(|rules| age_ms < rules.delete_retention_ms)
+}
+
+fn missed_tombstones(topic: &Topic, at: &PartitionOffset) -> Error {
+    Error::StalePosition(format!(
+        "{}/{}: compaction may have removed the tombstones before offset {}, so the reader could \
+         keep deleted keys; to allow longer breaks, raise delete.retention.ms",
+        topic.name, at.partition, at.tombstones_deleted_before
+    ))
 }
 
 /// Fails if a gap in a stream without a group breaks the history that the reader has seen.
