@@ -224,12 +224,20 @@ impl Create {
             config: HashMap::from_iter(keep::settings(&self.keep, &self.config)),
             validate_only: self.dry_run,
         };
-        let topic = match client.create_topic(request).await {
+        let created = match client.call(request).await {
             Err(error) if self.if_not_exists && error.reason() == ErrorReason::TopicExists => {
                 return self.print_existing(client, output).await;
             }
             created => created?,
         };
+        if created.first_offset > 0 {
+            eprintln!(
+                "the offsets of {name} begin at {}, because a group has read a deleted topic of \
+                 this name",
+                created.first_offset
+            );
+        }
+        let topic = created.topic.unwrap_or_default();
         let mut text = if self.dry_run {
             format!("valid topic {name}")
         } else {
@@ -264,8 +272,8 @@ impl Alter {
             // The user may not know that --keep replaces the rule.
             eprintln!(
                 "{name} keeps records until they are consumed. With this --keep, it will also \
-                 delete records that its queues and groups have not finished. To prevent that, add \
-                 `--keep until-consumed`."
+                 delete records that its groups have not read, and with a size limit those that \
+                 its queues have not finished. To prevent that, add `--keep until-consumed`."
             );
             anyhow::ensure!(self.confirmation.is_given("change the topic")?, Declined);
         } else {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{self, topic_of};
 use quipu_engine::cluster::placement::{PlacementError, ReplicaSlots};
 use quipu_engine::cluster::{Node, StoppedReplica};
+use quipu_engine::storage::ShutdownKind;
 use quipu_engine::telemetry::Process;
 use quipu_protocol::proto::internal::Resource;
 use quipu_protocol::proto::v1 as api;
@@ -42,6 +43,11 @@ pub async fn describe(
         node_id: node.id().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         clock_ms: now_ms(),
+        crash_recovered_ms: if dir.class() == ShutdownKind::Clean {
+            0
+        } else {
+            context.started_ms()
+        },
         disk_free_bytes: dir.free_bytes().unwrap_or(0),
         disk_free_limit_bytes: dir.disk_free_limit_bytes(),
         disk_failed: dir.check().is_err(),

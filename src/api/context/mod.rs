@@ -96,6 +96,7 @@ struct Inner {
     /// The streams with which other clusters copy partitions.
     pulls: CallLimit,
     pauses: pauses::Pauses,
+    started_ms: i64,
     read_buffer: ReadBuffer,
     bucket: BucketAccess,
     cold_reads: ThreadBudget,
@@ -155,6 +156,7 @@ impl Context {
             calls: CallLimit::new(limits.requests_in_flight_max),
             pulls: CallLimit::new(limits.requests_in_flight_max),
             pauses: pauses::Pauses::default(),
+            started_ms: quipu_protocol::types::now_ms(),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
@@ -344,6 +346,11 @@ impl Context {
     /// Returns true if no call is in progress.
     pub fn is_idle(&self) -> bool {
         self.0.calls.is_unused() && self.0.pulls.is_unused()
+    }
+
+    /// Returns the time at which the node started, in milliseconds since 1970.
+    pub(crate) fn started_ms(&self) -> i64 {
+        self.0.started_ms
     }
 
     /// Returns the level whose formats and messages the cluster may use.

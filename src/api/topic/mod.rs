@@ -71,7 +71,10 @@ pub(crate) async fn create_on(
         Some(id) => describe_topic(context, id).await?,
         None => topic,
     };
-    Ok(api::CreateTopicResponse { topic: Some(topic) })
+    let state = context.node().state();
+    let due = id.and_then(|id| state.due_skips(state.topic(id)?.log_id(0)));
+    let first_offset = due.map_or(0, |due| due.total * quipu_protocol::skips::SKIP_OFFSETS);
+    Ok(api::CreateTopicResponse { topic: Some(topic), first_offset })
 }
 
 /// Creates a topic for the cluster itself, unless it exists.

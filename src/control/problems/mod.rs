@@ -140,6 +140,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     findings.extend(reports.iter().flat_map(|report| nodes::check(&report.node)));
     findings.extend(of_partitions(context, &state, &cluster, &silences));
     findings.extend(partitions::of_few_replicas(&state));
+    findings.extend(partitions::of_crashed_majority(&state, &reports));
     findings.extend(links::check(&links));
     findings.extend(links::of_pair(pair?));
     findings.extend(groups::check(state.groups()));

@@ -5,8 +5,15 @@ use quipu_api::convert::is_internal;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::v1::{Finding, Partition, UnavailableReason};
 use quipu_protocol::types::text::node_names;
+use quipu_protocol::types::{NodeId, ReplicaId};
 
+use super::NodeReport;
 use super::silence::Silences;
+
+/// The time for which a crash is reported.
+const CRASH_REPORTED_MS: i64 = 60 * 60 * 1000;
+/// Nodes that return within this time of each other may have been down together.
+const CRASHED_TOGETHER_MS: i64 = 10 * 60 * 1000;
 
 /// Returns the findings of a partition. Nodes that are down, and replicas that have stopped, are
 /// findings of their nodes, too.
@@ -27,6 +34,34 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     if !partition.target_replicas.is_empty() {
         let what = format!("moving to {}", node_names(&partition.target_replicas));
         findings.push(Finding::note(&about, what, "wait until it is done"));
+    }
+    findings
+}
+
+/// Returns a note for each topic with `durability=memory` of which a majority has crashed together
+/// within the last hour. No replica can tell whether it has lost records.
+pub(super) fn of_crashed_majority(state: &State, reports: &[NodeReport]) -> Vec<Finding> {
+    let recovered_ms = |node: NodeId| {
+        let found = &reports.iter().find(|report| report.id() == node.0)?.node;
+        let is_recent = found.clock_ms - found.crash_recovered_ms < CRASH_REPORTED_MS;
+        is_recent.then_some(found.crash_recovered_ms)
+    };
+    let has_crashed = |replicas: &[u64]| {
+        let nodes = replicas.iter().map(|id| ReplicaId(*id).node());
+        let mut times: Vec<_> = nodes.filter_map(recovered_ms).collect();
+        times.sort_unstable();
+        let mut majorities = times.windows(replicas.len() / 2 + 1);
+        majorities.any(|times| times[times.len() - 1] - times[0] < CRASHED_TOGETHER_MS)
+    };
+    let what = "a majority of its replicas has crashed, and its durability is `memory`: it may \
+                have lost its last records, and new records get their offsets";
+    let remedy = "check the consumers that were running, and reset their groups if they have read \
+                  lost records; this note ends an hour after the restart";
+    let mut findings = Vec::new();
+    for topic in state.topics().filter(|it| it.config.is_memory && !it.config.is_temporary) {
+        if topic.partitions.iter().any(|partition| has_crashed(&partition.replicas)) {
+            findings.push(Finding::note(&topic.name, what, remedy));
+        }
     }
     findings
 }

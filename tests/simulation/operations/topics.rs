@@ -136,8 +136,11 @@ async fn a_topic_that_is_recreated_under_a_group_reuses_no_offset() {
     let mut last = store().await;
     for _ in 0..2 {
         client.delete_topic(TOPIC).await.unwrap();
-        cluster.create_topic(1, 3).await;
+        let request =
+            quipu::proto::v1::CreateTopicRequest::from(NewTopic::new(TOPIC).partitions(1));
+        let announced = client.call(request).await.unwrap().first_offset;
         let first = store().await;
+        assert_eq!(first, announced);
         assert!(first > last, "{first} follows {last}");
         last = first;
     }
@@ -175,5 +178,20 @@ async fn an_operator_can_make_all_partitions_skip_offsets() {
     for (partition, end) in [(0, 1), (1, 0), (2, 0)] {
         let stored = client.call(records(TOPIC, Some(partition), &["b".into()])).await.unwrap();
         assert_eq!(stored.base_offset, end + quipu::skips::SKIP_OFFSETS);
+    }
+}
+
+#[apply(simulated)]
+async fn the_doctor_names_a_memory_topic_whose_majority_has_lost_power() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let topic = NewTopic::new(TOPIC).partitions(1).config("durability", "memory");
+    client.create_topic(topic).await.unwrap();
+    for (node, is_named) in [(1, false), (2, true)] {
+        cluster.node(node).cut_power();
+        cluster.node(node).restart().await;
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        let found = client.call(quipu::proto::v1::FindProblemsRequest::default()).await.unwrap();
+        assert_eq!(format!("{found:?}").contains("lost its last records"), is_named, "{found:?}");
     }
 }

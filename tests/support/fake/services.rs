@@ -72,7 +72,7 @@ impl TopicService for Node {
         let request = request.into_inner();
         let topic = api::Topic { name: request.name.clone(), ..self.topic() };
         self.state().created.push(request);
-        Ok(api::CreateTopicResponse { topic: Some(topic) }.into())
+        Ok(api::CreateTopicResponse { topic: Some(topic), first_offset: 0 }.into())
     }
 
     async fn describe_topic(
