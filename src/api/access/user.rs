@@ -290,13 +290,13 @@ fn new_identities_of(state: &State, user: &User) -> Result<Vec<String>, Error> {
             // Only new identities are checked. The search below would find this user itself.
             continue;
         }
-        if let Some(other) = state.owner_of_identity(entry) {
-            return Err(Error::Precondition(format!(
-                "the user {} has the identity {entry:?}; revoke it there first",
-                other.name
-            )));
-        }
         gained.push(entry.clone());
+    }
+    if let Some((other, entry)) = state.find_taken_identity(&gained) {
+        return Err(Error::Precondition(format!(
+            "the user {} has the identity {entry:?}; revoke it there first",
+            other.name
+        )));
     }
     Ok(gained)
 }

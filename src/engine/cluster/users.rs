@@ -6,7 +6,7 @@
 //! * An application's user cannot use the groups that represent other clusters. Otherwise, it could
 //!   make this cluster delete records that another one needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message;
@@ -283,6 +283,18 @@ impl State {
         self.users().find(|user| user.identities.iter().any(|own| own == entry))
     }
 
+    /// Returns one of these names or patterns that a user has among its identities, with that user.
+    pub fn find_taken_identity<'a>(&'a self, entries: &[String]) -> Option<(&'a User, &'a str)> {
+        if entries.is_empty() {
+            return None;
+        }
+        let wanted = BTreeSet::from_iter(entries);
+        self.users().find_map(|user| {
+            let entry = user.identities.iter().find(|own| wanted.contains(own))?;
+            Some((user, entry.as_str()))
+        })
+    }
+
     /// Returns the user as which a client with these external identities logs in, and the identity
     /// that matches.
     ///
@@ -389,7 +401,7 @@ impl State {
             // command would undo that change, and could bring back a revoked token.
             return Err(Rejection::Stale);
         }
-        if new_identities.iter().any(|entry| self.owner_of_identity(entry).is_some()) {
+        if self.find_taken_identity(new_identities).is_some() {
             // Another user has got the identity since the proposer has checked it.
             return Err(Rejection::Stale);
         }
