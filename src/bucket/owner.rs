@@ -35,6 +35,8 @@ use super::{change_bucket, is_active, random, wait_for_bucket};
 const SILENT_INTERVALS: u32 = 3;
 /// The number of attempts to write the object while other nodes write it too.
 const WRITE_ATTEMPTS: usize = 5;
+/// Google Cloud Storage accepts one write to an object in each second.
+const GCS_WRITE_INTERVAL: Duration = Duration::from_millis(1_100);
 
 /// The content of the object `owner`. It is JSON, so that an operator can read it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -327,7 +329,7 @@ impl OwnerCheck {
     }
 
     fn interval(&self) -> Duration {
-        self.context.limits().bucket.tail_interval
+        renewal_interval(&self.context)
     }
 
     /// Returns the phase in which this process makes sure that it is no copy of a running node, if
@@ -473,5 +475,14 @@ fn is_own(bucket: &Bucket) -> bool {
 
 /// Returns the time without a renewal after which an owner counts as gone.
 pub(super) fn silence_ms(context: &Context) -> i64 {
-    (context.limits().bucket.tail_interval * SILENT_INTERVALS).as_millis() as i64
+    (renewal_interval(context) * SILENT_INTERVALS).as_millis() as i64
+}
+
+/// Returns the interval at which the cluster writes the object `owner`.
+fn renewal_interval(context: &Context) -> Duration {
+    let interval = context.limits().bucket.tail_interval;
+    match context.node().state().bucket() {
+        Some(bucket) if bucket.url.starts_with("gs://") => interval.max(GCS_WRITE_INTERVAL),
+        _ => interval,
+    }
 }
