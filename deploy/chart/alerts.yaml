@@ -247,6 +247,15 @@ groups:
         annotations:
           summary: "Queue {{ $labels.group }} has {{ $value }} records that no worker could process."
           runbook_url: runbooks/QuipuDeadLetters.md
+      - alert: QuipuQueueOverdue
+        expr: >-
+          sum by (group) (quipu_queue_overdue_partitions) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queue {{ $labels.group }} holds unfinished records past the age limit of their topic."
+          runbook_url: runbooks/QuipuQueueOverdue.md
       - alert: QuipuQueueFull
         expr: >-
           sum by (group) (quipu_queue_full_partitions) > 0

@@ -301,10 +301,11 @@ impl Deliveries {
         for (lease, outcome) in settled {
             // DURABILITY: an operator may have added a dead-letter route since the delivery.
             let queue = caller.queue_of(&lease.receipt).unwrap_or(lease.queue);
-            receipts
-                .entry(Action::of(outcome, &queue, is_draining))
-                .or_default()
-                .push(lease.receipt);
+            let action = Action::of(outcome, &queue, is_draining);
+            if outcome == Outcome::Reject && action == Action::Finish {
+                quipu_api::counters::add(&caller.gate().counters().queue_discarded, 1);
+            }
+            receipts.entry(action).or_default().push(lease.receipt);
             credits.extend(lease.credits);
         }
         let mut calls = Vec::new();

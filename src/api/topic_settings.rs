@@ -88,7 +88,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention.ms",
         is_in_kafka: true,
-        help: "How long records are kept. With retention=consumed, the minimum time",
+        help: "How long records are kept, unless a queue has not finished them. With \
+               retention=consumed, the minimum time",
         allowed: "milliseconds, at least 1, or a time like 12h or 7days, or unlimited",
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_ms, Unit::Milliseconds, value),
@@ -165,9 +166,11 @@ pub const SETTINGS: &[Setting] = &[
         "Age at which a record will trigger compaction",
         || CompactionRules::DEFAULT.lag_max_ms.to_string(),
     ),
-    Setting::time(CompactionRules::DELETE_RETENTION, "How long tombstones are retained", || {
-        CompactionRules::DEFAULT.delete_retention_ms.to_string()
-    }),
+    Setting::time(
+        CompactionRules::DELETE_RETENTION,
+        "Minimum time for which tombstones are retained",
+        || CompactionRules::DEFAULT.delete_retention_ms.to_string(),
+    ),
     Setting {
         name: REMOTE_STORAGE,
         is_in_kafka: true,

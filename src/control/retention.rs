@@ -5,6 +5,7 @@
 //! size itself.
 //!
 //! # Invariants
+//! * An age limit deletes no record that a queue has not finished: the queue has not chosen it.
 //! * To delete consumed records, a leader reads the committed offsets first and the latest groups
 //!   second. The reverse order could delete records that a new group needs.
 
@@ -22,6 +23,7 @@ use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::cluster::{Rounds, State};
+use quipu_engine::group::subscription::reads;
 use quipu_engine::partition::{GroupId, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
@@ -45,6 +47,13 @@ fn pause_max(state: &State, every: Duration) -> Duration {
     // `expired_offset` uses half of the delay.
     let delay = ages.min().map_or(Duration::MAX, |age_ms| Duration::from_millis(age_ms / 10) / 4);
     delay.min(every.saturating_mul(IDLE_ROUNDS_MAX))
+}
+
+/// The groups whose unfinished records a deletion spares.
+#[derive(Debug, Clone, Copy)]
+enum Holders {
+    AllGroups,
+    Queues,
 }
 
 /// Applies retention to the partitions of this node.
@@ -167,8 +176,12 @@ impl Retention {
         let mut consumed_end = None;
         if retention.is_until_consumed {
             consumed_end = expired;
-        } else {
-            log_start = log_start.max(expired.unwrap_or(0));
+        } else if let Some(expired) = expired {
+            if has_queue(&state, topic, handle).await? {
+                self.delete_consumed(handle, expired, Holders::Queues).await?;
+            } else {
+                log_start = log_start.max(expired);
+            }
         }
         self.delete_before(handle, log_start, None).await?;
 
@@ -182,7 +195,7 @@ impl Retention {
             consumed_end = consumed_end.max(handle.reader().end_of_excess_commands(kept_bytes));
         }
         if let Some(end) = consumed_end {
-            self.delete_consumed(handle, end).await?;
+            self.delete_consumed(handle, end, Holders::AllGroups).await?;
         }
         Ok(listed.map(drop)?)
     }
@@ -213,14 +226,19 @@ impl Retention {
         Ok(on_disk)
     }
 
-    /// Deletes the records before `end` that no group needs.
+    /// Deletes the records before `end` that none of the `holders` needs.
     ///
     /// DURABILITY: a group that is created during the deletion must not lose records. Each new
     /// group writes an entry to the partition before it begins: see `hold_records`. This function
     /// reads the positions in the partition first, and the newest groups after them, so it knows
     /// every group whose entry came earlier. If the entry comes later, the partition refuses the
     /// deletion.
-    async fn delete_consumed(&mut self, handle: &Handle, end: u64) -> Result<(), Error> {
+    async fn delete_consumed(
+        &mut self,
+        handle: &Handle,
+        end: u64,
+        holders: Holders,
+    ) -> Result<(), Error> {
         if self.deleted.contains_key(&handle.log()) {
             // Each deletion is an entry in the log, so the next one waits for `DELAY_MS_MIN`.
             return Ok(());
@@ -241,8 +259,15 @@ impl Retention {
             }
             let state = self.context.node().state();
             let Some(topic) = state.topic(topic) else { return Ok(()) };
-            let offsets = offsets_at(&state, topic, partition, &positions);
-            let offset = first_needed(&offsets, topic.config.needs_subscribers).min(end);
+            let mut offsets = offsets_at(&state, topic, partition, &positions);
+            let offset = match holders {
+                Holders::AllGroups => first_needed(&offsets, topic.config.needs_subscribers),
+                Holders::Queues => {
+                    offsets.retain(|found| found.group.mode().is_queue());
+                    offsets.iter().map(|found| found.offset).min().unwrap_or(u64::MAX)
+                }
+            };
+            let offset = offset.min(end);
             if !is_newest {
                 let partition = target(topic, partition);
                 let partition = GroupPartition { topic: topic.name.clone(), target: partition };
@@ -344,6 +369,15 @@ impl Retention {
         }
         Ok(())
     }
+}
+
+/// Returns true if a queue may read a partition. Its log can know a queue before this node's
+/// metadata does.
+async fn has_queue(state: &State, topic: &Topic, handle: &Handle) -> Result<bool, Error> {
+    if state.groups().iter().any(|group| group.mode().is_queue() && reads(group, topic)) {
+        return Ok(true);
+    }
+    Ok(handle.group_positions().await?.iter().any(|position| position.queue.is_some()))
 }
 
 /// Returns the offset after the last record older than `age_ms`, once some records have been

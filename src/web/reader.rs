@@ -17,7 +17,7 @@ use quipu_api::read::records::RECORDS_FIELD;
 use quipu_protocol::batch::{
     HeaderLine, HexOrText, RecordLine, Scratch, split_schema_id, verify_stored,
 };
-use quipu_protocol::filter::Filter;
+use quipu_protocol::filter::{Filter, Match};
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::{message_of, reason_of};
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
@@ -73,11 +73,14 @@ impl Format {
         text
     }
 
-    fn position(self, next: &Position) -> Vec<u8> {
-        let text = match self {
-            Self::Lines => format!("{{\"next\":\"{next}\"}}\n"),
+    /// Returns the text for a position, and for the `unreadable` records since the last one.
+    fn position(self, next: &Position, unreadable: u64) -> Vec<u8> {
+        let text = match (self, unreadable) {
+            (Self::Lines, 0) => format!("{{\"next\":\"{next}\"}}\n"),
+            (Self::Lines, _) => format!("{{\"next\":\"{next}\",\"unreadable\":{unreadable}}}\n"),
             // Browsers send the last id when they connect again.
-            Self::Events => format!("id: {next}\n\n"),
+            (Self::Events, 0) => format!("id: {next}\n\n"),
+            (Self::Events, _) => format!("event: unreadable\ndata: {unreadable}\nid: {next}\n\n"),
         };
         text.into()
     }
@@ -112,23 +115,23 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Returns true if a record contains the text and matches the filter, as far as these are set.
-    fn wants(&self, record: &StoredRecord) -> Result<bool, Error> {
+    /// Decides whether a record contains the text and matches the filter, as far as these are set.
+    fn wants(&self, record: &StoredRecord) -> Result<Match, Error> {
         if let Some(text) = &self.text {
             let headers = record.headers.iter().filter_map(|header| header.value.as_ref());
             let mut parts = record.key.iter().chain(&record.value).chain(headers);
             if !parts.any(|part| text.find(part).is_some()) {
-                return Ok(false);
+                return Ok(Match::No);
             }
         }
-        let Some(filter) = &self.filter else { return Ok(true) };
+        let Some(filter) = &self.filter else { return Ok(Match::Yes) };
         // Filters read the records of batches. The first fields of a `StoredRecord` are those of
         // such a record.
         let mut batch = Vec::new();
         message::encode(RECORDS_FIELD, record, &mut batch);
         let mut scratch = Scratch::default();
         let mut records = verify_stored(&batch, None, 1, &mut scratch)?.records();
-        Ok(records.any(|record| filter.matches(&record)))
+        Ok(records.next().map_or(Match::No, |record| filter.matches(&record)))
     }
 }
 
@@ -150,6 +153,8 @@ pub(super) struct Reader {
     next: Position,
     /// The bytes of records since the last position.
     unmarked: usize,
+    /// The number of records since the last position whose values the filter cannot read.
+    unreadable: u64,
     /// The time for the next position, once it has changed.
     mark_at: Option<Instant>,
     /// Text that was not sent yet.
@@ -207,6 +212,7 @@ impl Reader {
             ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
             next,
             unmarked: 0,
+            unreadable: 0,
             mark_at: None,
             out: Vec::new(),
             has_ended: false,
@@ -356,7 +362,9 @@ impl Reader {
         }
         let rank = Rank { time_ms: record.append_time_ms, partition, offset };
         let is_too_old = !is_new && self.newest.as_mut().is_some_and(|it| !it.records.admits(rank));
-        if is_too_old || !self.selection.wants(record)? {
+        let wanted = if is_too_old { Match::No } else { self.selection.wants(record)? };
+        if wanted != Match::Yes {
+            self.unreadable += u64::from(wanted == Match::Unreadable);
             return Ok(());
         }
         let headers = record.headers.iter().map(|header| HeaderLine {
@@ -445,7 +453,8 @@ impl Reader {
         self.mark_at = None;
         self.unmarked = 0;
         if self.newest.is_none() {
-            self.out.extend(self.selection.format.position(&self.next));
+            let unreadable = std::mem::take(&mut self.unreadable);
+            self.out.extend(self.selection.format.position(&self.next, unreadable));
         }
     }
 

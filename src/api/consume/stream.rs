@@ -446,7 +446,7 @@ impl Running {
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
-                let filter = filter.or_else(|| self.key_filter.clone());
+                let filter = (filter.or_else(|| self.key_filter.clone()), self.feed.group);
                 // `step` fetches only while `unsent` is `None`, so this replaces no batches.
                 self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
                 self.read_at = Instant::now();

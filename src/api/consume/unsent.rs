@@ -7,18 +7,18 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quipu_protocol::batch::plain_bytes;
-use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep_until};
 
 use crate::convert::encoded_bytes;
 use crate::limits::read_buffer::{Disconnect, Space};
-use crate::read::records::{Form, MESSAGE_BYTES, PLAIN_BYTES, Records, is_to_convert, to_plain};
+use crate::read::records::{
+    Form, GroupFilter, MESSAGE_BYTES, PLAIN_BYTES, Records, is_to_convert, to_plain,
+};
 use crate::{Context, Error};
 
 /// Time without a sent part after which the other parts are dropped. They are converted again when
@@ -33,7 +33,7 @@ pub(super) struct Unsent {
     /// shown.
     offsets: Range<u64>,
     form: Form,
-    filter: Option<Arc<Filter>>,
+    filter: GroupFilter,
     /// The rest of the first batches, converted. Empty if they are not converted, or were dropped.
     parts: VecDeque<Part>,
     /// The number of batches that `parts` or `converting` stand for.
@@ -59,7 +59,7 @@ impl Unsent {
         batches: Vec<api::StoredBatch>,
         offsets: Range<u64>,
         form: Form,
-        filter: Option<Arc<Filter>>,
+        filter: GroupFilter,
         data: api::ConsumeData,
     ) -> Self {
         Self {
@@ -119,7 +119,7 @@ impl Unsent {
             }
         } else {
             let is_ready = |batch: &api::StoredBatch| {
-                self.filter.is_none() && !is_to_convert(batch, &self.offsets, self.form)
+                self.filter.0.is_none() && !is_to_convert(batch, &self.offsets, self.form)
             };
             if self.batches.front().is_some_and(|first| !is_ready(first)) {
                 return Ok(None);
@@ -226,7 +226,7 @@ async fn convert(
     context: Context,
     stored: Vec<api::StoredBatch>,
     offsets: Range<u64>,
-    filter: Option<Arc<Filter>>,
+    filter: GroupFilter,
 ) -> Result<VecDeque<Part>, Error> {
     let bytes = stored.iter().map(|batch| plain_bytes(batch.payload())).sum();
     let mut reserved = context.read_buffer().reserve(bytes).await;

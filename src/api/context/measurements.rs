@@ -86,6 +86,7 @@ pub struct Measurements {
     advances: HashMap<(Id, Id), i64>,
     pub stalls: Vec<Stall>,
     pub missed: BTreeMap<Id, MissedRecords>,
+    pub unreadable: BTreeMap<Id, MissedRecords>,
 }
 
 impl Measurements {
@@ -138,10 +139,14 @@ impl Measurements {
             *last_ms = time_ms.max(*last_ms);
         }
         self.stalls.extend(node.stalls);
-        for missed in node.missed {
-            let total = self.missed.entry(missed.group_id.unwrap_or_default()).or_default();
-            total.records += missed.records;
-            total.time_ms = total.time_ms.max(missed.time_ms);
+        for (totals, of_node) in
+            [(&mut self.missed, node.missed), (&mut self.unreadable, node.unreadable)]
+        {
+            for missed in of_node {
+                let total = totals.entry(missed.group_id.unwrap_or_default()).or_default();
+                total.records += missed.records;
+                total.time_ms = total.time_ms.max(missed.time_ms);
+            }
         }
     }
 }
@@ -186,7 +191,8 @@ pub async fn serve(
 
 fn of_this_node(context: &Context) -> GetMeasurementsResponse {
     let missed = context.counters().missed.recent(now_ms());
-    GetMeasurementsResponse { missed, ..(*context.measured().own()).clone() }
+    let unreadable = context.counters().unreadable.recent(now_ms());
+    GetMeasurementsResponse { missed, unreadable, ..(*context.measured().own()).clone() }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quipu_engine::telemetry::DurationHistogram;
+use quipu_protocol::filter::Match;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::Code;
 use quipu_protocol::proto::v1::ErrorReason;
@@ -174,6 +175,10 @@ pub struct Counters {
     pub queue_expired: AtomicU64,
     /// Records that queues have dropped because of their maximum length.
     pub queue_trimmed: AtomicU64,
+    /// Unfinished records that operators have dropped, or skipped with a purge or a reset.
+    pub queue_purged: AtomicU64,
+    /// Records that AMQP consumers have rejected in a queue without a dead-letter exchange.
+    pub queue_discarded: AtomicU64,
     /// Copies of published records that are stored, and that have failed.
     pub copies_stored: AtomicU64,
     pub copies_failed: AtomicU64,
@@ -182,9 +187,12 @@ pub struct Counters {
     /// Dead letters whose route has led to a queue, and to no queue.
     pub dead_letters_routed: AtomicU64,
     pub dead_letters_unroutable: AtomicU64,
-    /// Records that the filters of groups have selected, and left out.
+    /// Records that the filters of groups have selected, left out, and been unable to read.
     pub filter_matched: AtomicU64,
     pub filter_skipped: AtomicU64,
+    pub filter_unreadable: AtomicU64,
+    /// The groups that have recently left out records which their filters cannot read.
+    pub(super) unreadable: Missed,
     /// Requests to webhooks, by their outcome.
     pub webhook_delivered: AtomicU64,
     pub webhook_failed: AtomicU64,
@@ -372,9 +380,14 @@ impl Counters {
     }
 
     /// Returns the result of a filter after counting it.
-    pub(crate) fn count_filtered(&self, is_match: bool) -> bool {
-        add(if is_match { &self.filter_matched } else { &self.filter_skipped }, 1);
-        is_match
+    pub(crate) fn count_filtered(&self, result: Match) -> Match {
+        let counter = match result {
+            Match::Yes => &self.filter_matched,
+            Match::No => &self.filter_skipped,
+            Match::Unreadable => &self.filter_unreadable,
+        };
+        add(counter, 1);
+        result
     }
 
     /// Counts the outcomes of offset commits.

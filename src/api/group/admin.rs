@@ -251,11 +251,11 @@ fn route_of(given: Option<api::DeadLetterRoute>) -> Result<Option<DeadLetterRout
     Ok(Some(DeadLetterRoute { exchange, routing_key, ..DeadLetterRoute::default() }))
 }
 
-/// DURABILITY: with a mistake in the name of an exchange, a queue would drop its dead letters.
+/// Refuses a route that is probably mistyped.
 fn check_route(state: &State, route: Option<&DeadLetterRoute>) -> Result<(), Error> {
     match route.and_then(|route| dead_end_of(state, route)) {
         Some(reason) => Err(Error::Precondition(format!(
-            "the queue would drop its dead letters, because {reason}; see `quipu exchange --help`"
+            "the queue could not publish its dead letters, because {reason}; see `quipu exchange --help`"
         ))),
         None => Ok(()),
     }

@@ -21,6 +21,9 @@ use crate::context::measurements;
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a
 /// record takes longer.
 const STALLED_MIN_MS: i64 = 10_000;
+/// Time past a topic's age limit from which a queue counts as holding a record. Retention itself is
+/// about as late.
+const OVERDUE_MIN_MS: u64 = 60_000;
 
 /// What a node remembers about the members of groups from one measurement to the next.
 #[derive(Debug, Default)]
@@ -145,6 +148,9 @@ async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLa
             if let Some(counts) = position.queue {
                 lag.queue.get_or_insert_default().add(&totals(group, &counts));
             }
+            if group.mode().is_queue() && is_overdue(context, topic, &handle, offset).await {
+                lag.queue.get_or_insert_default().overdue_partitions += 1;
+            }
             if let Some(assigned) = group.assignment(topic.id, partition) {
                 let now_ms = now_ms();
                 let waiting_since_ms = (records > 0 && is_known).then_some(now_ms);
@@ -161,6 +167,18 @@ async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLa
     lags
 }
 
+/// Returns true if the age limit of a topic would have deleted the record at `offset`, had no queue
+/// needed it. With `retention=consumed`, the operator has asked for that.
+async fn is_overdue(context: &Context, topic: &Topic, handle: &Handle, offset: u64) -> bool {
+    let retention = topic.retention();
+    let Some(age_ms) = retention.ms else { return false };
+    let offset = offset.max(handle.log_start());
+    if retention.is_until_consumed || offset >= handle.status().high_watermark {
+        return false;
+    }
+    age_seconds(context, handle, offset).await > age_ms.saturating_add(OVERDUE_MIN_MS) / 1000
+}
+
 fn totals(queue: &Group, counts: &QueueCounts) -> QueueTotals {
     QueueTotals {
         leased: counts.leased,
@@ -169,6 +187,7 @@ fn totals(queue: &Group, counts: &QueueCounts) -> QueueTotals {
         dead_letters: counts.dead,
         full_partitions: counts.full_partitions,
         open_breakers: (counts.is_breaker_open && queue.settings().breaker_failures > 0).into(),
+        overdue_partitions: 0,
     }
 }
 

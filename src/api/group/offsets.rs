@@ -465,6 +465,11 @@ pub async fn reset(
                 reset.old_offset = before.offset;
                 reset.new_offset = after;
                 unfinished = lag::unfinished(&before);
+                if group.mode().is_queue() && !request.validate_only {
+                    let unread = before.offset.max(before.log_start_offset)..after;
+                    let purged = quipu_protocol::skips::count(&before.skips, unread);
+                    crate::counters::add(&context.counters().queue_purged, purged);
+                }
                 reset.skips = before.skips;
             }
             Err(error) => reset.error = Some(error.detail()),

@@ -98,9 +98,7 @@ async fn try_subscribe<F: Future<Output = Result<(), Error>>>(
     }
     // DURABILITY: users of SNS expect that a published message is in their queue already, so a new
     // filter must not drop it. The old filter stays in force for the records that are stored now.
-    // Only the subscriptions of SNS have attributes in `config`.
-    let is_of_sns =
-        group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
+    let is_of_sns = group.mode().is_queue() && subscription.is_of_sns() && !is_pattern(topic);
     if is_of_sns && (subscription.filter != request.filter || is_ending) {
         let partitions = only_through(&state, &group, topic);
         let found =

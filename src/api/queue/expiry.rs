@@ -19,7 +19,8 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
 
-use super::upcoming::{self, Listing, Times};
+use super::times::Times;
+use super::upcoming::{self, Listing};
 use super::{open, settle};
 use crate::clock::{self, ReliableTime};
 use crate::commands::{execute, execute_one};

@@ -417,5 +417,8 @@ pub async fn drop(
     let changed =
         selection.settle(context, request.max_records, finish, request.validate_only, call);
     let Changed { records, last_failed_ms, .. } = changed.await?;
+    if !request.validate_only {
+        crate::counters::add(&context.counters().queue_purged, records);
+    }
     Ok(api::DropRecordsResponse { records, last_failed_ms })
 }

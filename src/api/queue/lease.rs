@@ -15,8 +15,9 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{
-    Command, DeliveryId, LeaseRecords, Leased, Return, SETTLED_MAX, Settlement, Upcoming,
+    Command, DeliveryId, LeaseRecords, Leased, NOT_JSON, Return, SETTLED_MAX, Settlement, Upcoming,
 };
+use quipu_protocol::filter::Match;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::now_ms;
@@ -26,7 +27,8 @@ use tokio::time::Instant;
 use super::content::REPLICA_IS_BEHIND;
 use super::content::fetch_from;
 use super::expiry::{self, Expiry};
-use super::upcoming::{self, Listing, Times};
+use super::times::{self, Times};
+use super::upcoming::{self, Listing};
 use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
 use super::{open, settle};
 use crate::commands::{execute, execute_one};
@@ -117,17 +119,24 @@ async fn lease(
         if lease.leased.is_redelivered {
             expiry = expiry.without_grace();
         }
-        let withhold = |delivery: &api::Delivery| lease.withhold(delivery, &expiry, order);
+        let unreadable = lease.find_unreadable(context, &contents.records).await?;
+        let withhold = |delivery: &api::Delivery| {
+            if unreadable.contains(&delivery.offset) {
+                return Some(Verdict::Reject(NOT_JSON));
+            }
+            lease.withhold(delivery, &expiry, order)
+        };
         let (verdicts, deliveries) =
             verdict::decide(lease.offsets(), contents, call.accepted_bytes, withhold);
         let has_expired = verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Expire);
+        let has_rejected = verdicts.iter().any(|(_, it)| matches!(it, Verdict::Reject(_)));
         lease.settle(context, verdicts, call).await;
         let deliveries = deliveries?;
         let Leased { cursor, has_more, .. } = lease.leased;
         let has_advanced = last_cursor.replace(cursor) != Some(cursor);
         let has_new = has_more && has_advanced && cursor < end;
-        // Further open records can wait behind an expired record.
-        let may_find_more = has_new || has_expired;
+        // Further open records can wait behind an expired or rejected record.
+        let may_find_more = has_new || has_expired || has_rejected;
         if !deliveries.is_empty() || !may_find_more || Instant::now() >= until {
             return Ok((lease, deliveries));
         }
@@ -246,7 +255,36 @@ impl Lease {
         }
     }
 
-    /// Returns the verdict of a record that has expired or has to wait: for its delivery time, or
+    /// Returns the offsets of the records that the queue's filter cannot read. The scan has made
+    /// them dead letters, and a redrive must not reveal them.
+    async fn find_unreadable(
+        &self,
+        context: &Context,
+        deliveries: &[api::Delivery],
+    ) -> Result<Vec<u64>, Error> {
+        let topic = &self.partition.topic;
+        if self.leased.delivery <= 1 || !upcoming::keeps_unreadable(context, &self.group, topic) {
+            return Ok(Vec::new());
+        }
+        let Listing::Matches(filter @ Some(_)) = Listing::matches_of(&self.group, topic)? else {
+            return Ok(Vec::new());
+        };
+        let bytes = deliveries.iter().map(api::Delivery::encoded_len).sum();
+        let deliveries = deliveries.to_vec();
+        let found = context.compute_filtered(bytes, filter, move |_, filter| {
+            let mut offsets = Vec::new();
+            for api::Delivery { offset, record, .. } in &deliveries {
+                let Some((filter, record)) = filter.zip(record.as_ref()) else { continue };
+                if filter.matches_record(record) == Match::Unreadable {
+                    offsets.push(*offset);
+                }
+            }
+            Ok(offsets)
+        });
+        found.await
+    }
+
+    /// Returns the verdict of a record that is malformed, has expired or has to wait: for its delivery time, or
     /// for an earlier record of its key in another partition. `None` if the record is due.
     fn withhold(
         &self,
@@ -255,6 +293,9 @@ impl Lease {
         order: Option<&KeyOrder>,
     ) -> Option<Verdict> {
         let times = Times::of(delivery);
+        if times.is_malformed {
+            return Some(Verdict::Reject(times::MALFORMED));
+        }
         if expiry.has_expired(delivery.append_time_ms, times) {
             return Some(Verdict::Expire);
         }
@@ -381,9 +422,10 @@ impl Lease {
         let mut commands = Vec::new();
         for alike in verdicts.chunk_by(|a, b| a.1 == b.1) {
             let Some(settlement) = self.settlement(alike[0].1) else { continue };
+            let error = if let Verdict::Reject(error) = alike[0].1 { error } else { UNREADABLE };
             for chunk in alike.chunks(SETTLED_MAX) {
                 let ids = chunk.iter().map(|(offset, _)| self.id(*offset));
-                let command = settle::command(&self.group, ids, settlement, UNREADABLE);
+                let command = settle::command(&self.group, ids, settlement, error);
                 commands.push((self.partition.target.log, command));
             }
         }
@@ -408,6 +450,9 @@ impl Lease {
                 Settlement::DISCARD_MISSING
             }
             Verdict::Finish => Settlement::FINISH,
+            Verdict::Reject(_) => {
+                Settlement::Return(Return { is_rejected: true, has_reason: true, ..at_once })
+            }
             Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),
             Verdict::Return => Settlement::Return(at_once),
             Verdict::Delay { deliver_at_ms } => {

@@ -33,5 +33,6 @@ pub mod search;
 pub mod session;
 pub mod settle;
 pub mod tasks;
+mod times;
 pub(crate) mod upcoming;
 mod verdict;

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{UPCOMING_MAX, Upcoming, UpcomingRecord};
 use quipu_protocol::batch::{Scratch, plain_bytes};
-use quipu_protocol::filter::Filter;
+use quipu_protocol::filter::{Filter, Match};
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
+use quipu_protocol::types::Level;
 
 use super::content::fetch_from;
 use super::expiry::{Expiry, earlier};
+use super::times::Times;
 use crate::convert::parse_filter;
 use crate::counters::{Counters, add};
 use crate::peer::RequestContext;
@@ -26,42 +27,6 @@ use crate::{Context, Error};
 const TIME_SLICE: Duration = Duration::from_millis(50);
 /// Number of bytes of records after which a read checks its [`TIME_SLICE`] again.
 const TIMED_BYTES: usize = 16 << 10;
-
-/// The times in the headers of a record, in milliseconds since 1970.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Times {
-    /// The time before which a queue does not deliver the record.
-    pub(super) deliver_at_ms: Option<i64>,
-    pub(super) expires_at_ms: Option<i64>,
-}
-
-impl Times {
-    pub(super) fn of(delivery: &api::Delivery) -> Self {
-        delivery.record.as_ref().map_or_default(Self::of_record)
-    }
-
-    pub(super) fn of_record(record: &api::LogRecord) -> Self {
-        Self::parse(&record.headers.iter().map(|header| (header.name.as_str(), header.value())))
-    }
-
-    /// Returns the delivery time if it is in the future.
-    pub(super) fn delayed_until_ms(self) -> Option<i64> {
-        self.deliver_at_ms.filter(|at_ms| *at_ms > now_ms())
-    }
-
-    fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {
-        let time = |wanted| {
-            let (_, value) = headers.clone().find(|(name, _)| *name == wanted)?;
-            str::from_utf8(value).ok()?.parse().ok()
-        };
-        Self {
-            deliver_at_ms: time(DELIVER_AT),
-            // DURABILITY: a small number is a mistake, such as seconds or a duration, or it means
-            // "never".
-            expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms >= EARLIEST_TIME_MS),
-        }
-    }
-}
 
 /// The records that a read lists.
 #[derive(Debug, Clone)]
@@ -111,6 +76,7 @@ pub(super) async fn read_timed(
         next_expiry_ms: None,
         stops_at_due: matches!(listing, Listing::UntilDue),
         is_keyed: queue.mode() == Mode::KeyedQueue,
+        keeps_unreadable: keeps_unreadable(context, queue, topic),
         expiry,
         counters: context.counters().clone(),
         slice: TimeSlice::default(),
@@ -151,6 +117,12 @@ pub(super) async fn read_timed(
     listed.await
 }
 
+/// Returns true if a record that the queue's filter cannot read becomes a dead letter. The policies
+/// of SNS keep Amazon's rule, by which such a record does not match.
+pub(super) fn keeps_unreadable(context: &Context, queue: &Group, topic: &str) -> bool {
+    context.level() >= Level::SECOND && queue.subscription(topic).is_some_and(|it| !it.is_of_sns())
+}
+
 /// Counts the newest records among these offsets that wait for their delivery time.
 pub(crate) async fn count_delayed(
     context: &Context,
@@ -174,6 +146,7 @@ struct Reader {
     next_expiry_ms: Option<i64>,
     stops_at_due: bool,
     is_keyed: bool,
+    keeps_unreadable: bool,
     expiry: Expiry,
     counters: Arc<Counters>,
     slice: TimeSlice,
@@ -215,8 +188,16 @@ impl Reader {
                 return Ok(ControlFlow::Break(()));
             }
             upcoming.end = offset + 1;
-            if filter.is_some_and(|filter| !self.counters.count_filtered(filter.matches(&record))) {
-                continue;
+            match filter.map(|filter| self.counters.count_filtered(filter.matches(&record))) {
+                None | Some(Match::Yes) => {}
+                Some(Match::Unreadable) if self.keeps_unreadable => {
+                    upcoming.unreadable.push(offset);
+                    if upcoming.count() == UPCOMING_MAX {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    continue;
+                }
+                Some(Match::No | Match::Unreadable) => continue,
             }
             let times = Times::parse(
                 &record.headers().map(|(name, value)| (name, value.unwrap_or_default())),

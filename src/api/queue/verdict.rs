@@ -22,6 +22,8 @@ pub(super) enum Verdict {
     Finish,
     /// The time to live of the record has ended.
     Expire,
+    /// No worker may get the record, which becomes a dead letter with this error.
+    Reject(&'static str),
     /// The record is damaged, or too large for this worker. That counts as a failed delivery, so
     /// the record comes again after a backoff, and is a dead letter in the end.
     Fail,
@@ -49,7 +51,7 @@ pub(super) struct Contents {
 /// error only if it would have no record.
 ///
 /// `accepted_bytes` is the worker's limit for a response. `withhold` returns the verdict of a
-/// record that is not due yet, or has expired.
+/// record that is not due yet, has expired, or is rejected.
 pub(super) fn decide(
     leased: Range<u64>,
     Contents { records, mut end, mut error }: Contents,

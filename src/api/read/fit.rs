@@ -44,7 +44,7 @@ pub(super) async fn to_records(
                 response.next_offset = stored.base_offset;
                 break;
             };
-            plain = to_plain(context, stored, offsets.clone(), None).await?.concat();
+            plain = to_plain(context, stored, offsets.clone(), (None, None)).await?.concat();
             for batch in &mut plain {
                 reserved.split(batch.batch.len()).hold([&mut batch.batch], client);
             }
@@ -84,7 +84,7 @@ pub(super) async fn fit(
         let reserved = context.read_buffer().reserve(plain_bytes(stored.payload()));
         let mut reserved =
             timeout_at(call.deadline, reserved).await.map_err(|_| Error::Overloaded)?;
-        let plain = to_plain(context, stored, offset..end, None).await?;
+        let plain = to_plain(context, stored, offset..end, (None, None)).await?;
         response.batches = plain.into_iter().flatten().collect();
         let Some(first) = response.batches.first().map(|first| first.base_offset) else {
             // Compaction has deleted the rest of the batch.

@@ -14,8 +14,9 @@ use quipu_protocol::batch::{
     Codec, PlainBatch, RecordView, Scratch, Splitter, Verified, codec_of, payload_crc, plain_bytes,
     verify_stored,
 };
-use quipu_protocol::filter::Filter;
+use quipu_protocol::filter::{Filter, Match};
 use quipu_protocol::proto::v1::{Header, LogRecord, StoredBatch, StoredRecord};
+use quipu_protocol::types::{Id, now_ms};
 
 use crate::convert::encoded_bytes;
 use crate::{Context, Error};
@@ -141,6 +142,9 @@ pub(crate) fn is_to_convert(stored: &StoredBatch, offsets: &Range<u64>, form: Fo
     !stored.compacted.is_empty() || !is_accepted
 }
 
+/// The filter of a reader, and its group, for which the node reports unreadable values.
+pub(crate) type GroupFilter = (Option<Arc<Filter>>, Option<Id>);
+
 /// Returns the matching records of a batch at some offsets, in uncompressed batches for
 /// messages of about 256 KiB.
 ///
@@ -150,13 +154,18 @@ pub(crate) async fn to_plain(
     context: &Context,
     stored: StoredBatch,
     offsets: Range<u64>,
-    filter: Option<Arc<Filter>>,
+    (filter, group): GroupFilter,
 ) -> Result<Vec<Vec<StoredBatch>>, Error> {
     let bytes = plain_bytes(stored.payload());
     let counters = context.counters().clone();
     let converted = context.compute_filtered(bytes, filter, move |scratch, filter| {
         convert(&stored, offsets, scratch, |record| {
-            filter.is_none_or(|filter| counters.count_filtered(filter.matches(record)))
+            let Some(filter) = filter else { return true };
+            let result = counters.count_filtered(filter.matches(record));
+            if let (Match::Unreadable, Some(group)) = (result, group) {
+                counters.unreadable.add(group, 1, now_ms());
+            }
+            result == Match::Yes
         })
     });
     converted.await

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use quipu_client::Position;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
+use quipu_protocol::filter::Match;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, PartitionOffset};
 
@@ -98,10 +99,38 @@ pub(super) struct Filter {
     /// Print only records that meet this condition, like "region = 'eu'"
     #[arg(long = "filter", value_name = "CONDITION", conflicts_with = "group")]
     condition: Option<quipu_protocol::filter::Filter>,
+    #[arg(skip)]
+    unreadable: Unreadable,
+}
+
+/// Counts the records whose values a filter cannot read. Warns of the first one at once, and of
+/// their number at the end.
+#[derive(Debug, Clone, Default)]
+struct Unreadable(u64);
+
+impl Unreadable {
+    fn add(&mut self, record: &Record) {
+        self.0 += 1;
+        if self.0 == 1 {
+            eprintln!(
+                "warning: --filter skips values that are not JSON, such as that at offset {} of \
+                 partition {}",
+                record.offset, record.partition
+            );
+        }
+    }
+}
+
+impl Drop for Unreadable {
+    fn drop(&mut self) {
+        if self.0 > 1 {
+            eprintln!("warning: --filter has skipped {} values that are not JSON", self.0);
+        }
+    }
 }
 
 impl Filter {
-    fn matches(&self, record: &Record) -> bool {
+    fn matches(&mut self, record: &Record) -> bool {
         let has_key = |key: &String| record.key.as_deref() == Some(key.as_bytes());
         let has_text = |text: &String| {
             let headers = record.headers.iter().filter_map(|header| header.value.as_deref());
@@ -110,11 +139,17 @@ impl Filter {
                 |part: &[u8]| part.windows(text.len()).any(|found| found == text.as_bytes());
             text.is_empty() || parts.chain(headers).any(finds)
         };
+        if !self.key.as_ref().is_none_or(has_key) || !self.contains.as_ref().is_none_or(has_text) {
+            return false;
+        }
+        let Some(condition) = &self.condition else { return true };
         let headers = record.headers.iter().map(quipu_client::Header::as_pair);
-        self.condition.as_ref().is_none_or(|condition| {
-            condition.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
-        }) && self.key.as_ref().is_none_or(has_key)
-            && self.contains.as_ref().is_none_or(has_text)
+        let result =
+            condition.matches_parts(record.key.as_deref(), record.value.as_deref(), headers);
+        if result == Match::Unreadable {
+            self.unreadable.add(record);
+        }
+        result == Match::Yes
     }
 }
 

@@ -53,6 +53,19 @@ pub(super) fn of_missed(group: &Group, missed: &MissedRecords) -> Finding {
     Finding::problem(&format!("group {}", group.name), what, remedy)
 }
 
+/// Returns the finding of a group that has left out records which its filter cannot read.
+pub(super) fn of_unreadable(group: &Group, skipped: &MissedRecords) -> Finding {
+    let what = format!(
+        "has skipped {}, because its filter tests a field of values that are not JSON; last at {}",
+        count(skipped.records, "record"),
+        time(skipped.time_ms)
+    );
+    let remedy = "filter on a header and reset the group, or begin the filter with `value IS JSON \
+                  OBJECT AND` if the group needs no other values; this finding ends an hour after \
+                  the last such record";
+    Finding::problem(&format!("group {}", group.name), what, remedy)
+}
+
 /// Returns the finding of a member that commits nothing, although there are records for it.
 pub(super) fn of_stall(state: &State, stall: &Stall, now_ms: i64) -> Option<Finding> {
     let group = state.groups().get(stall.group_id?)?;

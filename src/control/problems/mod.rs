@@ -308,6 +308,9 @@ async fn of_offsets(
     for (id, missed) in &measured.missed {
         findings.extend(state.groups().get(*id).map(|group| groups::of_missed(group, missed)));
     }
+    for (id, skipped) in &measured.unreadable {
+        findings.extend(state.groups().get(*id).map(|it| groups::of_unreadable(it, skipped)));
+    }
     let deadline = call.deadline.min(Instant::now() + OFFSETS_TIMEOUT);
     let call = RequestContext { deadline, ..call };
     let offsets = async |group: &Arc<Group>| {
@@ -339,10 +342,9 @@ async fn of_offsets(
         findings.extend(queues::of_conflicts(state, group));
         findings.extend(queues::of_bindings(state, group));
         findings.extend(queues::of_dead_letter_route(state, group));
-        findings.extend(queues::of_dead_letters(
-            &group.name,
-            lag(group).queue.unwrap_or_default().dead_letters,
-        ));
+        let totals = lag(group).queue.unwrap_or_default();
+        findings.extend(queues::of_dead_letters(&group.name, totals.dead_letters));
+        findings.extend(queues::of_overdue(&group.name, totals.overdue_partitions));
     }
     // The topics in which a queue is full.
     let mut topics: BTreeSet<Id> = BTreeSet::new();

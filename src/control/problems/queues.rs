@@ -58,13 +58,29 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
     Some(Finding::note(&format!("group {queue}"), what, remedy))
 }
 
-/// Returns a note if the route for the dead letters of a queue leads nowhere. Like RabbitMQ, the
-/// cluster drops such letters.
+/// Returns a problem if a queue keeps retention from deleting old records in some partitions.
+pub(super) fn of_overdue(queue: &str, partitions: u64) -> Option<Finding> {
+    if partitions == 0 {
+        return None;
+    }
+    let what = format!(
+        "holds unfinished records past the age limit of their topic, in {}",
+        count(partitions, "partition")
+    );
+    let remedy = format!(
+        "run its workers, or give up the records with `quipu queue purge {queue}` and `quipu queue \
+         drop {queue}`; `quipu queue alter {queue} --ttl` sets a limit for the future"
+    );
+    Some(Finding::problem(&format!("group {queue}"), what, remedy))
+}
+
+/// Returns a note if the route for the dead letters of a queue leads nowhere.
 pub(super) fn of_dead_letter_route(state: &State, queue: &Group) -> Option<Finding> {
     let route = queue.settings().dead_letter_route.as_ref()?;
     let reason = dead_end_of(state, route)?;
     let remedy = "bind a queue for them: see `quipu exchange --help`";
-    let what = format!("drops its dead letters, because {reason}");
+    let effect = if queue.settings().discards_unroutable() { "drops" } else { "cannot publish" };
+    let what = format!("{effect} its dead letters, because {reason}");
     Some(Finding::note(&format!("group {}", queue.name), what, remedy))
 }
 

@@ -96,6 +96,22 @@ pub struct QueueSettings {
     pub declaration: Option<Declaration>,
 }
 
+impl QueueSettings {
+    /// Returns true if the queue drops a dead letter that its route leads nowhere.
+    ///
+    /// DURABILITY: RabbitMQ defines that for a route which the application has declared, unless it
+    /// has asked for `at-least-once`. All other queues keep the letter until it has a destination.
+    pub fn discards_unroutable(&self) -> bool {
+        let (Some(route), Some(declared)) = (&self.dead_letter_route, &self.declaration) else {
+            return false;
+        };
+        let argument = |name: &str| declared.arguments.get(name).map(String::as_str);
+        argument("x-dead-letter-exchange") == Some(&route.exchange)
+            && argument("x-dead-letter-routing-key") == route.routing_key.as_deref()
+            && argument("x-dead-letter-strategy") != Some("at-least-once")
+    }
+}
+
 impl From<QueueSettings> for GroupKind {
     fn from(settings: QueueSettings) -> Self {
         Self::Queue(Box::new(settings))

@@ -103,6 +103,11 @@ impl Subscription {
         former.find(|(_, end)| offset < *end).unwrap_or((&self.filter, self.end(partition)))
     }
 
+    /// Returns true for a subscription of SNS. Only these have attributes.
+    pub fn is_of_sns(&self) -> bool {
+        !self.config.is_empty()
+    }
+
     /// Keeps the present effect of the subscription for the records before `now`, whatever its next
     /// filter is. Forgets the former filters that the queue has passed with its `cursors`.
     pub fn keep_until(&mut self, now: LogEnds, cursors: &[u64]) {

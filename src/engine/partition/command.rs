@@ -347,6 +347,12 @@ impl Command {
             {
                 Level::SECOND
             }
+            Self::AddRecords(AddRecords { upcoming, .. })
+            | Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
+                if !upcoming.unreadable.is_empty() =>
+            {
+                Level::SECOND
+            }
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

@@ -301,6 +301,7 @@ impl Snapshot {
         vec![
             series("matched", load(&counters.filter_matched)),
             series("skipped", load(&counters.filter_skipped)),
+            series("unreadable", load(&counters.filter_unreadable)),
         ]
     }
 
@@ -592,6 +593,12 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Gauges(&["group"], |s| s.queues(|totals| totals.full_partitions)),
     ),
     CollectedMetric::new(
+        "quipu_queue_overdue_partitions",
+        "Partitions in which the unfinished records of a queue are older than their topic's age \
+         limit, so that retention waits for them",
+        Read::Gauges(&["group"], |s| s.queues(|totals| totals.overdue_partitions)),
+    ),
+    CollectedMetric::new(
         "quipu_queue_open_breakers",
         "Partitions in which the circuit breaker of a queue is open",
         Read::Gauges(&["group"], |s| s.queues(|totals| totals.open_breakers)),
@@ -605,6 +612,16 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "quipu_queue_trimmed_records",
         "Records that queues have dropped because they were above their maximum length",
         Read::Counter(|s| load(&s.counters().queue_trimmed)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_purged_records",
+        "Unfinished records that clients have dropped, or skipped by purging or resetting a queue",
+        Read::Counter(|s| load(&s.counters().queue_purged)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_discarded_records",
+        "Messages that AMQP consumers have rejected in queues without a dead-letter exchange",
+        Read::Counter(|s| load(&s.counters().queue_discarded)),
     ),
     CollectedMetric::new(
         "quipu_queue_routed_dead_letters",

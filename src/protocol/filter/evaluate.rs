@@ -1,14 +1,16 @@
 //! Evaluates a filter for one record.
 //!
-//! A condition is true, false or unknown (`None`), as in SQL. A field has any number of values,
+//! A condition is true, false or unknown, as in SQL. A field has any number of values,
 //! because headers can repeat and JSON has arrays. A test is true if one value passes it, and
-//! unknown if the field has no value.
+//! unknown if the field has no value. A test of a field in a value that is not JSON could have any
+//! result, so a record is unreadable unless the other tests decide.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
 
+use super::json::NotJson;
 use super::parse::number_in;
-use super::{Condition, Field, Literal, Part, Test, Value, json};
+use super::{Condition, Field, Literal, Match, Part, Test, Value, json};
 use crate::batch::split_schema_id;
 
 const STEPS_PER_RECORD: usize = 10_000;
@@ -16,17 +18,64 @@ const STEPS_PER_BYTE: usize = 100;
 /// Number of bytes that one step parses or compares.
 const BYTES_PER_STEP: usize = 8;
 
-/// Returns true if a record of `bytes` bytes meets the condition, or needs too many steps.
+/// Evaluates a condition for a record of `bytes` bytes. One that needs too many steps matches.
 pub(super) fn matches<'a>(
     condition: &Condition,
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
     headers: impl Iterator<Item = (&'a str, &'a [u8])> + Clone,
     bytes: usize,
-) -> bool {
+) -> Match {
     let steps = Steps(Cell::new(STEPS_PER_RECORD + STEPS_PER_BYTE * bytes));
     let record = Evaluation { key, value, headers, steps };
-    record.evaluate(condition) == Some(true) || record.steps.0.get() == 0
+    let Bounds { lowest, highest } = record.evaluate(condition);
+    if lowest == Truth::True || record.steps.0.get() == 0 {
+        Match::Yes
+    } else if highest == Truth::True {
+        Match::Unreadable
+    } else {
+        Match::No
+    }
+}
+
+/// In this order, `AND` is the minimum, and `OR` the maximum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Truth {
+    False,
+    Unknown,
+    True,
+}
+
+/// The results that a condition could have if its value were readable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Bounds {
+    lowest: Truth,
+    highest: Truth,
+}
+
+impl Truth {
+    fn negated(self) -> Self {
+        match self {
+            Self::False => Self::True,
+            Self::Unknown => Self::Unknown,
+            Self::True => Self::False,
+        }
+    }
+}
+
+impl Bounds {
+    fn exactly(truth: Truth) -> Self {
+        Self { lowest: truth, highest: truth }
+    }
+
+    fn of(found: Result<Option<bool>, NotJson>) -> Self {
+        match found {
+            Ok(Some(true)) => Self::exactly(Truth::True),
+            Ok(Some(false)) => Self::exactly(Truth::False),
+            Ok(None) => Self::exactly(Truth::Unknown),
+            Err(NotJson) => Self { lowest: Truth::False, highest: Truth::True },
+        }
+    }
 }
 
 struct Evaluation<'a, H> {
@@ -37,69 +86,84 @@ struct Evaluation<'a, H> {
 }
 
 impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
-    fn evaluate(&self, condition: &Condition) -> Option<bool> {
-        match condition {
-            Condition::Constant(constant) => Some(*constant),
-            Condition::HasKey(key) => Some(self.key == Some(key)),
-            Condition::Not(inner) => self.evaluate(inner).map(|is_true| !is_true),
-            Condition::And(parts) => self.join(parts, false),
-            Condition::Or(parts) => self.join(parts, true),
-            Condition::IsNull(field) => Some(self.any(field, &|_| true).is_none()),
+    fn evaluate(&self, condition: &Condition) -> Bounds {
+        Bounds::of(match condition {
+            Condition::Constant(constant) => Ok(Some(*constant)),
+            Condition::HasKey(key) => Ok(Some(self.key == Some(key))),
+            Condition::Not(inner) => {
+                let Bounds { lowest, highest } = self.evaluate(inner);
+                return Bounds { lowest: highest.negated(), highest: lowest.negated() };
+            }
+            Condition::And(parts) => return self.join(parts, Truth::False, Truth::min),
+            Condition::Or(parts) => return self.join(parts, Truth::True, Truth::max),
+            Condition::IsNull(field) => {
+                self.any(field, &|_| true).map(|found| Some(found.is_none()))
+            }
             Condition::IsJson { field, is_object } => {
                 let is_wanted = |value: Value<'_>| matches!(value, Value::Object) == *is_object;
-                let found = match field {
-                    Field::Value(None) => {
-                        self.value.and_then(|text| self.in_json(text, None, &is_wanted)?)
+                let found = match (field, self.value) {
+                    // This test asks whether the value is JSON, so it has an answer for any value.
+                    (Field::Value(None), Some(text)) => {
+                        Ok(self.in_json(text, None, &is_wanted).unwrap_or(None))
                     }
                     _ => self.any(field, &is_wanted),
                 };
-                Some(found == Some(true))
+                found.map(|found| Some(found == Some(true)))
             }
             Condition::Test { field, test, is_negated } => {
                 self.any(field, &|value| self.steps.passes(test, value) != *is_negated)
             }
-        }
+        })
     }
 
-    /// Evaluates conditions until one of them has the `decisive` result.
-    fn join(&self, parts: &[Condition], decisive: bool) -> Option<bool> {
-        let mut result = Some(!decisive);
+    /// Combines conditions until one of them has the `decisive` result.
+    fn join(
+        &self,
+        parts: &[Condition],
+        decisive: Truth,
+        combine: fn(Truth, Truth) -> Truth,
+    ) -> Bounds {
+        let mut result = Bounds::exactly(decisive.negated());
         for part in parts {
-            match self.evaluate(part) {
-                Some(found) if found == decisive => return Some(decisive),
-                Some(_) => {}
-                None => result = None,
+            let found = self.evaluate(part);
+            result.lowest = combine(result.lowest, found.lowest);
+            result.highest = combine(result.highest, found.highest);
+            if result == Bounds::exactly(decisive) {
+                break;
             }
         }
         result
     }
 
-    /// Like [`json::any`]. Returns `None` if the text is not JSON.
-    #[expect(
-        clippy::option_option,
-        reason = "a text that is not JSON differs from a missing value"
-    )]
+    /// Like [`json::any`], and counts the steps.
     fn in_json(
         &self,
         text: &[u8],
         path: Option<&str>,
         passes: &dyn Fn(Value<'_>) -> bool,
-    ) -> Option<Option<bool>> {
-        self.steps.take(text.len())?;
-        json::any(split_schema_id(text).1, path, passes).ok()
+    ) -> Result<Option<bool>, NotJson> {
+        self.steps.take(text.len()).ok_or(NotJson)?;
+        json::any(split_schema_id(text).1, path, passes)
     }
 
     /// Returns true if any value of a field passes a test, and `None` if the field has no value.
-    fn any(&self, field: &Field, passes: &dyn Fn(Value<'_>) -> bool) -> Option<bool> {
+    fn any(
+        &self,
+        field: &Field,
+        passes: &dyn Fn(Value<'_>) -> bool,
+    ) -> Result<Option<bool>, NotJson> {
         let in_header = |text: &[u8]| {
-            let in_array =
-                if text.starts_with(b"[") { self.in_json(text, None, passes) } else { None };
-            in_array.unwrap_or_else(|| Some(passes(Value::Untyped(text))))
+            let is_array = text.starts_with(b"[");
+            let in_array = if is_array { self.in_json(text, None, passes) } else { Err(NotJson) };
+            in_array.unwrap_or_else(|NotJson| Some(passes(Value::Untyped(text))))
         };
-        match field {
+        Ok(match field {
             Field::Key => self.key.map(Value::Untyped).map(passes),
             Field::Value(None) => self.value.map(Value::Untyped).map(passes),
-            Field::Value(Some(path)) => self.in_json(self.value?, Some(path), passes)?,
+            Field::Value(Some(path)) => match self.value {
+                None | Some([]) => None,
+                Some(text) => self.in_json(text, Some(path), passes)?,
+            },
             Field::Header(wanted) => {
                 let headers = self
                     .headers
@@ -110,7 +174,7 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
                     .filter_map(|(_, text)| in_header(text))
                     .max()
             }
-        }
+        })
     }
 }
 

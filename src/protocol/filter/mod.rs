@@ -31,6 +31,19 @@ pub struct Filter {
     text_bytes: usize,
 }
 
+/// The result of a filter for one record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub enum Match {
+    /// The filter selects the record.
+    Yes,
+    /// The filter does not select the record.
+    No,
+    /// The result depends on a field of the value, but the value is not JSON. The record must
+    /// neither be delivered, which could reveal it, nor be left out in silence.
+    Unreadable,
+}
+
 /// The reason why a text is not a filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("at position {position}: expected {expected}, found {found}")]
@@ -47,11 +60,11 @@ impl Filter {
         Self { condition: Condition::HasKey(key.into()), text_bytes: 0 }
     }
 
-    /// Returns true if the filter selects a record.
+    /// Decides whether the filter selects a record.
     ///
     /// A record that needs more than 100 steps for each of its bytes counts as a match, because a
     /// subscriber can ignore a surplus record but cannot notice a missing record.
-    pub fn matches(&self, record: &RecordView<'_>) -> bool {
+    pub fn matches(&self, record: &RecordView<'_>) -> Match {
         let RecordView { key, value, .. } = *record;
         evaluate::matches(
             &self.condition,
@@ -68,11 +81,17 @@ impl Filter {
         key: Option<&'a [u8]>,
         value: Option<&'a [u8]>,
         headers: impl Iterator<Item = crate::batch::Header<'a>> + Clone,
-    ) -> bool {
+    ) -> Match {
         let headers = headers.map(or_empty);
         let header_bytes = headers.clone().map(|(name, value)| name.len() + value.len());
         let bytes = key.into_iter().chain(value).map(<[u8]>::len).chain(header_bytes).sum();
         evaluate::matches(&self.condition, key, value, headers, bytes)
+    }
+
+    /// Like [`Self::matches`], for a message of the API.
+    pub fn matches_record(&self, record: &crate::proto::v1::LogRecord) -> Match {
+        let headers = record.headers.iter().map(|it| (it.name.as_str(), it.value.as_deref()));
+        self.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
     }
 
     /// Estimates how often the filter reads each byte of a record, at worst.

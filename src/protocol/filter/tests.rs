@@ -1,9 +1,13 @@
-use super::Filter;
+use super::{Filter, Match};
 
 const ORDER: &str = r#"{"total": 120, "id": 9007199254740993, "rate": 0.1, "gift": null,
     "paid": true, "to": {"city": "Köln"}, "items": [{"sku": "a"}, {"sku": "b"}]}"#;
 
 fn matches(filter: &str, value: &str) -> bool {
+    evaluate(filter, value) == Match::Yes
+}
+
+fn evaluate(filter: &str, value: &str) -> Match {
     let headers = [
         ("region", "eu"),
         ("size", "10"),
@@ -61,8 +65,9 @@ fn false_and_unknown_conditions_select_no_record() {
 fn the_usual_forms_of_jms_selectors_work() {
     let headers = [("urgent", "true"), ("share", "0.5"), ("high", "2"), ("path", r"C:\temp\a")];
     let headers = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes())));
-    let matches =
-        |filter: &str| filter.parse::<Filter>().unwrap().matches_parts(None, None, headers.clone());
+    let matches = |filter: &str| {
+        filter.parse::<Filter>().unwrap().matches_parts(None, None, headers.clone()) == Match::Yes
+    };
     for filter in
         ["urgent", "(urgent) AND share = .5", "1 < high AND 2 >= high", r"path LIKE 'C:\temp%'"]
     {
@@ -89,10 +94,36 @@ fn a_long_list_selects_only_its_items() {
 }
 
 #[test]
-fn a_value_that_is_not_json_has_no_fields() {
-    for value in ["", r#"{"a": 1"#, r#"{"a": 1} x"#, &"[".repeat(100_000)] {
-        assert!(matches("value.a IS NULL", value));
+fn a_value_that_is_not_json_is_unreadable_unless_other_tests_decide() {
+    for value in ["\u{6}cup", r#"{"a": 1"#, r#"{"a": 1} x"#, &"[".repeat(100_000)] {
+        for (filter, expected) in [
+            ("value.a = 1", Match::Unreadable),
+            ("NOT value.a = 1", Match::Unreadable),
+            ("value.a IS NULL", Match::Unreadable),
+            ("value.a = 1 AND region = 'eu'", Match::Unreadable),
+            ("value.a = 1 OR region = 'us'", Match::Unreadable),
+            ("value.a = 1 OR region = 'eu'", Match::Yes),
+            ("value.a = 1 AND region = 'us'", Match::No),
+            ("value.a = 1 AND color = 'red'", Match::No),
+            ("value IS JSON OBJECT AND value.a = 1", Match::No),
+        ] {
+            assert_eq!(evaluate(filter, value), expected, "{filter}");
+        }
     }
+    assert!(matches("value.a IS NULL", ""));
+}
+
+#[test]
+fn json_of_dotnet_and_python_is_readable() {
+    for value in [
+        "\u{feff}{\"total\": 500}",
+        r#"{"discount": NaN, "limits": [-Infinity], "total": 500}"#,
+        r#"{"total": Infinity}"#,
+        r#"{"total": 18446744073709551615000}"#,
+    ] {
+        assert_eq!(evaluate("value.total >= 100", value), Match::Yes, "{value}");
+    }
+    assert_eq!(evaluate("value.total >= 100", r#"{"total": NaN}"#), Match::No);
 }
 
 #[test]

@@ -70,6 +70,7 @@ impl internal::QueueTotals {
         self.dead_letters += other.dead_letters;
         self.full_partitions += other.full_partitions;
         self.open_breakers += other.open_breakers;
+        self.overdue_partitions += other.overdue_partitions;
     }
 }
 

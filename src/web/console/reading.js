@@ -148,6 +148,9 @@ async function readPartition(current, { index, high_watermark }, signal) {
       } else if (line.held_back) {
         current.notes.push(`An open transaction holds back records of partition ${index}.`)
       }
+      if (line.unreadable) {
+        current.notes.push(`The filter has skipped values in partition ${index} that are not JSON.`)
+      }
       if (line.gap && parameters.partition) {
         current.notes.push(line.gap.is_skip
           ? `After a possible loss, the partition continues at offset ${count(line.gap.to_offset)}.`

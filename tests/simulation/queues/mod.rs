@@ -4,6 +4,7 @@ mod calls;
 mod expiry;
 mod keyed;
 mod options;
+mod removal;
 mod streams;
 
 use std::cell::Cell;

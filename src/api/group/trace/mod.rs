@@ -15,6 +15,7 @@ use prost::Message as _;
 use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{Content, Handle, QueueRef};
+use quipu_protocol::filter::Match;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::{self as api, RecordState, TraceKind};
 
@@ -200,13 +201,7 @@ impl Trace<'_> {
             parse_filter(subscription.filter_at(target.partition, self.offset).0)?.map(Arc::new);
         let is_match =
             self.context.compute_filtered(record.encoded_len(), filter, move |_, filter| {
-                let headers = record
-                    .headers
-                    .iter()
-                    .map(|header| (header.name.as_str(), header.value.as_deref()));
-                Ok(filter.is_none_or(|filter| {
-                    filter.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
-                }))
+                Ok(filter.is_none_or(|filter| filter.matches_record(&record) == Match::Yes))
             });
         let state = if !is_match.await? {
             RecordState::NotMatching

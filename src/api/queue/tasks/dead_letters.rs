@@ -215,7 +215,11 @@ fn id_of(letter: &OpenRecord) -> LetterId {
     (letter.offset, letter.failed_ms)
 }
 
-/// Routes a dead letter. Returns the record to store, and its partitions.
+/// Routes a dead letter. Returns the record to store, and its partitions. A letter without any is
+/// dropped: it would circle forever, or its queue has chosen that.
+///
+/// # Errors
+/// The letter must stay, because its route leads nowhere yet.
 fn copies_of(
     state: &State,
     queue: &Group,
@@ -255,8 +259,16 @@ fn copies_of(
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
     // copies of its own dead letters, and each further copy would cause another one.
     let is_repeated = passed.iter().skip(1).any(|earlier| *earlier == queue.name);
-    for next in routed.queues {
-        if !is_repeated && may_reach(to, next) && !passed.contains(&next.name) {
+    let reachable: Vec<_> = routed.queues.into_iter().filter(|it| may_reach(to, it)).collect();
+    if reachable.is_empty() && !queue.settings().discards_unroutable() {
+        return Err(Error::Precondition(format!(
+            "a dead letter with the routing key {:?} stays, because its route leads to no queue; \
+             see `quipu exchange bind --help`",
+            message.routing_key
+        )));
+    }
+    for next in reachable {
+        if !is_repeated && !passed.contains(&next.name) {
             let priority = message.properties.priority.unwrap_or(0);
             targets.push(target(state, next, stored_key, priority)?);
         }

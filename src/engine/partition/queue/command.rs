@@ -130,12 +130,16 @@ pub struct Upcoming {
     /// True if the expired records become dead letters, with the error [`super::EXPIRED`].
     #[prost(bool, tag = "5")]
     pub keeps_expired: bool,
+    /// The offsets of the records that the queue's filter cannot read. They become dead letters,
+    /// and count for [`UPCOMING_MAX`]. From level 4.
+    #[prost(uint64, repeated, tag = "6")]
+    pub unreadable: Vec<u64>,
 }
 
 impl Upcoming {
     /// Returns the number of offsets that are listed.
     pub fn count(&self) -> usize {
-        self.records.len() + self.expired.len()
+        self.records.len() + self.expired.len() + self.unreadable.len()
     }
 
     /// Returns the number of expired records among some offsets.

@@ -91,6 +91,8 @@ const NO_ANSWER: &str = "the worker did not answer";
 /// to live, and above the maximum length. RabbitMQ has the same words.
 pub const EXPIRED: &str = "expired";
 pub const TOO_LONG: &str = "maxlen";
+/// Error of a record for which the filter of its queue has no result.
+pub const NOT_JSON: &str = "the filter cannot read the value, which is not JSON";
 /// Delay after the first failure of a record. It doubles with each further one.
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 10 * 60 * 1_000;
@@ -753,15 +755,15 @@ impl Queue {
             return cursor;
         }
         let end = upcoming.end.min(new.end);
-        if upcoming.keeps_expired && !upcoming.expired.is_empty() {
-            if self.open.len() + upcoming.count() > limit.records {
-                // DURABILITY: the cursor must not pass an expired record that has no space.
-                return cursor;
-            }
-            for &offset in &upcoming.expired {
-                if (cursor..end).contains(&offset) {
-                    self.put(offset, OpenRecord::default().into_dead_letter(EXPIRED, log_time_ms));
-                }
+        let expired: &[u64] = if upcoming.keeps_expired { &upcoming.expired } else { &[] };
+        let has_letters = !expired.is_empty() || !upcoming.unreadable.is_empty();
+        if has_letters && self.open.len() + upcoming.count() > limit.records {
+            // DURABILITY: the cursor must not pass a dead letter that has no space.
+            return cursor;
+        }
+        for (offsets, error) in [(expired, EXPIRED), (&upcoming.unreadable, NOT_JSON)] {
+            for &offset in offsets.iter().filter(|offset| (cursor..end).contains(offset)) {
+                self.put(offset, OpenRecord::default().into_dead_letter(error, log_time_ms));
             }
         }
         // New records are the next probes: those that opened the breaker may all be bad.

@@ -201,7 +201,8 @@ mod tests {
             (r#"{"order": [{"exists": true}]}"#, r#"{"order": 0}"#, true),
         ] {
             let filter: Filter = translate(policy, true).unwrap().parse().unwrap();
-            let found = filter.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+            let found = filter.matches_parts(None, Some(body.as_bytes()), std::iter::empty())
+                == quipu_protocol::filter::Match::Yes;
             assert_eq!(found, is_selected, "{policy} with {body}");
         }
     }
@@ -259,7 +260,7 @@ mod tests {
             ] {
                 let filter = translate(&json!({&name: [rule]}).to_string(), true).unwrap();
                 let parsed: Filter = filter.parse().unwrap();
-                let found = parsed.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+                let found = parsed.matches_parts(None, Some(body.as_bytes()), std::iter::empty()) == quipu_protocol::filter::Match::Yes;
                 prop_assert_eq!(found, is_selected, "{} with {}", filter, body);
             }
         }
