@@ -170,7 +170,7 @@ async fn find_offset(
     let topic = client.caller.authorize::<to::Describe>(topic).await?;
     let call = client.call(TIMEOUT_MS);
     let target = topic.target(partition).await?;
-    if spec == OffsetSpec::Earliest
+    if requested == EARLIEST
         && gate.topology().leads(target.log)
         && let Some((log_start, status)) = topic.local_status(target)
     {
@@ -195,6 +195,7 @@ async fn find_offset(
     let start = match requested {
         LATEST_TIMESTAMP => found.log_start_offset,
         0.. => found.offset.max(found.log_start_offset),
+        EARLIEST_LOCAL => return Ok(result(found.local_start_offset.max(found.offset) as i64, -1)),
         // The start and the end of the log need no search, and have no time.
         _ => return Ok(result(found.offset as i64, -1)),
     };

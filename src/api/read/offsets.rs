@@ -270,6 +270,7 @@ async fn look_up_local(
         partition: target.partition,
         offset,
         log_start_offset: log_start,
+        local_start_offset: handle.committed().local_start().max(log_start),
         high_watermark,
         leader_epoch: status.term,
         acknowledged_end,

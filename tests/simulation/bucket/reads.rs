@@ -22,7 +22,7 @@ use super::store::{Store, URL};
 use super::{Site, content, produce, start_cluster};
 use crate::cluster::Cluster;
 use crate::kafka::transactions::Producer;
-use crate::kafka::{connect_to_leader, read_all};
+use crate::kafka::{connect_to_leader, find_offset, read_all};
 use crate::kernel;
 use crate::standby::{Pair, diverged, resend};
 
@@ -352,6 +352,17 @@ async fn the_records_stay_readable_after_the_uploads_have_ended() {
     produce(&site.client, TOPIC, 200..300).await;
     sleep(Duration::from_secs(200)).await;
     assert_eq!(content(&site.client, TOPIC).await[&0].len(), 300);
+}
+
+#[apply(simulated)]
+async fn kafka_tools_learn_which_records_are_on_the_disk() {
+    let site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..100).await;
+    site.wait_for_eviction(50).await;
+    let mut kafka = connect_to_leader(&site.cluster.addresses()).await;
+    // The times -2 and -4 ask for the earliest offset, and for the earliest local one.
+    assert_eq!(find_offset(&mut kafka, -2).await.unwrap().offset, 0);
+    assert!(find_offset(&mut kafka, -4).await.unwrap().offset >= 50);
 }
 
 #[apply(simulated)]

@@ -83,7 +83,7 @@ pub async fn connect_to_leader(nodes: &[SocketAddr]) -> Client {
 
 /// Finds the first record of the topic with this time or a later one, for a consumer with
 /// `read_committed`.
-async fn find_offset(
+pub async fn find_offset(
     client: &mut Client,
     timestamp: i64,
 ) -> io::Result<ListOffsetsPartitionResponse> {
