@@ -58,6 +58,18 @@ const ID_BYTES_MAX: usize = 1_000;
 /// Attempts to end the last transaction before the client has to ask again.
 const ATTEMPTS: usize = 5;
 
+/// Kafka's names for the states of a transactional id.
+const STATES: [&str; 8] = [
+    "CompleteAbort",
+    "CompleteCommit",
+    "Dead",
+    "Empty",
+    "Ongoing",
+    "PrepareAbort",
+    "PrepareCommit",
+    "PrepareEpochFence",
+];
+
 /// The code that asks a client to repeat its request on the same connection.
 const REPEAT: i16 = COORDINATOR_LOAD_IN_PROGRESS;
 
@@ -88,6 +100,7 @@ impl Client {
 
     /// Returns the code for an error of a coordinator.
     fn transaction_code(&self, error: &Error) -> i16 {
+        self.report_limit(error);
         let code = error::group_code(&self.server.gate, error);
         match error.reason() {
             Some(ErrorReason::ProducerFenced) => self.fenced_code(),
@@ -98,6 +111,17 @@ impl Client {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             }
             _ => code,
+        }
+    }
+
+    /// Tells the operator about a limit of transactions. The responses have no field for a text.
+    fn report_limit(&self, error: &Error) {
+        if !error.has_too_many_transactions() {
+            return;
+        }
+        self.caller.note_refusal(error);
+        if let Some(count) = self.server.log.count() {
+            tracing::warn!(address = %self.address, count, "refusing Kafka clients: {error}");
         }
     }
 
@@ -369,7 +393,10 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
             Some(Err(error)) if error.reason() == Some(ErrorReason::OffsetRegressed) => {
                 ILLEGAL_GENERATION
             }
-            Some(Err(error)) => error::group_code(gate, &error),
+            Some(Err(error)) => {
+                client.report_limit(&error);
+                error::group_code(gate, &error)
+            }
             None => COORDINATOR_LOAD_IN_PROGRESS,
         });
     }
@@ -485,7 +512,9 @@ pub(super) async fn list(
             transactional_id: id.name,
         });
     }
-    ListTransactionsResponse { transaction_states, ..Default::default() }
+    let mut unknown_state_filters = request.state_filters;
+    unknown_state_filters.retain(|state| !STATES.contains(&state.as_str()));
+    ListTransactionsResponse { transaction_states, unknown_state_filters, ..Default::default() }
 }
 
 /// Serves a DescribeTransactions request.

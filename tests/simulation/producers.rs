@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use prost::Message as _;
-use quipu::batch::{BatchBuilder, Codec, Limits, Record};
+use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::client::{ConsumerConfig, Error, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord};
-use quipu::partition::{Command, InitProducer};
+use quipu::partition::{Acks, Command, InitProducer};
 use quipu::proto::error::{detail_of, reason_of};
+use quipu::proto::internal::TransactionRef;
 use quipu::proto::v1::{
     ErrorReason, FetchRequest, InitProducerRequest, InitProducerResponse, LogRecord,
     ProduceRequest, ProduceResponse, ProducerSequence, RecordBatch, WriteRequest,
 };
+use quipu::storage::{Entry, Kind, TRANSACTIONAL};
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::transactions::records;
 use quipu_testing::{leader, tls};
@@ -48,6 +50,30 @@ async fn a_producer_gets_another_id_after_its_last_epoch() {
         let other = init(first).await;
         assert!(other.producer_id != first && other.producer_epoch == 0, "{other:?}");
     }
+}
+
+#[apply(simulated)]
+async fn a_partition_with_too_many_open_transactions_names_its_limit() {
+    let cluster = Cluster::start(1).await;
+    cluster.client().create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let node = cluster.nodes[0].engine();
+    let log = node.state().topic_named(TOPIC).unwrap().log_id(0);
+    let partition = node.replica(log).unwrap();
+    let coordinator_id = Some(log.into());
+    let of =
+        |producer_id| TransactionRef { producer_id, producer_epoch: 0, number: 1, coordinator_id };
+    for first in (1..=4_096).step_by(256) {
+        let begin = |id| partition.command(Command::BeginTransaction(of(id)));
+        try_join_all((first..first + 256).map(begin)).await.unwrap();
+    }
+    let payload = records(TOPIC, None, &["one more".to_owned()]).batch;
+    let crc = payload_crc(&payload);
+    let mut batch = Entry::new(Kind::Records, 0, 0, payload, crc).with_records(0, 1);
+    batch.header.flags = TRANSACTIONAL;
+    batch.header.producer_id = 4_097;
+    let appending = partition.begin_and_submit(of(4_097), batch, Acks::Quorum).await.unwrap();
+    let refused = appending.outcome().await.unwrap_err();
+    assert!(refused.is_retriable() && refused.to_string().contains("4096"), "{refused}");
 }
 
 /// Compaction would keep records without a key forever.

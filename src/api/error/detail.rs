@@ -29,6 +29,7 @@ pub(super) const FOUND_SEQUENCE: &str = "found";
 /// The limit that is reached.
 pub(super) const LIMIT: &str = "limit";
 pub(super) const PRODUCERS: &str = "producers";
+pub(super) const TRANSACTIONS: &str = "transactions";
 pub(super) const QUEUE_LENGTH: &str = "queue length";
 const LEADER_ADDRESS: &str = "leader_address";
 /// The offset that a failed read requested.
@@ -327,7 +328,7 @@ fn of_rejection(rejection: &Rejection) -> (Reason, Metadata) {
         }
         Rejection::TransactionOpen => (Reason::TransactionOpen, vec![]),
         Rejection::TooManyTransactions { max } => {
-            (Reason::Overloaded, vec![("limit", text("transactions")), ("max", text(max))])
+            (Reason::Overloaded, vec![(LIMIT, text(TRANSACTIONS)), ("max", text(max))])
         }
         Rejection::TransactionalIdTaken | Rejection::NoProducerId => {
             (Reason::FailedPrecondition, vec![])

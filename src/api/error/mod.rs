@@ -23,7 +23,7 @@ pub use self::causes::{
 };
 use self::detail::{
     EXPECTED_SEQUENCE, FOUND_SEQUENCE, GENERATION, LEADER_NODE, LIMIT, LOG_START, PRODUCERS,
-    QUEUE_LENGTH, REQUESTED,
+    QUEUE_LENGTH, REQUESTED, TRANSACTIONS,
 };
 use crate::peer::{CallError, ProposeError};
 
@@ -424,6 +424,17 @@ impl Error {
             Self::Partition(RequestError::Rejected(Rejection::TooManyProducers { .. })) => true,
             Self::Upstream(error) => {
                 error.detail.metadata.get(LIMIT).is_some_and(|limit| limit == PRODUCERS)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns true if a partition or a coordinator accepts no further transaction now.
+    pub fn has_too_many_transactions(&self) -> bool {
+        match self {
+            Self::Partition(RequestError::Rejected(Rejection::TooManyTransactions { .. })) => true,
+            Self::Upstream(error) => {
+                error.detail.metadata.get(LIMIT).is_some_and(|limit| limit == TRANSACTIONS)
             }
             _ => false,
         }

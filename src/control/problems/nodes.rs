@@ -230,6 +230,9 @@ fn of_refused(call: &RefusedCall) -> Finding {
             }
         }
         ErrorReason::UnknownTopic => (error.message.as_str(), MISSING_TOPIC_REMEDY),
+        ErrorReason::Overloaded => {
+            (error.message.as_str(), "end unused transactions: see `quipu transaction list`")
+        }
         ErrorReason::TlsRequired => {
             ("it does not use TLS", "give it ca.crt and a token: see `quipu user create --help`")
         }
@@ -241,7 +244,7 @@ fn of_refused(call: &RefusedCall) -> Finding {
         "were refused in the last hour"
     };
     let calls = match error.reason() {
-        ErrorReason::PermissionDenied | ErrorReason::UnknownTopic => {
+        ErrorReason::PermissionDenied | ErrorReason::UnknownTopic | ErrorReason::Overloaded => {
             format!("calls of {}", call.method)
         }
         _ => "its calls".to_owned(),
@@ -252,7 +255,20 @@ fn of_refused(call: &RefusedCall) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use quipu_engine::partition::{Rejection, RequestError};
+
     use super::*;
+
+    #[test]
+    fn a_limit_of_transactions_is_named_with_its_remedy() {
+        let rejection = Rejection::TooManyTransactions { max: 4_096 };
+        let error = quipu_api::Error::from(RequestError::Rejected(rejection));
+        assert!(error.has_too_many_transactions());
+        let call = RefusedCall { error: Some(error.detail()), ..RefusedCall::default() };
+        let found = of_refused(&call);
+        assert!(found.what.contains("4096 transactions"), "{found:?}");
+        assert!(found.remedy.contains("quipu transaction list"), "{found:?}");
+    }
 
     fn described(node: u64) -> DescribeNodeResponse {
         DescribeNodeResponse {

@@ -793,6 +793,14 @@ impl StateMachine for Replica {
                     Err(Rejection::NotStored)
                 })
             }
+            // The batch alone would be rejected only for its missing transaction, and the client
+            // would not learn that it can try again.
+            Request::BeginAndAppend { ref transaction, .. }
+                if let Err(full @ Rejection::TooManyTransactions { .. }) =
+                    self.state.producers().check_begin(transaction) =>
+            {
+                Some(Response::Rejected(full))
+            }
             Request::BeginAndAppend { transaction, batch, acks } => {
                 match self.begin_transaction(transaction, group, now) {
                     Ok(()) => self.append(request_id, batch, acks, group, now, |_, _| Ok(())),
