@@ -16,7 +16,7 @@ use quipu_engine::cluster::Rounds;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::reads;
-use quipu_engine::partition::{Command, FenceGeneration};
+use quipu_engine::partition::{Command, FenceGeneration, NO_START};
 use quipu_protocol::types::now_ms;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ impl StartCheck {
             let log = topic.log_id(partition as u32);
             let Some(handle) = self.context.node().replica(log) else { continue };
             let end = handle.status().committed_end;
-            if !handle.is_leader() || *start <= end {
+            if !handle.is_leader() || *start <= end || *start == NO_START {
                 continue;
             }
             // A replica that has just stopped leaves the check to the next leader.

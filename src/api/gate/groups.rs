@@ -18,7 +18,7 @@ use quipu_engine::partition::{Command, HoldOffset, OffsetCommit};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::internal::{CommandApplied, GroupOffset, TransactionRef};
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{Id, LogId};
+use quipu_protocol::types::{Id, Level, LogId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -122,6 +122,19 @@ impl Authorized<to::Consume> {
     /// Finds a partition of a consumed topic in the metadata of this node.
     pub fn find_partition(&self, topic: &str, partition: u32) -> Result<PartitionRef, Error> {
         self.context().find_target(topic, "", partition)
+    }
+
+    /// Postpones the expiry of a group, so that its offsets stay for at least `retention_ms`.
+    pub async fn keep_offsets(&self, id: Id, retention_ms: u64) -> Result<(), Error> {
+        let state = self.state();
+        let expires = state.groups().get(id).is_some_and(|it| it.expires_before(retention_ms));
+        // During an upgrade, the first commit after its end makes the change.
+        if !expires || state.level() < Level::SECOND {
+            return Ok(());
+        }
+        let offset_retention_ms = Some(retention_ms);
+        let alter = AlterGroup { id, offset_retention_ms, ..AlterGroup::default() };
+        self.context().propose(CommandKind::AlterGroup(alter)).await.map(drop)
     }
 
     /// Commits offsets. Returns a result for each of them.

@@ -11,7 +11,7 @@ use quipu_engine::cluster::command::{CommandKind, PairRole, topic_of};
 use quipu_engine::group::{Group, LeavePartitions, TopicPartitions};
 use quipu_engine::partition::{Command, GroupId, Handle};
 use quipu_protocol::proto::v1::ErrorReason;
-use quipu_protocol::types::{Id, LogId};
+use quipu_protocol::types::{Id, Level, LogId};
 
 use crate::commands::execute;
 use crate::context::Context;
@@ -73,7 +73,8 @@ pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Failures> 
 }
 
 /// Deletes the offsets of a group from the logs of partitions. Then notes in the metadata that
-/// these partitions need not keep records for the group any more. Returns a result for each log.
+/// the group has no start in these partitions, and needs none of their records. Returns a result
+/// for each log.
 ///
 /// `is_read` returns true if a member of the group reads one of the given topics.
 pub(crate) async fn delete_offsets(
@@ -95,12 +96,12 @@ pub(crate) async fn delete_offsets(
         done.push(match result {
             Ok(_) => Ok(()),
             // The group had no offset there, or an earlier attempt has deleted it.
-            Err(error) if error.reason() == Some(ErrorReason::UnknownGroup) => Ok(()),
+            Err(error) if error.reason() == Some(ErrorReason::PartitionNotAssigned) => Ok(()),
             Err(error) => Err(error),
         });
     }
     let state = context.node().state();
-    let mut left: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
+    let mut left: BTreeMap<(&String, Id), Vec<u32>> = BTreeMap::new();
     for (log, result) in logs.iter().zip(&done) {
         if result.is_err() {
             // The partition may still have the offset, so it must keep the records for the group.
@@ -109,14 +110,18 @@ pub(crate) async fn delete_offsets(
         if let Some((topic, partition)) = topic_of(*log)
             && let Some(topic) = state.topic(topic)
         {
-            left.entry(&topic.name).or_default().push(partition);
+            left.entry((&topic.name, topic.id)).or_default().push(partition);
         }
     }
-    let left = left.into_iter().map(|(topic, partitions)| {
+    let mut topic_ids = Vec::new();
+    if state.level() >= Level::SECOND {
+        topic_ids.extend(left.keys().map(|(_, id)| *id));
+    }
+    let left = left.into_iter().map(|((topic, _), partitions)| {
         let topic = topic.clone();
         TopicPartitions { topic, partitions }
     });
-    match leave(context, group.id, left.collect(), is_read).await {
+    match leave(context, group.id, left.collect(), topic_ids, is_read).await {
         Ok(()) => done,
         // The tool can repeat the request. Until then, the partitions keep all records for the
         // group.
@@ -133,6 +138,7 @@ async fn leave(
     context: &Context,
     group: Id,
     left: Vec<TopicPartitions>,
+    topic_ids: Vec<Id>,
     is_read: impl Fn(&Group, &[&String]) -> bool,
 ) -> Result<(), Error> {
     let names: Vec<_> = left.iter().map(|left| &left.topic).collect();
@@ -147,7 +153,12 @@ async fn leave(
             return Ok(());
         }
         let generation = group.generation;
-        let leave = LeavePartitions { group: group.id, generation, left: left.clone() };
+        let leave = LeavePartitions {
+            group: group.id,
+            generation,
+            left: left.clone(),
+            topic_ids: topic_ids.clone(),
+        };
         match context.propose(CommandKind::LeavePartitions(leave)).await {
             // The last member has left in the meantime, for example.
             Err(Error::Metadata(Rejection::Stale)) => {

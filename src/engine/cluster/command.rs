@@ -523,7 +523,16 @@ const ADDITIONS: &[(Level, Addition)] = &[
     (Level::SECOND, has_default_replicas),
     (Level::SECOND, has_virtual_host),
     (Level::SECOND, has_used_name),
+    (Level::SECOND, changes_offset_lifetime),
 ];
+
+fn changes_offset_lifetime(command: &CommandKind) -> bool {
+    match command {
+        CommandKind::LeavePartitions(leave) => !leave.topic_ids.is_empty(),
+        CommandKind::AlterGroup(alter) => alter.offset_retention_ms.is_some(),
+        _ => false,
+    }
+}
 
 fn has_default_replicas(command: &CommandKind) -> bool {
     match command {

@@ -68,7 +68,8 @@ pub enum StartOffset {
 pub struct TopicStartOffsets {
     #[prost(message, required, tag = "1")]
     pub topic: Id,
-    /// Offsets by partition. Partitions added later are read from offset 0.
+    /// Offsets by partition, or [`crate::partition::NO_START`] where the group's offset was
+    /// deleted. Partitions added later are read from offset 0.
     #[prost(uint64, repeated, tag = "2")]
     pub offsets: Vec<u64>,
 }
@@ -269,6 +270,10 @@ pub struct AlterGroup {
     /// joining it.
     #[prost(int64, optional, tag = "12")]
     pub idle_since_ms: Option<i64>,
+    /// Raises [`super::Group::expire_after_idle_ms`] of a consumer group that expires, because a
+    /// commit has asked to be kept for this long. The other fields are then ignored.
+    #[prost(uint64, optional, tag = "16")]
+    pub offset_retention_ms: Option<u64>,
 }
 
 /// Notes that a group needs no more records of partitions, because its offsets there were deleted.
@@ -281,6 +286,10 @@ pub struct LeavePartitions {
     pub generation: u64,
     #[prost(message, repeated, tag = "3")]
     pub left: Vec<TopicPartitions>,
+    /// The id of each topic in `left`, to clear the group's start in its partitions. Empty before
+    /// level 4.
+    #[prost(message, repeated, tag = "4")]
+    pub topic_ids: Vec<Id>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]

@@ -14,6 +14,7 @@ use super::{
     Subscription, TopicPartitions, TopicStartOffsets, Webhook,
 };
 use crate::cluster::command::Id;
+use crate::partition::NO_START;
 
 /// Maximum number of generations of a group in one cluster.
 const GENERATIONS_MAX: u64 = 1 << 32;
@@ -259,10 +260,16 @@ impl Group {
     }
 
     /// Returns the offset at which the group starts in a partition. `None` if the group has no
-    /// start for the topic: then clients of Kafka choose one, and all others start at 0.
+    /// start there: then clients of Kafka choose one, and all others start at 0.
     pub fn start_offset(&self, topic: Id, partition: u32) -> Option<u64> {
         let start = self.starts.iter().find(|start| start.topic == topic)?;
         // The start is 0 in partitions that were added later.
-        Some(start.offsets.get(partition as usize).copied().unwrap_or(0))
+        let offset = start.offsets.get(partition as usize).copied().unwrap_or(0);
+        (offset != NO_START).then_some(offset)
+    }
+
+    /// Returns true if the group is deleted, with its offsets, before it was idle for `idle_ms`.
+    pub fn expires_before(&self, idle_ms: u64) -> bool {
+        (1..idle_ms).contains(&self.expire_after_idle_ms)
     }
 }

@@ -23,6 +23,7 @@ use crate::cluster::Rejection;
 use crate::cluster::bucket::GroupPlace;
 use crate::cluster::command::Id;
 use crate::group::GroupKind;
+use crate::partition::NO_START;
 
 /// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
 pub const GROUPS_MAX: usize = crate::partition::GROUPS_MAX;
@@ -104,6 +105,12 @@ impl Groups {
 
     pub(crate) fn alter(&mut self, alter: &AlterGroup) -> Result<u64, Rejection> {
         let group = self.group_mut(alter.id)?;
+        if let Some(retention_ms) = alter.offset_retention_ms {
+            if group.expires_before(retention_ms) {
+                group.expire_after_idle_ms = retention_ms;
+            }
+            return Ok(0);
+        }
         let GroupKind::Queue(queue) = &mut group.kind else {
             return Err(Rejection::Invalid("the group is not a queue".to_owned()));
         };
@@ -141,6 +148,15 @@ impl Groups {
         // DURABILITY: a member can have joined since, and needs the records.
         if group.generation != leave.generation {
             return Err(Rejection::Stale);
+        }
+        for (topic, left) in leave.topic_ids.iter().zip(&leave.left) {
+            let Some(start) = group.starts.iter_mut().find(|start| start.topic == *topic) else {
+                continue;
+            };
+            for partition in left.partitions.iter().map(|partition| *partition as usize) {
+                start.offsets.resize(start.offsets.len().max(partition + 1), 0);
+                start.offsets[partition] = NO_START;
+            }
         }
         let mut left: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for TopicPartitions { topic, partitions } in group.left.drain(..).chain(leave.left.clone())

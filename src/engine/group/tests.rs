@@ -440,12 +440,14 @@ fn a_group_without_its_offset_needs_nothing_until_a_member_joins() {
     assert_eq!((needed(&log, None), needed(&log, Some(9))), (Some(6), Some(9)));
     let leave = |generation| {
         let left = vec![TopicPartitions { topic: "t".to_owned(), partitions: vec![1] }];
-        CommandKind::LeavePartitions(LeavePartitions { group: GROUP, generation, left })
+        let topic_ids = vec![TOPIC];
+        CommandKind::LeavePartitions(LeavePartitions { group: GROUP, generation, left, topic_ids })
     };
     log.follow(leave(0)).unwrap();
     assert_eq!((needed(&log, None), needed(&log, Some(9))), (None, Some(9)));
     log.join(1, "", false).unwrap();
-    assert_eq!(needed(&log, None), Some(6));
+    assert_eq!(needed(&log, None), Some(0), "the start went with the offset");
+    assert!(log.group().start_offset(TOPIC, 0).is_some(), "other partitions keep their start");
     assert_eq!(log.follow(leave(0)), Err(Rejection::Stale), "a member needs the records");
 }
 

@@ -229,6 +229,10 @@ async fn store(
     let gate = &client.server.gate;
     let consumer = &authorize(client, request).await?;
     let access = &access(client, consumer, request).await?;
+    if let Ok(retention_ms) = u64::try_from(request.retention_time_ms) {
+        let kept = consumer.keep_offsets(access.group, retention_ms).await;
+        kept.map_err(|error| error::group_code(gate, &error))?;
+    }
     resolve(client, request).await;
     let commits = commits_of(consumer, request, access);
     let execute = |commits: Vec<(LogId, OffsetCommit)>| async {

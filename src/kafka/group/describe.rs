@@ -86,13 +86,24 @@ async fn coordinator_node(gate: &Gate) -> Option<NodeId> {
     }
 }
 
-/// Returns the type and the state of a group.
-fn kind_of(group: &Group) -> (String, &'static str) {
-    let protocol_type = match group.classic() {
+fn protocol_type_of(group: &Group) -> String {
+    match group.classic() {
         Some(classic) if !classic.protocol_type.is_empty() => classic.protocol_type.clone(),
         _ => CONSUMER.to_owned(),
+    }
+}
+
+/// Returns Kafka's name for the state of a consumer group. Only the coordinator knows that a
+/// classic group is rebalancing.
+fn state_of(client: &Client, group: &Group) -> String {
+    let state = match client.server.groups.rebalance_state(&group.name) {
+        Some(state) => state,
+        None if group.members.is_empty() => "Empty",
+        // A rebalance runs as long as a member still has to release a partition.
+        None if group.assignments.iter().any(Assignment::is_revoked) => "Reconciling",
+        None => "Stable",
     };
-    (protocol_type, if group.members.is_empty() { "Empty" } else { "Stable" })
+    state.to_owned()
 }
 
 /// Serves a ListGroups request. Clients ask all nodes, so only the coordinator has groups.
@@ -118,12 +129,11 @@ pub(crate) async fn list(client: Client, request: ListGroupsRequest) -> ListGrou
                 group_type: SHARE.to_owned(),
             }
         } else {
-            let (protocol_type, group_state) = kind_of(group);
             let group_type = if is_assigned_by_server(group) { "consumer" } else { "classic" };
             ListedGroup {
                 group_id: group.name.clone(),
-                protocol_type,
-                group_state: group_state.to_owned(),
+                protocol_type: protocol_type_of(group),
+                group_state: state_of(&client, group),
                 group_type: group_type.to_owned(),
             }
         };
@@ -164,7 +174,7 @@ pub(crate) async fn describe(
                 DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
             }
             Ok((state, group)) => {
-                let mut described = described(&state, &group);
+                let mut described = described(&client, &state, &group);
                 if !client.caller.has(Permission::Group, &group_id) {
                     hide_details(&mut described);
                 }
@@ -199,13 +209,12 @@ fn hide_details(group: &mut DescribedGroup) {
     }
 }
 
-fn described(state: &State, group: &Group) -> DescribedGroup {
-    let (protocol_type, group_state) = kind_of(group);
+fn described(client: &Client, state: &State, group: &Group) -> DescribedGroup {
     let members = group.members.iter().map(|member| described_member(state, group, member));
     DescribedGroup {
         error_code: NONE,
-        group_state: group_state.to_owned(),
-        protocol_type,
+        group_state: state_of(client, group),
+        protocol_type: protocol_type_of(group),
         protocol_data: group.classic().cloned().unwrap_or_default().protocol,
         members: members.collect(),
         ..DescribedGroup::default()
@@ -268,7 +277,7 @@ pub(crate) async fn describe_consumers(
             async { client.caller.authorize::<to::DescribeGroup>(&group_id).await?.find().await };
         let mut described = match found.await {
             Ok((state, group)) if is_assigned_by_server(&group) => {
-                consumer_group(&state, &group, client.caller.has(Permission::Group, &group_id))
+                consumer_group(&client, &state, &group)
             }
             Ok(_) => failed(GROUP_ID_NOT_FOUND, "this is a classic group or a queue".to_owned()),
             Err(error) => failed(error::group_code(gate, &error), error.to_string()),
@@ -282,8 +291,9 @@ pub(crate) async fn describe_consumers(
 }
 
 /// Describes a group whose partitions the server assigns. The hosts of the members are empty unless
-/// `shows_addresses` is true.
-fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> ConsumerGroup {
+/// the client has a permission for the group.
+fn consumer_group(client: &Client, state: &State, group: &Group) -> ConsumerGroup {
+    let shows_addresses = client.caller.has(Permission::Group, &group.name);
     let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let member = |member: &Member| {
         // A member has its `assignment` now, and its `target_assignment` after the rebalance.
@@ -311,10 +321,8 @@ fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> Consum
             member_type: CONSUMER_MEMBER,
         }
     };
-    // A rebalance runs as long as a member still has to release a partition.
-    let is_reconciling = group.assignments.iter().any(Assignment::is_revoked);
     ConsumerGroup {
-        group_state: if is_reconciling { "Reconciling" } else { kind_of(group).1 }.to_owned(),
+        group_state: state_of(client, group),
         group_epoch: shown(group.generation),
         assignment_epoch: shown(group.generation),
         assignor_name: if group.assigns_ranges() { "range" } else { "uniform" }.to_owned(),

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use quipu::client::{GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, OffsetSpec};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::groups::{
-    FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
-    JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse, LeaveGroupRequest,
-    LeaveGroupResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitRequestPartition,
-    OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest,
-    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
-    OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse, OffsetFetchResponsePartition,
-    SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse,
+    DescribeGroupsRequest, DescribeGroupsResponse, FindCoordinatorRequest, FindCoordinatorResponse,
+    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupRequestProtocol,
+    JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, OffsetCommitRequest,
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
+    OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
+    OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
+    OffsetFetchResponsePartition, SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse,
 };
 use quipu_testing::kafka::{Client, settle};
 use quipu_testing::queues::create_group_of;
@@ -309,6 +309,56 @@ async fn only_members_commit_while_a_group_has_some() {
     assert_eq!((member.committed().await, tool.commit(5).await), (2, 25));
     member.leave().await;
     assert_eq!((tool.commit(5).await, tool.committed().await), (0, 5));
+}
+
+#[apply(simulated)]
+async fn a_deleted_offset_takes_the_start_of_its_group_with_it() {
+    let (cluster, addresses) = start().await;
+    store(&addresses, &nine_records()).await;
+    create_group_of(&cluster.client(), GROUP, &[TOPIC]).await;
+    let mut member = Member::new(&addresses).await;
+    assert_eq!(member.committed().await, 0);
+    assert_eq!(member.delete_offset().await, 0);
+    member.join().await;
+    // The task that checks the starts of groups must not bring it back.
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(member.committed().await, -1);
+}
+
+#[apply(simulated)]
+async fn a_group_keeps_its_offsets_for_as_long_as_a_commit_asks() {
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    let (cluster, addresses) = start().await;
+    let mut member = Member::new(&addresses).await;
+    member.join().await;
+    for (asked_days, kept_days) in [(1, 7), (30, 30), (8, 30)] {
+        let partitions = vec![OffsetCommitRequestPartition::default()];
+        let request = OffsetCommitRequest {
+            group_id: GROUP.to_owned(),
+            generation_id_or_member_epoch: member.generation,
+            member_id: member.id.clone(),
+            retention_time_ms: (asked_days * DAY_MS).cast_signed(),
+            topics: vec![OffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }],
+            ..OffsetCommitRequest::default()
+        };
+        let code = |response: &OffsetCommitResponse| response.topics[0].partitions[0].error_code;
+        assert_eq!(member.client.ask_coordinator(Api::OffsetCommit, 2, &request, code).await, 0);
+        let group = cluster.client().describe_group(GROUP).await.unwrap();
+        assert_eq!(group.idle_expiry_ms, kept_days * DAY_MS);
+    }
+}
+
+#[apply(simulated)]
+async fn a_group_that_waits_for_its_assignments_is_not_stable() {
+    let (_cluster, addresses) = start().await;
+    let mut client = Member::connect(&addresses).await;
+    let request = join_request();
+    let joined: JoinGroupResponse = client.call(Api::JoinGroup, 3, &request).await.unwrap();
+    assert_eq!(joined.error_code, 0);
+    let request = DescribeGroupsRequest { groups: vec![GROUP.to_owned()], ..Default::default() };
+    let found: DescribeGroupsResponse =
+        client.call(Api::DescribeGroups, 5, &request).await.unwrap();
+    assert_eq!(found.groups[0].group_state, "CompletingRebalance");
 }
 
 /// The log has not heard of their generation.

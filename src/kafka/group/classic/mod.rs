@@ -384,6 +384,11 @@ impl Coordinator {
         self.groups().get(name).is_some_and(Classic::is_joining)
     }
 
+    /// Returns Kafka's name for the state of a group, if it is rebalancing.
+    pub(super) fn rebalance_state(&self, name: &str) -> Option<&'static str> {
+        self.groups().get(name)?.rebalance_state()
+    }
+
     /// Returns the generation in which a member may commit offsets.
     ///
     /// # Errors
@@ -517,7 +522,7 @@ fn joining(
     let duration = |ms: i32| Duration::from_millis(u64::from(ms.unsigned_abs()));
     let session_timeout = duration(request.session_timeout_ms);
     let rebalance_timeout = match request.rebalance_timeout_ms {
-        1.. => duration(request.rebalance_timeout_ms).min(duration(*SESSION_TIMEOUTS_MS.end())),
+        1.. => duration(request.rebalance_timeout_ms),
         _ => session_timeout,
     };
     let protocols = request.protocols.into_iter().map(|known| (known.name, known.metadata));
@@ -575,5 +580,27 @@ fn command_of(state: &State, group: Id, outcome: Outcome) -> SetClassicMembers {
         members,
         assignments,
         classic,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::groups::JoinGroupRequestProtocol;
+
+    /// A member with a long `max.poll.interval.ms` would otherwise lose its partitions while it
+    /// works.
+    #[test]
+    fn a_member_gets_the_rebalance_timeout_that_it_asks_for() {
+        let request = JoinGroupRequest {
+            group_id: "billing".to_owned(),
+            session_timeout_ms: 10_000,
+            rebalance_timeout_ms: 86_400_000,
+            protocol_type: CONSUMER.to_owned(),
+            protocols: vec![JoinGroupRequestProtocol::default()],
+            ..JoinGroupRequest::default()
+        };
+        let joining = joining(request, 3, String::new(), String::new()).unwrap();
+        assert_eq!(joining.rebalance_timeout, Duration::from_hours(24));
     }
 }

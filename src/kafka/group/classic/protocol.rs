@@ -586,6 +586,16 @@ impl Classic {
         matches!(self.phase, Phase::Joining { .. })
     }
 
+    /// Returns Kafka's name for the state of the group, if it is rebalancing.
+    pub(super) fn rebalance_state(&self) -> Option<&'static str> {
+        match self.phase {
+            _ if !self.has_members() => None,
+            Phase::Joining { .. } => Some("PreparingRebalance"),
+            Phase::Assigning { .. } => Some("CompletingRebalance"),
+            _ => None,
+        }
+    }
+
     /// Extends the session of a member. Returns an error code.
     pub(super) fn heartbeat(
         &mut self,

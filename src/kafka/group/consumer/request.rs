@@ -14,9 +14,8 @@ use crate::error::{INVALID_REGULAR_EXPRESSION, INVALID_REQUEST, UNSUPPORTED_ASSI
 use crate::group::TEXT_BYTES_MAX;
 use crate::messages::groups::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 
-/// The default of Kafka clients, and the highest one that they can choose.
+/// The default of Kafka clients.
 const REBALANCE_TIMEOUT_MS: u32 = 5 * 60_000;
-const REBALANCE_TIMEOUT_MS_MAX: u32 = 60 * 60_000;
 /// Maximum size of a compiled regular expression. Its author also chooses how long the compilation
 /// takes.
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
@@ -80,7 +79,7 @@ pub(super) fn subscription<'a>(
     let running = if request.member_epoch == 0 { None } else { former };
     let topics = limit(topics, running.map(|former| &former.topics[..]))?;
     let rebalance_timeout_ms = match u32::try_from(request.rebalance_timeout_ms) {
-        Ok(ms @ 1..) => ms.min(REBALANCE_TIMEOUT_MS_MAX),
+        Ok(ms @ 1..) => ms,
         _ => former.map_or(REBALANCE_TIMEOUT_MS, |former| former.rebalance_timeout_ms),
     };
     let wants_range = match request.server_assignor.as_deref() {
@@ -134,11 +133,12 @@ mod tests {
         let first = ConsumerGroupHeartbeatRequest {
             subscribed_topic_names: Some(names(&["b", "c", "no topic"])),
             subscribed_topic_regex: Some("a.".to_owned()),
-            rebalance_timeout_ms: 7,
+            rebalance_timeout_ms: 86_400_000,
             ..ConsumerGroupHeartbeatRequest::default()
         };
         let joined = subscribe(&first, None).unwrap();
         assert_eq!(joined.topics, names(&["a1", "a2", "b", "c"]));
+        assert_eq!(joined.rebalance_timeout_ms, 86_400_000);
         let same = ConsumerGroupHeartbeatRequest {
             member_epoch: 1,
             rebalance_timeout_ms: -1,
