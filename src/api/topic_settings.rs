@@ -3,12 +3,16 @@
 //! All protocols, the help of `quipu topic` and the manual use this table. A request can have
 //! underscores in place of the dots. Responses always have [`Setting::name`].
 
+mod kafka;
+
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_engine::cluster::CompactionRules;
-use quipu_engine::cluster::command::{CLEANUP_POLICY, Topic, TopicConfig};
-use quipu_protocol::types::Unit;
+use quipu_engine::cluster::command::{CLEANUP_POLICY, Topic, TopicConfig, is_compacted};
+use quipu_protocol::types::{Level, Unit};
 
+use self::kafka::Durability;
+pub use self::kafka::MIN_IN_SYNC;
 use crate::Error;
 use crate::limits::{BATCH_BYTES, BATCH_BYTES_MAX, RECORD_BYTES_MAX, record_bytes_max};
 
@@ -217,7 +221,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: TIMESTAMP_TYPE,
         is_in_kafka: true,
-        help: "Keep the timestamps of Kafka producers, or replace them with the append time",
+        help: "Keep the timestamps of producers, or replace them with the append time",
         allowed: "CreateTime or LogAppendTime",
         storage: Storage::Text {
             parse: |value| {
@@ -226,10 +230,22 @@ pub const SETTINGS: &[Setting] = &[
             default: || "CreateTime".to_owned(),
         },
     },
+    Setting::time(
+        TIMESTAMP_BEFORE,
+        "With CreateTime, reject a batch if a timestamp is further in the past than this",
+        || i64::MAX.to_string(),
+    ),
+    Setting::time(
+        TIMESTAMP_AFTER,
+        "With CreateTime, reject a batch if a timestamp is further in the future than this",
+        || i64::MAX.to_string(),
+    ),
 ];
 
 pub const COMPRESSION_TYPE: &str = "compression.type";
-pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+pub const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
+pub const TIMESTAMP_AFTER: &str = "message.timestamp.after.max.ms";
 pub const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub const LOCAL_RETENTION_MS: &str = "local.retention.ms";
 pub const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
@@ -243,30 +259,6 @@ fn local_limit(unit: Unit, value: &str) -> Option<String> {
     }
 }
 
-/// Kafka's settings that have no effect in Quipu. A topic stores them, because Kafka's tools would
-/// otherwise set them again and again.
-const WITHOUT_EFFECT: [&str; 20] = [
-    "compression.gzip.level",
-    "compression.lz4.level",
-    "compression.zstd.level",
-    "file.delete.delay.ms",
-    "flush.messages",
-    "flush.ms",
-    "index.interval.bytes",
-    "message.downconversion.enable",
-    "message.format.version",
-    "message.timestamp.after.max.ms",
-    "message.timestamp.before.max.ms",
-    "min.insync.replicas",
-    "preallocate",
-    "remote.log.copy.disable",
-    "remote.log.delete.on.disable",
-    "segment.bytes",
-    "segment.index.bytes",
-    "segment.jitter.ms",
-    "segment.ms",
-    "unclean.leader.election.enable",
-];
 /// The prefix of the attributes and tags of SQS queues, which `web/aws` reads.
 pub const SQS_PREFIX: &str = "sqs.";
 /// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
@@ -319,6 +311,26 @@ impl Settings {
 
     pub fn of(topic: &Topic) -> Self {
         Self { config: topic.config, texts: topic.settings.clone() }
+    }
+
+    /// Like [`Self::of`], without the values that [`untrue`] finds. Clients are shown these.
+    pub fn in_effect(topic: &Topic) -> Self {
+        let mut settings = Self::of(topic);
+        for (name, _) in untrue(topic) {
+            settings.texts.remove(name);
+        }
+        settings
+    }
+
+    /// Parses the settings that the origin of a link has sent. They are only copied, so
+    /// values that a request could not set are accepted.
+    ///
+    /// # Errors
+    /// Those of [`Self::with`].
+    pub fn of_origin(values: &HashMap<String, String>) -> Result<Self, Error> {
+        let mut values = values.clone();
+        values.retain(|name, value| !is_unreadable_limit(name, value));
+        Self::default().with(&values)
     }
 
     /// Returns the defaults for the topic of a queue, apart from those for a temporary queue.
@@ -377,6 +389,42 @@ impl Settings {
         Ok(settings)
     }
 
+    /// Refuses a request for something that a topic with these settings and `replicas` replicas
+    /// would not do. A request may repeat a value that is `stored` already, because some tools send
+    /// all settings to change one.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`].
+    pub(crate) fn check_request(
+        &self,
+        requested: &HashMap<String, String>,
+        stored: &BTreeMap<String, String>,
+        replicas: usize,
+        level: Level,
+    ) -> Result<(), Error> {
+        if level < Level::SECOND {
+            // Until an upgrade is finalized, all nodes must accept the same requests.
+            return Ok(());
+        }
+        let is_memory = self.config.is_memory;
+        if is_memory
+            && is_compacted(self.texts.get(CLEANUP_POLICY))
+            && !is_compacted(stored.get(CLEANUP_POLICY))
+        {
+            let expected = "delete, because a topic with durability=memory cannot be compacted";
+            return Err(invalid(CLEANUP_POLICY, expected.to_owned()));
+        }
+        let durability = Durability { replicas, is_memory };
+        for (name, value) in BTreeMap::from_iter(requested) {
+            if stored.get(name) != Some(value)
+                && let Some(allowed) = kafka::broken_promise(name, value, durability)
+            {
+                return Err(invalid(name, format!("{allowed}; found {value:?}")));
+            }
+        }
+        Ok(())
+    }
+
     /// Validates a value, and stores it in `config` or in `texts`, as its row in `SETTINGS` says.
     /// After an error, `config` can have an invalid value, so the caller must drop these settings.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
@@ -421,6 +469,48 @@ impl Settings {
     }
 }
 
+/// Returns true if a topic has `LogAppendTime`.
+pub fn has_append_times(topic: &Topic) -> bool {
+    topic.settings.get(TIMESTAMP_TYPE).is_some_and(|value| value == "LogAppendTime")
+}
+
+/// Returns the lowest number of replicas among the partitions of a topic.
+pub(crate) fn fewest_replicas(topic: &Topic) -> usize {
+    topic.partitions.iter().map(|partition| partition.desired_replicas().len()).min().unwrap_or(1)
+}
+
+fn durability_of(topic: &Topic) -> Durability {
+    Durability { replicas: fewest_replicas(topic), is_memory: topic.config.is_memory }
+}
+
+/// Returns the number of replicas that acknowledge each write to a topic.
+pub fn majority_of(topic: &Topic) -> usize {
+    durability_of(topic).majority()
+}
+
+/// Returns the stored settings that a topic does not keep, each with its allowed values. Version
+/// 0.1 has accepted them, or the number of replicas has changed since.
+pub fn untrue(topic: &Topic) -> Vec<(&str, &'static str)> {
+    let mut found = Vec::new();
+    if topic.settings.is_empty() {
+        return found;
+    }
+    let durability = durability_of(topic);
+    for (name, value) in &topic.settings {
+        if is_unreadable_limit(name, value) {
+            found.push((name.as_str(), "a number of milliseconds"));
+        } else if let Some(allowed) = kafka::broken_promise(name, value, durability) {
+            found.push((name.as_str(), allowed));
+        }
+    }
+    found
+}
+
+/// Returns true for a limit on timestamps that is no time. Version 0.1 has stored any text.
+fn is_unreadable_limit(name: &str, value: &str) -> bool {
+    matches!(name, TIMESTAMP_BEFORE | TIMESTAMP_AFTER) && Unit::Milliseconds.parse(value).is_none()
+}
+
 /// Returns the name under which responses show a setting.
 pub fn canonical_name(name: &str) -> &str {
     Setting::named(name).map_or(name, |row| row.name)
@@ -431,10 +521,10 @@ fn row_of(name: &str) -> Result<Option<&'static Setting>, Error> {
     if let Some(row) = Setting::named(name) {
         return Ok(Some(row));
     }
-    if WITHOUT_EFFECT.contains(&name)
-        || name.starts_with(SQS_PREFIX)
-        || name.starts_with(SNS_PREFIX)
-    {
+    if let Some(reason) = kafka::why_unsupported(name) {
+        return Err(invalid(name, format!("unset, because {reason}")));
+    }
+    if kafka::is_stored(name) || name.starts_with(SQS_PREFIX) || name.starts_with(SNS_PREFIX) {
         return Ok(None);
     }
     let known: Vec<_> = SETTINGS.iter().map(|row| row.name).collect();
@@ -516,6 +606,32 @@ mod tests {
             let reset = settings.without(&[row.name.to_owned()], &Settings::default());
             assert_eq!(reset.unwrap(), Settings::default(), "{}", row.name);
         }
+    }
+
+    #[test]
+    fn stored_values_that_are_not_kept_stop_neither_changes_nor_links() {
+        let stored = [(MIN_IN_SYNC, "0"), (TIMESTAMP_AFTER, "-1"), ("segment.ms", "1")];
+        let stored = BTreeMap::from(stored.map(|(name, value)| (name.into(), value.into())));
+        let topic = Topic { settings: stored.clone(), ..Topic::default() };
+        assert!(Settings::in_effect(&topic).texts.keys().eq(["segment.ms"]));
+
+        let copied = Settings::of_origin(&Settings::of(&topic).show()).unwrap();
+        assert!(copied.texts.keys().eq([MIN_IN_SYNC, "segment.ms"]));
+
+        let requested = HashMap::from([(MIN_IN_SYNC.to_owned(), "0".to_owned())]);
+        let check = |stored, level| copied.check_request(&requested, stored, 3, level).is_ok();
+        let none = BTreeMap::new();
+        assert!(check(&stored, Level::SECOND) && check(&none, Level::FIRST));
+        assert!(!check(&none, Level::SECOND));
+    }
+
+    #[test]
+    fn a_topic_in_memory_cannot_become_compacted() {
+        let settings = parse(&[("durability", "memory"), (CLEANUP_POLICY, "compact")]).unwrap();
+        let check = |stored: &BTreeMap<_, _>| {
+            settings.check_request(&HashMap::new(), stored, 3, Level::SECOND).is_ok()
+        };
+        assert!(!check(&BTreeMap::new()) && check(&settings.texts));
     }
 
     #[test]

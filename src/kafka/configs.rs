@@ -7,8 +7,8 @@ use quipu_api::Error;
 use quipu_api::gate::{Gate, to};
 use quipu_api::limits::BATCH_BYTES;
 use quipu_api::topic_settings::{
-    COMPRESSION_TYPE, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, TIMESTAMP_TYPE,
-    UNLIMITED, canonical_name,
+    COMPRESSION_TYPE, MIN_IN_SYNC, SETTINGS, SNS_PREFIX, SQS_PREFIX, Setting, Settings, UNLIMITED,
+    canonical_name, has_append_times, majority_of,
 };
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, TopicConfig};
@@ -68,11 +68,7 @@ impl RecordSettings {
         let Some(topic) = state.topic_with_root(topic_id.into()) else { return Self::default() };
         let value = |name| topic.settings.get(name).map(String::as_str);
         Self {
-            times: if value(TIMESTAMP_TYPE) == Some("LogAppendTime") {
-                Times::OfLog
-            } else {
-                Times::OfProducer
-            },
+            times: if has_append_times(topic) { Times::OfLog } else { Times::OfProducer },
             is_compacted: topic.is_compacted(),
             codec: match value(COMPRESSION_TYPE) {
                 Some("uncompressed") => Some(0),
@@ -191,6 +187,12 @@ pub(super) async fn describe(
                         });
                     }
                 }
+                if request.include_documentation {
+                    for config in &mut configs {
+                        let row = Setting::named(&config.name);
+                        config.documentation = row.map(|row| row.help.to_owned());
+                    }
+                }
                 result.configs = configs;
             }
             Err(error) => (result.error_code, result.error_message) = refusal(gate, &error),
@@ -219,24 +221,21 @@ fn entry(name: &str, value: String, config_source: i8) -> DescribeConfigsResourc
     }
 }
 
-/// Returns the configuration of a topic: what Quipu follows, and what tools have set.
+/// Returns the configuration of a topic: the settings in effect, and the hints that tools have set.
 pub(super) fn of_topic(
     topic: &Topic,
     defaults: &TopicConfig,
 ) -> Vec<DescribeConfigsResourceResult> {
-    let replicas =
-        topic.partitions.iter().map(|partition| partition.desired_replicas().len()).max();
-    let majority = replicas.unwrap_or(1) / 2 + 1;
-    let mut configs = vec![entry("min.insync.replicas", majority.to_string(), DEFAULT)];
-    let settings = Settings::of(topic);
+    let mut configs = vec![entry(MIN_IN_SYNC, majority_of(topic).to_string(), DEFAULT)];
+    let settings = Settings::in_effect(topic);
     let defaults = Settings::new(*defaults);
     configs.extend(SETTINGS.iter().filter(|row| row.is_in_kafka).map(|row| {
         let value = row.value(&settings);
-        let is_set = topic.settings.contains_key(row.name) || value != row.value(&defaults);
+        let is_set = settings.texts.contains_key(row.name) || value != row.value(&defaults);
         let source = if is_set { SET_FOR_TOPIC } else { DEFAULT };
         entry(row.name, value.replace(UNLIMITED, "-1"), source)
     }));
-    for (name, value) in topic.settings.iter().filter(|(name, _)| Setting::named(name).is_none()) {
+    for (name, value) in settings.texts.iter().filter(|(name, _)| Setting::named(name).is_none()) {
         configs.retain(|config| config.name != *name);
         configs.push(entry(name, value.clone(), SET_FOR_TOPIC));
     }
@@ -290,7 +289,10 @@ pub(super) async fn replace(client: Client, request: AlterConfigsRequest) -> Alt
     for ReplacedConfigs { resource_type, resource_name, configs } in request.resources {
         let changes = |topic: &Topic| {
             let own = SETTINGS.iter().filter(|row| row.is_in_kafka).map(|row| row.name.to_owned());
-            let reset = own.chain(topic.settings.keys().cloned()).collect();
+            // DURABILITY: a tool cannot send back the settings that only Quipu has, because it does
+            // not see them. Without `retention=consumed`, the topic would delete unread records.
+            let stored = topic.settings.keys().filter(|name| Setting::named(name).is_none());
+            let reset = own.chain(stored.cloned()).collect();
             let set = configs.into_iter().map(|config| (config.name, config.value));
             Ok(AlterTopicRequest { name: topic.name.clone(), set: translate(set)?, reset })
         };
@@ -397,14 +399,20 @@ fn changes(topic: &Topic, configs: Vec<AlterableConfig>) -> Result<AlterTopicReq
     let mut set = Vec::new();
     let mut reset = Vec::new();
     for AlterableConfig { name, config_operation, value } in configs {
+        let row = Setting::named(&name);
         match config_operation {
-            SET => set.push((name, value)),
-            // MirrorMaker deletes all keys that have their defaults in its source.
-            DELETE if Setting::named(&name).is_some_and(|row| row.is_in_kafka) => {
-                reset.push(name);
+            SET if value.is_none() => {
+                return Err(Error::field("value", "given; DELETE restores a default"));
             }
-            DELETE if topic.settings.contains_key(&name) => reset.push(name),
+            SET => set.push((name, value)),
+            DELETE if row.is_some_and(|row| row.is_in_kafka) => reset.push(name),
+            DELETE if row.is_none() && topic.settings.contains_key(&name) => reset.push(name),
+            // MirrorMaker deletes all keys that have their defaults in its source.
             DELETE => {}
+            APPEND | SUBTRACT if type_of(canonical_name(&name)) != LIST => {
+                let expected = "set or deleted as a whole, because it is no list".to_owned();
+                return Err(Error::InvalidConfig { key: name, expected });
+            }
             APPEND | SUBTRACT => {
                 let known =
                     topic.settings.get(canonical_name(&name)).map_or("delete", String::as_str);

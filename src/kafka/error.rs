@@ -4,6 +4,7 @@
 
 use quipu_api::error::AccessError;
 use quipu_api::gate::Gate;
+use quipu_api::write::event_times::EVENT_TIME;
 use quipu_api::{Error, topic};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::ErrorReason as Reason;
@@ -33,6 +34,7 @@ pub(super) const REBALANCE_IN_PROGRESS: i16 = 27;
 pub(super) const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 pub(super) const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 pub(super) const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
+pub(super) const INVALID_TIMESTAMP: i16 = 32;
 pub(super) const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
 pub(super) const ILLEGAL_SASL_STATE: i16 = 34;
 pub(super) const UNSUPPORTED_VERSION: i16 = 35;
@@ -171,6 +173,7 @@ fn code_of_field(field: &str) -> i16 {
         topic::REPLICAS => INVALID_REPLICATION_FACTOR,
         topic::ASSIGNMENTS => INVALID_REPLICA_ASSIGNMENT,
         topic::BEFORE_OFFSET => OFFSET_OUT_OF_RANGE,
+        EVENT_TIME => INVALID_TIMESTAMP,
         _ => INVALID_REQUEST,
     }
 }

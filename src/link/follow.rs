@@ -186,7 +186,7 @@ async fn follow_topic(
         // `existing_topics` reports that.
         return Ok(());
     }
-    let settings = Settings::default().with(&topic.config)?;
+    let settings = Settings::of_origin(&topic.config)?;
     match state.topic_named(&link.mirror_name(&topic.name)) {
         Some(known) => adapt(context, &state, known, topic, settings).await,
         None => create(context, &state, link, topic, settings).await,

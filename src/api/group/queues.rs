@@ -1,5 +1,7 @@
 //! Creates, purges and deletes queues together with their topics, whichever protocol asks.
 
+use std::collections::BTreeMap;
+
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, TopicConfig};
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::group::{CreateGroup, DeleteGroup, Group, Member};
@@ -87,13 +89,15 @@ fn place_topics(
         is_local: queue.is_local(),
         ..Settings::of_queues().config
     };
-    let Settings { config, texts } = Settings::new(config).with_explicit(&own.config)?;
+    let settings = Settings::new(config).with_explicit(&own.config)?;
     let count = topic::partitions_of(match own.partition_count {
         0 if queue.closed_settings().is_empty() => context.limits().topic_partitions,
         requested => requested.max(1),
     })?;
     let slots = context.node().all_replica_slots();
     let replicas = topic::replicas_of(0, &state)?;
+    settings.check_request(&own.config, &BTreeMap::new(), replicas, state.level())?;
+    let Settings { config, texts } = settings;
     let placements = placement::place(&state, &slots, &[], queue.topics.len() * count, replicas)?;
     let mut topics = Vec::new();
     for (name, partitions) in queue.topics.iter().zip(placements.chunks(count)) {

@@ -47,7 +47,7 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
     Ok(api::Topic {
         name: topic.name.clone(),
         id: topic.root.uuid().to_string(),
-        config: Settings::of(topic).show(),
+        config: Settings::in_effect(topic).show(),
         link: state.link_of(topic).map_or_default(|link| link.name.clone()),
         partitions,
     })

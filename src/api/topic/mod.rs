@@ -4,7 +4,7 @@ pub mod describe;
 pub mod flush;
 pub mod recover;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::peer::RequestContext;
 use crate::progress::partitions;
 use crate::read::offsets::look_up;
 use crate::topic::flush::flush_all;
-use crate::topic_settings::Settings;
+use crate::topic_settings::{Settings, fewest_replicas};
 use crate::{Context, Error, Freshness, convert};
 
 /// The remedy for a Kafka client that expects its topic to be created on first use.
@@ -124,6 +124,7 @@ async fn create_named(
     if state.topic_named(&request.name).is_some() {
         return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
     }
+    settings.check_request(&request.config, &BTreeMap::new(), replicas, state.level())?;
     state.check_partition_quotas(&request.name, partitions)?;
     let has_default_replicas =
         request.replication_factor == 0 && chosen.is_empty() && notes_default_replicas(&state);
@@ -328,6 +329,8 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
     let settings = Settings::of(found.topic())
         .without(&request.reset, defaults)?
         .with_explicit(&request.set)?;
+    let replicas = fewest_replicas(found.topic());
+    settings.check_request(&request.set, previous_settings, replicas, context.level())?;
     let Settings { config, texts: settings } = settings;
     // Compaction needs all records on the disks.
     let becomes_compacted =

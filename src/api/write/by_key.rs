@@ -11,6 +11,7 @@ use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
 use uuid::Uuid;
 
+use super::event_times::EventTimes;
 use super::produce;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
@@ -86,11 +87,15 @@ async fn split_request(
         id => key::partition_of(id.as_bytes(), count),
     };
     let needs_keys = checks_limits && found.topic().is_compacted();
+    let times = if checks_limits { EventTimes::of(context, found.topic().id) } else { None };
     let split = move |scratch: &mut Scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
-        // After the split, a missing key would fail only one part, and the others would be stored.
+        // After the split, a bad record would fail only one part, and the others would be stored.
         if needs_keys {
             produce::check_keys(&verified)?;
+        }
+        if let Some(times) = times {
+            times.check(&verified)?;
         }
         Ok(split(&batch, &verified, count, keyless, &limits))
     };

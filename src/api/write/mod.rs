@@ -5,11 +5,13 @@
 //! | `produce`, `by_key`, `conditional` | Produce |
 //! | `produce_stream`, `oversized` | ProduceStream |
 //! | `submit`, `retry` | the batches of Kafka clients |
+//! | `event_times` | the limits on the timestamps of records |
 //! | `leader_streams` | batches for other nodes |
 //! | `init_producer` | InitProducer |
 
 pub(crate) mod by_key;
 pub mod conditional;
+pub mod event_times;
 pub mod init_producer;
 pub(crate) mod leader_streams;
 mod oversized;

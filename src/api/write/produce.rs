@@ -30,6 +30,7 @@ use quipu_protocol::types::{Level, NodeId, now_ms};
 use tokio::time::{Instant, timeout_at};
 
 use super::by_key::produce_by_key;
+use super::event_times::EventTimes;
 use super::{conditional, retry};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
@@ -159,6 +160,27 @@ pub(crate) fn no_partition() -> Error {
 
 /// Checks a request for a partition: at once, or on another thread if it has to decompress much.
 pub(crate) fn check_for(
+    context: &Context,
+    mut request: ProduceRequest,
+    target: PartitionRef,
+) -> Computation<ValidatedRequest> {
+    let Some(times) = EventTimes::of(context, target.topic()) else {
+        return check_batch(context, request, target);
+    };
+    let context = context.clone();
+    Either::Right(Box::pin(async move {
+        match times.apply(&context, &mut request).await {
+            // A look-up stores nothing, and its batch need not be acceptable.
+            Err(refusal) if !request.is_lookup => {
+                find_first_attempt(&context, request, target, refusal).await
+            }
+            _ => check_batch(&context, request, target).await,
+        }
+    }))
+}
+
+/// Like [`check_for`], without the topic's rule for event times.
+fn check_batch(
     context: &Context,
     request: ProduceRequest,
     target: PartitionRef,

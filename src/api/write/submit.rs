@@ -15,13 +15,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_engine::partition::PendingAppend;
-use quipu_protocol::batch::{Scratch, kafka};
+use quipu_protocol::batch::{Limits, Scratch, kafka, verify};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{Acks, ErrorReason, KafkaBatch, ProduceRequest, ProducerSequence};
 use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, timeout_at};
 
+use super::event_times::EventTimes;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
 use super::produce_stream::{Produced, of_remote};
@@ -66,8 +67,14 @@ pub(crate) async fn convert(
         limits = converted_limits(&target.config, kafka::is_compressed(&records));
     }
     let bytes = kafka::plain_bytes(&records);
-    let convert =
-        move |scratch: &mut Scratch| Ok(kafka::from_kafka(&records, &limits, times, scratch)?);
+    let rule = EventTimes::of(context, target.topic());
+    let convert = move |scratch: &mut Scratch| {
+        let converted = kafka::from_kafka(&records, &limits, times, scratch)?;
+        if let Some(rule @ EventTimes::Limited { .. }) = rule {
+            rule.check(&verify(&converted.batch, None, &Limits::STORED, scratch)?)?;
+        }
+        Ok(converted)
+    };
     let records = context.compute(bytes, convert).await?;
     Ok(ConvertedBatch { target, records })
 }

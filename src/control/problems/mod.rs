@@ -9,6 +9,7 @@ mod links;
 mod nodes;
 mod partitions;
 mod queues;
+mod settings;
 mod silence;
 mod subscriptions;
 mod summary;
@@ -141,6 +142,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     findings.extend(of_partitions(context, &state, &cluster, &silences));
     findings.extend(partitions::of_few_replicas(&state));
     findings.extend(partitions::of_crashed_majority(&state, &reports));
+    findings.extend(state.topics().flat_map(settings::check));
     findings.extend(links::check(&links));
     findings.extend(links::of_pair(pair?));
     findings.extend(groups::check(state.groups()));

@@ -186,6 +186,15 @@ fn check_setting(key: &str, value: Option<&str>) -> Result<(), Refusal> {
         LEASE => 1_000..=12 * 60 * 60 * 1_000,
         _ if key == HEARTBEAT_INTERVAL.name => HEARTBEAT_INTERVAL.allowed,
         _ if key == SESSION_TIMEOUT.name => SESSION_TIMEOUT.allowed,
+        _ if key.starts_with("consumer.") || key.starts_with("streams.") => {
+            return refuse(
+                "unset: only share groups have settings; `quipu group create --session-timeout` \
+                 sets the session timeout of a consumer group",
+            );
+        }
+        _ if key.starts_with("errors.deadletterqueue.") => {
+            return refuse("unset: dead letters stay in the queue, see `quipu queue dead-letters`");
+        }
         _ => {
             return refuse(
                 "a setting that `kafka-configs.sh --describe --all` shows for the group",

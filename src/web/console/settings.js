@@ -81,9 +81,19 @@ const SETTINGS = {
     unset: 'producer',
   },
   'message.timestamp.type': {
-    help: 'Keep the timestamps of Kafka producers, or replace them by the time of storing',
+    help: 'Keep the timestamps of producers, or replace them by the time of storing',
     options: ['CreateTime', 'LogAppendTime'],
     unset: 'CreateTime',
+  },
+  'message.timestamp.before.max.ms': {
+    help: 'Reject a batch if a timestamp is further in the past than this',
+    amount: TIME,
+    unset: 'unlimited',
+  },
+  'message.timestamp.after.max.ms': {
+    help: 'Reject a batch if a timestamp is further in the future than this',
+    amount: TIME,
+    unset: 'unlimited',
   },
 }
 

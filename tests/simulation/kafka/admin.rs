@@ -124,6 +124,8 @@ async fn tools_find_the_configuration_that_they_have_set() {
         ("retention.ms", 0, "x"),
         ("segment.ms", 9, "5"),
         ("cleanup.policy", 0, "keep"),
+        ("message.format.version", 2, "3.0"),
+        ("unclean.leader.election.enable", 0, "true"),
     ] {
         assert_ne!(alter(&mut client, &[wrong], false).await, 0, "{wrong:?}");
     }
@@ -135,6 +137,29 @@ async fn tools_find_the_configuration_that_they_have_set() {
     assert_eq!(configs(&mut client).await, pairs(&replaced));
     assert_ne!(replace(&mut client, &[("retention.ms", "x")]).await, 0);
     assert_eq!(configs(&mut client).await, pairs(&replaced));
+}
+
+#[apply(simulated)]
+async fn more_replicas_than_a_write_waits_for_cannot_be_required() {
+    const NAME: &str = "min.insync.replicas";
+    let (cluster, addresses) = start().await;
+    let mut kafka = connect_to_leader(&addresses).await;
+    assert_eq!(alter(&mut kafka, &[(NAME, 0, "3")], false).await, 40);
+    assert_eq!(alter(&mut kafka, &[(NAME, 0, "2")], false).await, 0);
+    let grpc = cluster.client();
+    let refused = grpc.create_topic(NewTopic::new("all").config(NAME, "3")).await.unwrap_err();
+    assert!(refused.to_string().contains("majority"), "{refused}");
+}
+
+/// With `retention=time`, the topic would delete unread records after a minute.
+#[apply(simulated)]
+async fn a_replaced_configuration_keeps_the_settings_that_tools_do_not_see() {
+    let cluster = Cluster::start(1).await;
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC).config("retention", "consumed")).await.unwrap();
+    let mut kafka = Client::connect(cluster.nodes[0].address()).await.unwrap();
+    assert_eq!(replace(&mut kafka, &[("retention.ms", "60000")]).await, 0);
+    assert_eq!(grpc.describe_topic(TOPIC).await.unwrap().config["retention"], "consumed");
 }
 
 /// Tools show only the keys that are not defaults, and send them back.

@@ -23,7 +23,10 @@ use quipu::kafka::messages::groups::{
 use quipu::kafka::messages::records::{
     MetadataRequest, MetadataResponse, PartitionProduceResponse, ProduceResponse,
 };
-use quipu::proto::v1::{CreateTopicRequest, DescribeGroupRequest, FindProblemsRequest, Finding};
+use quipu::proto::v1::{
+    CreateTopicRequest, DescribeGroupRequest, FindProblemsRequest, Finding, InitProducerRequest,
+    InitProducerResponse, ProduceRequest, ProducerSequence,
+};
 use quipu::types::now_ms;
 use quipu_testing::kafka::{Client, batch_of, fetch, metadata_of, produce};
 use quipu_testing::share::values_of;
@@ -128,6 +131,50 @@ async fn log_append_time_replaces_the_timestamps_of_producers() {
     let received = fetch(&mut client, TOPIC, 0).await.unwrap().records.unwrap();
     assert_eq!((received[ATTRIBUTES], &received[35..43]), (0x08, &time_ms.to_be_bytes()[..]));
     assert_eq!(find_offset(&mut client, before_ms).await.unwrap().timestamp, time_ms);
+}
+
+/// Returns a gRPC request for a record with an event time.
+fn timed(time_ms: i64) -> ProduceRequest {
+    let mut builder = BatchBuilder::new(Limits::default());
+    let record = Record { value: Some(b"x"), event_time_ms: Some(time_ms), ..Record::default() };
+    builder.append(&record).unwrap();
+    let batch = builder.build(Codec::None).unwrap();
+    ProduceRequest { topic: TOPIC.to_owned(), partition: Some(0), batch, ..Default::default() }
+}
+
+#[apply(simulated)]
+async fn log_append_time_replaces_the_event_times_of_grpc_producers_and_their_retries() {
+    let (cluster, mut client) = start(3, &[("message.timestamp.type", "LogAppendTime")]).await;
+    let grpc = cluster.client();
+    let init = InitProducerRequest { topic: TOPIC.to_owned(), ..Default::default() };
+    let InitProducerResponse { producer_id, producer_epoch, .. } = grpc.call(init).await.unwrap();
+    let producer = Some(ProducerSequence { producer_id, producer_epoch, base_sequence: 0 });
+    for is_duplicate in [false, true] {
+        let stored = grpc.call(ProduceRequest { producer, ..timed(7) }).await.unwrap();
+        assert_eq!((stored.base_offset, stored.is_duplicate), (0, is_duplicate));
+    }
+    let found = find_offset(&mut client, 0).await.unwrap();
+    assert!(found.timestamp > 7, "{found:?}");
+}
+
+#[apply(simulated)]
+async fn timestamps_outside_the_limits_of_a_topic_are_refused_in_each_protocol() {
+    const MINUTE_MS: i64 = 60_000;
+    let limits =
+        [("message.timestamp.before.max.ms", "1h"), ("message.timestamp.after.max.ms", "600000")];
+    let (cluster, mut client) = start(1, &limits).await;
+    let grpc = cluster.client();
+    for (minutes, code) in [(-61, 32), (-59, 0), (9, 0), (11, 32)] {
+        let time_ms = now_ms() + minutes * MINUTE_MS;
+        let record = Record { event_time_ms: Some(time_ms), ..Record::default() };
+        assert_eq!(store(&mut client, batch_of([record], None)).await.error_code, code);
+        for partition in [Some(0), None] {
+            let stored = grpc.call(ProduceRequest { partition, ..timed(time_ms) }).await;
+            let is_refused = stored.is_err_and(|error| error.to_string().contains(".max.ms"));
+            assert_eq!(is_refused, code != 0, "{minutes} minutes");
+        }
+    }
+    assert_eq!(find_offset(&mut client, -1).await.unwrap().offset, 6);
 }
 
 #[apply(simulated)]
