@@ -2,6 +2,7 @@ package quipu
 
 import (
 	"slices"
+	"sync/atomic"
 
 	pb "quipu/v1"
 )
@@ -119,4 +120,26 @@ func (b *buffer) drop(p *partition) {
 	}
 	b.bytes -= p.bytes
 	p.chunks, p.bytes = nil, 0
+}
+
+// offer lets a loop over single records take the next ones of a chunk without the member's mutex,
+// which would cost more than decoding them.
+type offer struct {
+	count int
+	left  atomic.Int64
+}
+
+func (o *offer) open(count int) {
+	o.count = count
+	o.left.Store(int64(count))
+}
+
+// take takes one record, unless none is left. It is the only method that needs no lock.
+func (o *offer) take() bool { return o.left.Add(-1) >= 0 }
+
+// close withdraws the offer, and returns the number of records that were taken.
+func (o *offer) close() int {
+	taken := o.count - int(max(o.left.Swap(0), 0))
+	o.count = 0
+	return taken
 }

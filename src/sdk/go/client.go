@@ -55,6 +55,7 @@ const (
 type Client struct {
 	config *config
 	log    *slog.Logger
+	logs   logQueue
 	// open ends when the connections are closed.
 	open       context.Context
 	disconnect context.CancelFunc
@@ -69,6 +70,8 @@ type Client struct {
 
 	window      window
 	hasHadToken atomic.Bool
+	// awaitsRenewal is true if the cluster has accepted a login that can be renewed. Connect sets it.
+	awaitsRenewal bool
 	// idleProducers has the producer ids for conditional appends.
 	idleProducers chan *pb.ProducerSequence
 
@@ -102,15 +105,19 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	if err != nil {
 		return nil, err
 	}
+	return connect(ctx, config, addresses)
+}
+
+func connect(ctx context.Context, config *config, addresses []string) (*Client, error) {
 	c := &Client{
 		config:        config,
 		idleProducers: make(chan *pb.ProducerSequence, 1024),
-		log:           config.logger,
 		window:        window{bytesMax: windowBytesMin},
 		producers:     map[*Producer]struct{}{},
 		shared:        map[string]*Producer{},
 		inboxes:       map[string]*inbox{},
 	}
+	c.log = slog.New(queuedHandler{config.logger.Handler(), &c.logs})
 	c.open, c.disconnect = context.WithCancel(context.Background())
 	c.running, c.stop = context.WithCancel(c.open)
 	// Otherwise, all clients would use the first node.
@@ -124,11 +131,12 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	c.current = c.nodes[0]
 	connecting := call{what: "connecting", timeout: min(config.timeout, connectTimeout)}
 	var topology pb.GetTopologyResponse
-	err = c.invoke(ctx, connecting, pb.ClusterService_GetTopology_FullMethodName,
+	err := c.invoke(ctx, connecting, pb.ClusterService_GetTopology_FullMethodName,
 		&pb.GetTopologyRequest{}, &topology)
 	if err != nil {
 		return nil, errors.Join(err, c.Close(ctx))
 	}
+	c.awaitsRenewal = config.isLoginRenewable()
 	if len(topology.Nodes) > len(addresses) {
 		c.tasks.Go(func() {
 			for pause := time.Duration(0); sleep(c.running, pause); pause = time.Minute {
@@ -203,6 +211,7 @@ func (c *Client) Close(ctx context.Context) error {
 	for _, n := range c.nodes {
 		n.close()
 	}
+	c.logs.flush()
 	return errors.Join(failures...)
 }
 
@@ -260,10 +269,14 @@ func (c *Client) invoke(
 	var last error
 	for limited.Err() == nil {
 		err := c.attempt(limited, method, request, response, call.options...)
-		if mayBeDone && hidesOutcome(request, err) {
-			return c.giveUp(ctx, call.what, err, true)
+		if err == nil {
+			return nil
 		}
-		if err == nil || !isTemporary(err) {
+		if !pauses.mayRetry(err) {
+			// An earlier attempt may have stored the records despite the refusal.
+			if mayBeDone && hasRecords(request) && !isNotStored(err) {
+				return c.giveUp(ctx, call.what, err, true)
+			}
 			return err
 		}
 		isUnknown := errors.Is(err, ErrOutcomeUnknown)
@@ -280,11 +293,6 @@ func (c *Client) invoke(
 		}
 	}
 	return c.giveUp(ctx, call.what, last, mayBeDone)
-}
-
-// hidesOutcome reports whether an earlier attempt may have stored the records despite a refusal.
-func hidesOutcome(request any, err error) bool {
-	return hasRecords(request) && err != nil && !isTemporary(err) && !isNotStored(err)
 }
 
 func hasRecords(request any) bool {
@@ -304,6 +312,8 @@ func (c *Client) giveUp(ctx context.Context, what string, last error, mayBeDone 
 		failure = newError(ErrOutcomeUnknown, "%s may have succeeded or not: %s", what, describe(last))
 	case c.open.Err() != nil:
 		return errClientClosed
+	case isLoginRefused(last):
+		return last
 	case last == nil && ctx.Err() != nil:
 		return ctx.Err()
 	case last == nil:
@@ -454,6 +464,10 @@ func (c *Client) search() {
 // noteFailure converts the error of a call. It changes the node if another node may do better.
 func (c *Client) noteFailure(ctx context.Context, failed *node, cause error) error {
 	err := fromStatus(cause, failed.address)
+	if isLoginRefused(err) && c.config.token == nil && c.awaitsRenewal {
+		// Only a new connection presents the renewed certificate.
+		failed.reconnect()
+	}
 	if !isTemporary(err) || errors.Is(ctx.Err(), context.Canceled) {
 		return err
 	}
@@ -552,16 +566,30 @@ func (c *Client) findLayout(ctx context.Context, topic string) (layout, error) {
 
 // retries has the pauses between the attempts of one operation.
 type retries struct {
-	log    *slog.Logger
+	client *Client
 	what   string
 	pause  time.Duration
 	warnAt time.Time
+	// refusedAt is the time since which the login is refused, or zero.
+	refusedAt time.Time
 }
 
-func (c *Client) newRetries(what string) *retries { return &retries{log: c.log, what: what} }
+func (c *Client) newRetries(what string) *retries { return &retries{client: c, what: what} }
 
 // reset notes that the operation has made progress.
-func (r *retries) reset() { r.pause = 0 }
+func (r *retries) reset() { r.pause, r.refusedAt = 0, time.Time{} }
+
+// mayRetry reports whether a later attempt can succeed. A stream ends when its token expires, and
+// the new token may be there already, or arrive a moment later.
+func (r *retries) mayRetry(err error) bool {
+	if !isLoginRefused(err) || !r.client.awaitsRenewal {
+		return isTemporary(err)
+	}
+	if r.refusedAt.IsZero() {
+		r.refusedAt = time.Now()
+	}
+	return time.Since(r.refusedAt) < r.client.config.timeout
+}
 
 // wait pauses after a failed attempt. It returns false if the context ends first.
 func (r *retries) wait(ctx context.Context, err error) bool {
@@ -575,7 +603,7 @@ func (r *retries) wait(ctx context.Context, err error) bool {
 	} else if time.Now().After(r.warnAt) {
 		level, r.warnAt = slog.LevelWarn, time.Now().Add(10*time.Second)
 	}
-	r.log.Log(ctx, level, "quipu: trying again", "operation", r.what, "error", describe(err))
+	r.client.log.Log(ctx, level, "quipu: trying again", "operation", r.what, "error", describe(err))
 	r.pause = min(2*r.pause, time.Second)
 	return sleep(ctx, r.pause/2+rand.N(r.pause/2))
 }
@@ -587,7 +615,6 @@ type stream struct {
 	node   *node
 	call   grpc.BidiStreamingClient[pb.ConsumeRequest, pb.ConsumeResponse]
 	cancel context.CancelFunc
-	sentAt time.Time
 	// reuses is true if the application does not keep records.
 	reuses bool
 }
@@ -615,7 +642,6 @@ func (c *Client) openStream(
 func (s *stream) send(request *pb.ConsumeRequest) {
 	// After a failure, receive returns the error of the call.
 	_ = s.call.Send(request)
-	s.sentAt = time.Now()
 }
 
 // receive returns the next message, or nil at the regular end of the call.

@@ -34,10 +34,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv("QUIPU_SERVER") == "" || os.Getenv("QUIPU_CA") == "" {
-		fmt.Println("the tests need a cluster with TLS: run `bash tests/run system sdk::`")
-		os.Exit(1)
-	}
 	slog.SetDefault(slog.New(slog.DiscardHandler))
 	code := m.Run()
 	// Each test closes its clients.
@@ -65,6 +61,9 @@ type fixture struct {
 }
 
 func setUp(t *testing.T) *fixture {
+	if os.Getenv("QUIPU_SERVER") == "" || os.Getenv("QUIPU_CA") == "" {
+		t.Fatal("this test needs a cluster with TLS: run `bash tests/run system sdk::`")
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	t.Cleanup(cancel)
 	client, err := quipu.Connect(ctx, "")
@@ -622,31 +621,6 @@ type lineWriter func(string)
 func (w lineWriter) Write(line []byte) (int, error) {
 	w(string(line))
 	return len(line), nil
-}
-
-func TestAHandlerThatHangsIsReported(t *testing.T) {
-	f := setUp(t)
-	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
-	f.fill(1)
-	reported, report := context.WithCancel(f.ctx)
-	defer report()
-	log := lineWriter(func(line string) {
-		if strings.Contains(line, "may hang") {
-			report()
-		}
-	})
-	client, err := quipu.Connect(f.ctx, "", quipu.WithLogger(slog.New(slog.NewTextHandler(log, nil))))
-	f.must(err)
-	defer client.Close(f.ctx)
-	config := quipu.WorkerConfig{Queue: f.topic, Lease: 2 * time.Second}
-	f.must(client.Work(reported, config, func(ctx context.Context, _ *quipu.Job) error {
-		select {
-		case <-reported.Done():
-		case <-ctx.Done():
-		}
-		return nil
-	}))
-	f.must(f.ctx.Err())
 }
 
 func TestAJobThatATransactionHasFinishedIsNotReportedAsLost(t *testing.T) {

@@ -23,8 +23,11 @@ type config struct {
 	ca, certFile string
 	tls          *tls.Config
 	token        func(context.Context) (string, error)
+	// isTokenFixed is true if the token comes neither from a file nor from a function.
+	isTokenFixed bool
 	timeout      time.Duration
 	logger       *slog.Logger
+	dialer       dialer
 }
 
 // WithCA enables TLS and trusts the given CA file, the cluster's ca.crt. Pass "system" to trust the
@@ -41,15 +44,19 @@ func WithoutTLS() Option {
 }
 
 // WithToken logs in with a token, or with a file containing one. The file is read for each call, so
-// that it can be rotated. The default is the QUIPU_TOKEN environment variable. A token implies TLS.
+// that it can be rotated: when the old token expires, running loops continue with the new one. The
+// default is the QUIPU_TOKEN environment variable. A token implies TLS.
 func WithToken(tokenOrFile string) Option {
-	return WithTokenFunc(func(context.Context) (string, error) { return readToken(tokenOrFile) })
+	return func(c *config) {
+		c.token = func(context.Context) (string, error) { return readToken(tokenOrFile) }
+		c.isTokenFixed = isToken(tokenOrFile)
+	}
 }
 
 // WithTokenFunc logs in with the token that a function returns. The function is called for each
 // call.
 func WithTokenFunc(token func(context.Context) (string, error)) Option {
-	return func(c *config) { c.token = token }
+	return func(c *config) { c.token, c.isTokenFixed = token, false }
 }
 
 // WithTimeout sets how long a call is retried while the cluster is unavailable, unless its context
@@ -57,7 +64,7 @@ func WithTokenFunc(token func(context.Context) (string, error)) Option {
 func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
 
 // WithLogger sets the logger for failures that the client handles itself. The default is
-// [slog.Default].
+// [slog.Default]. The client logs from a goroutine of its own, so the logger may use the client.
 func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
 
 func newConfig(options []Option) (*config, error) {
@@ -65,6 +72,7 @@ func newConfig(options []Option) (*config, error) {
 		ca:       os.Getenv("QUIPU_CA"),
 		certFile: os.Getenv("QUIPU_CLIENT_CERT"),
 		timeout:  30 * time.Second,
+		dialer:   new(net.Dialer).DialContext,
 	}
 	if token := os.Getenv("QUIPU_TOKEN"); token != "" {
 		WithToken(token)(c)
@@ -104,13 +112,35 @@ func (c *config) loadTLS() error {
 		if err != nil {
 			return newError(ErrInvalidArgument, "cannot use QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY: %v", err)
 		}
-		c.tls.Certificates = []tls.Certificate{certificate}
+		c.tls.GetClientCertificate = func(asked *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			current, err := tls.LoadX509KeyPair(certFile, keyFile)
+			if err != nil {
+				// The two files do not match while they are being renewed.
+				current = certificate
+			}
+			if asked.SupportsCertificate(&current) != nil {
+				// A token can still log in.
+				return &tls.Certificate{}, nil
+			}
+			return &current, nil
+		}
 	}
 	return nil
 }
 
+func (c *config) isLoginRenewable() bool {
+	if c.token != nil {
+		return !c.isTokenFixed
+	}
+	return c.tls != nil && c.tls.GetClientCertificate != nil
+}
+
+func isToken(tokenOrFile string) bool {
+	return strings.HasPrefix(tokenOrFile, "quipu_") || strings.HasPrefix(tokenOrFile, "eyJ")
+}
+
 func readToken(tokenOrFile string) (string, error) {
-	if strings.HasPrefix(tokenOrFile, "quipu_") || strings.HasPrefix(tokenOrFile, "eyJ") {
+	if isToken(tokenOrFile) {
 		return tokenOrFile, nil
 	}
 	content, err := os.ReadFile(tokenOrFile)

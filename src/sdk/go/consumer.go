@@ -62,7 +62,7 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig) iter.Seq2[*
 			if !yield(&next.records[0], nil) {
 				return false
 			}
-			for i := 0; ctx.Err() == nil && m.takeFollowing(next); i++ {
+			for i := 0; ctx.Err() == nil && m.takeFollowing(&next); i++ {
 				if !yield(&next.following[i], nil) {
 					return false
 				}
@@ -92,6 +92,7 @@ func yieldError[T any](c *Client, yield func(T, error) bool, err error) {
 	var nothing T
 	if err != nil && yield(nothing, err) {
 		c.log.Error("quipu: a loop has ended with an error", "error", describe(err))
+		c.logs.flush()
 	}
 }
 
@@ -105,13 +106,13 @@ func yieldError[T any](c *Client, yield func(T, error) bool, err error) {
 func (c *Client) Commit(records ...Record) error {
 	offsets := map[*partition]uint64{}
 	for _, record := range records {
-		if record.source == nil || !record.source.member.config.ManualCommit {
+		if record.source == nil || !record.source.member.isManual {
 			return newError(ErrInvalidArgument, "Commit needs records of a consumer with ManualCommit")
 		}
 		offsets[record.source] = max(offsets[record.source], uint64(record.Offset)+1)
 	}
 	for p, offset := range offsets {
-		p.member.markProcessed(p, offset)
+		p.member.update(func(state *membership, now time.Time) { state.markProcessed(now, p, offset) })
 	}
 	ctx, cancel := context.WithTimeout(c.open, c.config.timeout)
 	defer cancel()
@@ -131,6 +132,7 @@ func (c *Client) consume(
 		// An empty loop would look like an empty topic.
 		return errClientClosed
 	}
+	defer c.logs.flush()
 	ctx, cancel := c.whileRunning(ctx)
 	defer cancel()
 	m, err := c.join(ctx, config, isTransactional)
@@ -139,7 +141,8 @@ func (c *Client) consume(
 	}
 	defer m.leave()
 	for ctx.Err() == nil {
-		next, err := m.take()
+		var next step
+		m.update(func(state *membership, now time.Time) { next, err = state.take(now) })
 		switch {
 		case err != nil:
 			return err
@@ -150,7 +153,7 @@ func (c *Client) consume(
 		case next.assigned != nil:
 			offsets, err := config.OnAssign(namesOf(next.assigned))
 			if err == nil {
-				err = m.start(next.assigned, offsets)
+				m.update(func(state *membership, _ time.Time) { err = state.start(next.assigned, offsets) })
 			}
 			if err != nil {
 				return unlessStopped(ctx, err)
@@ -169,7 +172,8 @@ func (c *Client) consume(
 			return nil
 		}
 	}
-	lost, remaining := m.stop()
+	var lost, remaining []*partition
+	m.update(func(state *membership, now time.Time) { lost, remaining = state.stop(now) })
 	if len(lost) > 0 {
 		config.OnLost(namesOf(lost))
 	}

@@ -41,6 +41,9 @@ var (
 	ErrOutcomeUnknown = errors.New("quipu: outcome unknown")
 	// ErrNoReply means that the request was stored, but no service replied in time.
 	ErrNoReply = errors.New("quipu: no reply")
+	// ErrProcessingTimeout is the cause with which a worker cancels a handler that takes too long:
+	// see [context.Cause].
+	ErrProcessingTimeout = errors.New("quipu: processing timeout")
 	// ErrClosed means that the client or the producer is closed.
 	ErrClosed = errors.New("quipu: closed")
 )
@@ -177,6 +180,9 @@ func isNotStored(err error) bool {
 func isTemporary(err error) bool {
 	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOutcomeUnknown)
 }
+
+// isLoginRefused reports whether a token or a client certificate is unknown, revoked or expired.
+func isLoginRefused(err error) bool { return reasonOf(err) == "INVALID_TOKEN" }
 
 func reasonOf(err error) string {
 	var found *Error

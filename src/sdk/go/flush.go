@@ -88,10 +88,15 @@ func (p *Producer) close(ctx context.Context) error {
 }
 
 func (p *Producer) noteFailure(b *batch, o outcome) {
-	p.client.log.Error("quipu: records have failed", "topic", p.config.Topic,
-		"partition", b.partition, "records", o.end-o.first, "error", describe(o.err))
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	// If the log goes to this producer, a message for each failure would cause the next one.
+	if time.Since(p.loggedAt) >= 10*time.Second {
+		p.loggedAt = time.Now()
+		p.client.log.Error("quipu: records have failed; Flush and Close report all such records",
+			"topic", p.config.Topic, "partition", b.partition, "records", o.end-o.first,
+			"error", describe(o.err))
+	}
 	// The topic may have been created again with fewer partitions.
 	p.countedAt = time.Time{}
 	if b.reported == nil {

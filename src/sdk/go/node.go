@@ -39,10 +39,18 @@ type node struct {
 	slowCalls atomic.Int32
 	// dials counts the attempts to connect.
 	dials atomic.Uint32
+	// receivedBytes counts the bytes from all its connections.
+	receivedBytes atomic.Uint64
+	// conn is the latest connection.
+	conn   atomic.Pointer[watchedConn]
+	dialer dialer
 }
 
+// dialer opens a connection to an IP address with a port.
+type dialer func(ctx context.Context, network, address string) (net.Conn, error)
+
 func newNode(address string, config *config) (*node, error) {
-	n := &node{address: address}
+	n := &node{address: address, dialer: config.dialer}
 	// Otherwise, all clients would use the same address of a name.
 	n.dials.Store(rand.Uint32())
 	security := insecure.NewCredentials()
@@ -76,14 +84,22 @@ func (n *node) close() {
 	n.watchers.Wait()
 }
 
+// reconnect closes the connection, so that the next call opens another one.
+func (n *node) reconnect() {
+	if conn := n.conn.Load(); conn != nil {
+		conn.Close()
+	}
+}
+
 func (n *node) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := n.dialNext(ctx, address, net.DefaultResolver.LookupHost)
 	if err != nil {
 		return nil, err
 	}
 	open, markClosed := context.WithCancel(context.Background())
-	watched := &watchedConn{Conn: conn, markClosed: markClosed}
+	watched := &watchedConn{Conn: conn, node: n, markClosed: markClosed}
 	watched.noteActivity()
+	n.conn.Store(watched)
 	n.watchers.Go(func() { n.watch(open, watched) })
 	return watched, nil
 }
@@ -102,7 +118,7 @@ func (n *node) dialNext(
 	slices.Sort(ips)
 	for range ips {
 		ip := ips[n.dials.Add(1)%uint32(len(ips))]
-		conn, err = (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(ip, port))
+		conn, err = n.dialer(ctx, "tcp", net.JoinHostPort(ip, port))
 		if err == nil || ctx.Err() != nil {
 			break
 		}
@@ -135,6 +151,7 @@ func (n *node) watch(open context.Context, conn *watchedConn) {
 // watchedConn is a connection that knows when it last received bytes.
 type watchedConn struct {
 	net.Conn
+	node       *node
 	markClosed context.CancelFunc
 	// activeAt is the time of the last bytes, as a duration since clockStart.
 	activeAt atomic.Int64
@@ -144,6 +161,7 @@ var clockStart = time.Now()
 
 func (c *watchedConn) Read(buffer []byte) (int, error) {
 	n, err := c.Conn.Read(buffer)
+	c.node.receivedBytes.Add(uint64(n))
 	c.noteActivity()
 	return n, err
 }

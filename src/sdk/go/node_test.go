@@ -18,7 +18,7 @@ func TestEachConnectionUsesTheNextAddressOfAName(t *testing.T) {
 		_, port, _ = net.SplitHostPort(frozen.Addr().String())
 	}
 	lookUp := func(context.Context, string) ([]string, error) { return ips, nil }
-	n, used := &node{}, map[string]bool{}
+	n, used := &node{dialer: new(net.Dialer).DialContext}, map[string]bool{}
 	for range ips {
 		conn, err := n.dialNext(t.Context(), "localhost:"+port, lookUp)
 		if err != nil {

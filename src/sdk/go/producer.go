@@ -76,6 +76,8 @@ type Producer struct {
 	// failures has the failed records that no flush has reported, and failedBytes has their size.
 	failures    []*failure
 	failedBytes int
+	// loggedAt is the time of the last message about failed records.
+	loggedAt time.Time
 	// flushes are the calls of Flush in progress.
 	flushes  map[*flush]struct{}
 	isClosed bool

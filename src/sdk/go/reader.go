@@ -172,7 +172,7 @@ func (r *Reader) read(yield func(*Record, error) bool) error {
 			return r.ctx.Err()
 		case ctx.Err() != nil:
 			return errClientClosed
-		case !isTemporary(err):
+		case !r.pauses.mayRetry(err):
 			return err
 		case (hasEnd || len(r.ends) == 0) && time.Since(r.activeAt) > c.config.timeout:
 			return c.giveUp(ctx, r.pauses.what, err, false)

@@ -4,7 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"math"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	pb "quipu/v1"
@@ -19,9 +19,18 @@ const fullBytes = 4 << 20
 const transactionTime = time.Second
 
 // Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
-// ends. A Tx is not safe for concurrent use, and accepts changes only within the function to which
-// it is passed. A change after the transaction has been sent panics, because it would be lost.
+// ends. A Tx accepts changes only until the function to which it is passed returns. A later change
+// panics, because it would be lost, or stored with another record.
 type Tx struct {
+	// The calls of a handler in Transform share their changes, but each has a Tx of its own.
+	changes *changes
+	// hasEnded is protected by the mutex of the changes.
+	hasEnded bool
+}
+
+// changes is the content of a transaction. Only an open Tx needs the mutex.
+type changes struct {
+	mu      sync.Mutex
 	request pb.WriteRequest
 	// batches has the last batch for each topic, and sizes has its size.
 	batches    map[string]*pb.RecordBatch
@@ -30,43 +39,61 @@ type Tx struct {
 	jobs       []*Job
 	err        error
 	isRepeated bool
-	hasEnded   atomic.Bool
 }
 
-func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}} }
+func newChanges() *changes {
+	return &changes{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}}
+}
 
-func (tx *Tx) assertOpen() {
-	if tx.hasEnded.Load() {
+// fill lets a function of the application add changes.
+func (c *changes) fill(add func(*Tx) error) error {
+	tx := &Tx{changes: c}
+	defer func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		tx.hasEnded = true
+	}()
+	return add(tx)
+}
+
+// lock locks and returns the changes, unless the Tx has ended.
+func (tx *Tx) lock() *changes {
+	tx.changes.mu.Lock()
+	if tx.hasEnded {
+		tx.changes.mu.Unlock()
 		panic("quipu: the transaction has ended: add all changes before its function returns")
 	}
+	return tx.changes
 }
 
 // Send adds a record to the transaction, and copies its bytes. An invalid record fails the
 // transaction.
 func (tx *Tx) Send(topic string, record Record) {
-	tx.assertOpen()
+	c := tx.lock()
+	defer c.mu.Unlock()
 	size, err := record.prepare()
 	if err != nil {
-		tx.err = err
+		c.err = err
 		return
 	}
-	encoded := tx.batches[topic].ProtoReflect().GetUnknown()
-	if encoded == nil || tx.sizes[topic]+size+recordOverhead > batchBytesMax {
-		tx.batches[topic], tx.sizes[topic], encoded = &pb.RecordBatch{}, 0, nil
-		tx.request.Records = append(tx.request.Records,
-			&pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
+	encoded := c.batches[topic].ProtoReflect().GetUnknown()
+	if encoded == nil || c.sizes[topic]+size+recordOverhead > batchBytesMax {
+		c.batches[topic], c.sizes[topic], encoded = &pb.RecordBatch{}, 0, nil
+		c.request.Records = append(c.request.Records,
+			&pb.ProduceRequest{Topic: topic, Batch: c.batches[topic]})
 	}
-	tx.batches[topic].ProtoReflect().SetUnknown(record.appendTo(encoded, size))
-	tx.bytes += size + recordOverhead
-	tx.sizes[topic] += size + recordOverhead
+	c.batches[topic].ProtoReflect().SetUnknown(record.appendTo(encoded, size))
+	c.bytes += size + recordOverhead
+	c.sizes[topic] += size + recordOverhead
 }
 
 // Ack acknowledges a job atomically with the other changes. If another worker has since leased the
-// job, the transaction fails with [ErrConflict].
+// job, or the handler has exceeded its ProcessingTimeout, the transaction fails with [ErrConflict].
 func (tx *Tx) Ack(job *Job) {
-	tx.assertOpen()
-	tx.request.Acks = append(tx.request.Acks, &pb.AckRequest{Receipts: []string{job.receipt}})
-	tx.jobs = append(tx.jobs, job)
+	c := tx.lock()
+	defer c.mu.Unlock()
+	c.request.Acks = append(c.request.Acks, &pb.AckRequest{Receipts: []string{job.receipt}})
+	c.jobs = append(c.jobs, job)
 }
 
 // SetNumber lets a program safely retry the transaction after a restart, as an outbox relay does.
@@ -74,26 +101,27 @@ func (tx *Tx) Ack(job *Job) {
 // transaction. A transaction with the same number as the last one and the same records succeeds
 // but has no effect. One with other records or a lower number fails with [ErrConflict].
 func (tx *Tx) SetNumber(writer string, number uint64) {
-	tx.assertOpen()
+	c := tx.lock()
+	defer c.mu.Unlock()
 	if writer == "" {
-		tx.err = newError(ErrInvalidArgument, "the name of a writer must not be empty")
+		c.err = newError(ErrInvalidArgument, "the name of a writer must not be empty")
 	}
-	tx.request.Writer, tx.request.Number = writer, number
+	c.request.Writer, c.request.Number = writer, number
 }
 
 // IsRepeated reports, after Transact has returned, whether the changes had been stored before.
-func (tx *Tx) IsRepeated() bool { return tx.isRepeated }
+func (tx *Tx) IsRepeated() bool { return tx.changes.isRepeated }
 
 // Transact calls a function once, and atomically stores the changes that it added to the
 // transaction. If the function returns an error, Transact stores nothing and returns that error.
 //
 // After [ErrOutcomeUnknown], the changes may be stored. After any other error, they are not.
 func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
-	tx := newTx()
-	if err := fill(tx); err != nil {
+	pending := newChanges()
+	if err := pending.fill(fill); err != nil {
 		return err
 	}
-	return c.commit(ctx, call{}, tx)
+	return c.commit(ctx, call{}, pending)
 }
 
 // Transform stores results for each record of a group exactly once, until the context ends or the
@@ -118,7 +146,7 @@ func (c *Client) Transform(
 	config.MaxRecords, config.MaxWait = 1, 0
 	err := c.consume(ctx, config, true, func(m *member, next step) bool {
 		records := next.records
-		tx := newTx()
+		pending := newChanges()
 		var err error
 		began := time.Now()
 		storeAt := began.Add(transactionTime)
@@ -126,21 +154,27 @@ func (c *Client) Transform(
 			if running.Err() != nil {
 				return false
 			}
-			if failure = handler(committing, record, tx); failure != nil {
+			failure = pending.fill(func(tx *Tx) error { return handler(committing, record, tx) })
+			if failure != nil {
 				return false
 			}
-			if i == len(records)-1 || tx.bytes >= fullBytes || time.Now().After(storeAt) {
+			if i == len(records)-1 || pending.bytes >= fullBytes || time.Now().After(storeAt) {
 				// A second of work for each batch keeps rebalances short.
 				perSecond := float64(i+1) / max(time.Since(began).Seconds(), 1e-3)
-				m.config.MaxRecords = max(1, min(batchRecordsMax, int(perSecond)))
-				if failure = m.failure(); failure != nil {
+				var offsets *pb.CommitOffsetsRequest
+				m.update(func(state *membership, now time.Time) {
+					state.noteProgress(now)
+					state.config.MaxRecords = max(1, min(batchRecordsMax, int(perSecond)))
+					offsets, failure = state.offsetsInHand(record)
+				})
+				if failure != nil {
 					return false
 				}
-				tx.request.Offsets = []*pb.CommitOffsetsRequest{m.offsetsInHand(record)}
-				if err = c.commit(committing, call{timeout: math.MaxInt64}, tx); err != nil {
+				pending.request.Offsets = []*pb.CommitOffsetsRequest{offsets}
+				if err = c.commit(committing, call{timeout: math.MaxInt64}, pending); err != nil {
 					break
 				}
-				tx, storeAt = newTx(), time.Now().Add(transactionTime)
+				pending, storeAt = newChanges(), time.Now().Add(transactionTime)
 			}
 		}
 		switch reason := reasonOf(err); {
@@ -149,7 +183,7 @@ func (c *Client) Transform(
 		case reason == "ILLEGAL_GENERATION" || reason == "PARTITION_NOT_ASSIGNED" ||
 			reason == "UNKNOWN_TOPIC_ID":
 			// Nothing is stored, and the next owner of the partition gets the same records.
-			m.dropPartitionInHand()
+			m.update(func(state *membership, _ time.Time) { state.dropPartitionInHand() })
 			return true
 		case running.Err() != nil:
 			// The results and the offset are stored together or not at all, so the next run is
@@ -173,11 +207,17 @@ type writer struct {
 	number uint64
 }
 
-func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
-	tx.hasEnded.Store(true)
-	request := &tx.request
-	if tx.err != nil || len(request.Records)+len(request.Acks)+len(request.Offsets) == 0 {
-		return tx.err
+func (c *Client) commit(ctx context.Context, settings call, pending *changes) error {
+	request := &pending.request
+	if pending.err != nil || len(request.Records)+len(request.Acks)+len(request.Offsets) == 0 {
+		return pending.err
+	}
+	for _, job := range pending.jobs {
+		// The node would accept the receipt until it redelivers the job.
+		if job.hasTimedOut.Load() {
+			return newError(ErrConflict,
+				"the job was given back, because its handler has exceeded ProcessingTimeout")
+		}
 	}
 	if request.Writer == "" {
 		borrowed := c.borrowWriter()
@@ -190,8 +230,8 @@ func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
 	if err != nil {
 		return err
 	}
-	tx.isRepeated = written.IsRepeated
-	for _, job := range tx.jobs {
+	pending.isRepeated = written.IsRepeated
+	for _, job := range pending.jobs {
 		job.isFinished.Store(true)
 	}
 	return nil

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"math"
 	"math/rand/v2"
 	"runtime/debug"
 	"strings"
@@ -21,8 +23,8 @@ import (
 // because the jobs of a cancelled call would stay leased.
 const receiveWait = 2 * time.Second
 
-// leasesPerWarning is the number of leases after which, again and again, a running job is reported.
-const leasesPerWarning = 10
+// NoTimeout turns off the ProcessingTimeout of a worker.
+const NoTimeout time.Duration = math.MaxInt64
 
 // WorkerConfig describes a worker.
 type WorkerConfig struct {
@@ -31,9 +33,13 @@ type WorkerConfig struct {
 	// Concurrency is the number of concurrent jobs, at most 1,000. 0 means 1.
 	Concurrency int
 	// Lease is the time after which the jobs of a crashed worker are redelivered. The worker
-	// extends the lease for as long as the handler runs, and logs a warning every ten leases. 0
-	// means 30 seconds.
+	// extends the lease while the handler runs. 0 means 30 seconds.
 	Lease time.Duration
+	// ProcessingTimeout is the time that a handler may take, or Lease if that is longer. The worker
+	// then cancels the handler's context with [ErrProcessingTimeout], and gives the job back as a
+	// failure. It continues with other jobs, even if that handler never returns, and ignores its
+	// result. 0 means 30 minutes. [NoTimeout] turns the limit off.
+	ProcessingTimeout time.Duration
 }
 
 // Job is a record that a queue has leased to a worker.
@@ -44,7 +50,8 @@ type Job struct {
 
 	receipt string
 	// isFinished is true once a transaction has acknowledged the job.
-	isFinished atomic.Bool
+	isFinished  atomic.Bool
+	hasTimedOut atomic.Bool
 }
 
 // Reject wraps the error of a handler if retrying cannot help. The job becomes a dead letter
@@ -70,9 +77,9 @@ var errLeaseEnded = errors.New("quipu: the lease of the job has ended")
 //
 // If the handler returns nil, the job is finished. After an error or a panic, the job is
 // redelivered after a backoff: see also [Reject] and [RetryAfter]. The handler's context is
-// cancelled if the lease expires, and the job is then redelivered. That context is not
-// cancelled with the context passed to Work: Work lets the running handlers finish, and then
-// returns nil.
+// cancelled if the lease expires or ProcessingTimeout is exceeded, and the job is then redelivered.
+// That context is not cancelled with the context passed to Work: Work lets the running handlers
+// finish within their timeout, and then returns nil.
 //
 // The worker waits while the cluster is unavailable, so any error is final: for example
 // [ErrNotFound] if the queue does not exist, or [ErrConflict] if it is a consumer group.
@@ -81,11 +88,16 @@ func (c *Client) Work(
 ) error {
 	config.Concurrency = cmp.Or(config.Concurrency, 1)
 	config.Lease = cmp.Or(config.Lease, 30*time.Second)
+	config.ProcessingTimeout = cmp.Or(config.ProcessingTimeout, 30*time.Minute)
 	if config.Concurrency < 0 || config.Concurrency > 1000 {
 		return newError(ErrInvalidArgument, "Concurrency must be 0 to 1000, not %d", config.Concurrency)
 	}
 	if config.Lease < time.Second || config.Lease > 12*time.Hour {
 		return newError(ErrInvalidArgument, "Lease must be 1s to 12h, not %v", config.Lease)
+	}
+	if config.ProcessingTimeout < time.Second {
+		return newError(ErrInvalidArgument,
+			"ProcessingTimeout must be at least 1s, or NoTimeout, not %v", config.ProcessingTimeout)
 	}
 	if handler == nil {
 		return newError(ErrInvalidArgument, "the handler is nil")
@@ -93,6 +105,7 @@ func (c *Client) Work(
 	if c.running.Err() != nil {
 		return errClientClosed
 	}
+	defer c.logs.flush()
 	ctx, cancel := c.whileRunning(ctx)
 	defer cancel()
 	w := &worker{client: c, config: config, handler: handler}
@@ -155,7 +168,7 @@ func (w *worker) receive(ctx context.Context, count int) ([]*pb.Delivery, time.T
 			age := min(time.Since(began), w.config.Lease/3)
 			return response.Deliveries, time.Now().Add(-age), nil
 		}
-		if !isTemporary(err) || !pauses.wait(ctx, err) {
+		if !pauses.mayRetry(err) || !pauses.wait(ctx, err) {
 			return nil, time.Time{}, err
 		}
 	}
@@ -167,18 +180,12 @@ func (w *worker) run(ctx context.Context, job *Job, leasedAt time.Time) {
 	leased, endLease := context.WithCancelCause(context.WithoutCancel(ctx))
 	var extending sync.WaitGroup
 	extending.Go(func() { w.extend(leased, job, leasedAt, endLease) })
-	extending.Go(func() {
-		for began := time.Now(); sleep(leased, leasesPerWarning*w.config.Lease); {
-			log.Warn("quipu: the handler of a job is still running, and may hang",
-				"after", time.Since(began).Round(time.Second))
-		}
-	})
 	defer extending.Wait()
 	defer endLease(nil)
 
 	failure := RetryAfter(0)
 	if ctx.Err() == nil {
-		failure = w.handle(leased, job)
+		failure = w.handleInTime(leased, endLease, job, log)
 	}
 	if failure == nil && !job.isFinished.Load() {
 		// DURABILITY: after the end of the lease, the handler may return nil without having
@@ -198,13 +205,47 @@ func (w *worker) run(ctx context.Context, job *Job, leasedAt time.Time) {
 	}
 }
 
-func (w *worker) handle(ctx context.Context, job *Job) (err error) {
+// handleInTime returns the result of the handler, or abandons the handler at its timeout.
+func (w *worker) handleInTime(
+	leased context.Context, endLease context.CancelCauseFunc, job *Job, log *slog.Logger,
+) error {
+	limit := max(w.config.ProcessingTimeout, w.config.Lease)
+	timeout := time.NewTimer(limit)
+	defer timeout.Stop()
+	result := make(chan error)
+	abandoned := make(chan struct{})
+	go w.handle(leased, job, func(err error) {
+		select {
+		case result <- err:
+		case <-abandoned:
+			log.Warn("quipu: a handler has returned after its ProcessingTimeout, "+
+				"so its result is ignored", "error", err)
+		}
+	})
+	select {
+	case err := <-result:
+		return err
+	case <-timeout.C:
+	}
+	failure := newError(ErrProcessingTimeout,
+		"the handler has exceeded its processing timeout of %v: see WorkerConfig.ProcessingTimeout",
+		limit)
+	job.hasTimedOut.Store(true)
+	close(abandoned)
+	endLease(failure)
+	return failure
+}
+
+// handle calls the handler, and then finish, however the handler ends.
+func (w *worker) handle(ctx context.Context, job *Job, finish func(error)) {
+	err := errors.New("the handler has called runtime.Goexit")
 	defer func() {
 		if cause := recover(); cause != nil {
 			err = fmt.Errorf("panic: %v\n%s", cause, debug.Stack())
 		}
+		finish(err)
 	}()
-	return w.handler(ctx, job)
+	err = w.handler(ctx, job)
 }
 
 func (w *worker) report(ctx context.Context, job *Job, failure error) (isLost bool, err error) {
