@@ -15,8 +15,8 @@ from ._errors import (
     QuipuError,
 )
 from ._lane import find_layout
+from ._log import log
 from ._position import Place, offset_spec
-from ._runtime import log
 from .v1.group_pb2 import (
     GROUP_MODE_KEYED_QUEUE,
     GROUP_MODE_QUEUE,

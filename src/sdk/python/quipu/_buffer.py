@@ -11,11 +11,11 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from time import monotonic
 from typing import Any, NamedTuple
 
 from ._decode import Chunk
 from ._records import Record, TopicPartition
+from ._runtime import Clock
 from .v1.log_pb2 import Assignment
 
 
@@ -90,7 +90,8 @@ class Turn:
         processed: The number of records that the loop has finished, or 1 after the callback.
     """
 
-    def __init__(self, slices: list[Slice], until: float) -> None:
+    def __init__(self, slices: list[Slice], until: float, clock: Clock) -> None:
+        self._clock = clock
         self.slices = slices
         self.count = sum(len(it.chunk.offsets) - it.first for it in slices)
         self.until = until
@@ -105,15 +106,12 @@ class Turn:
             chunk.records(first, partition.id) for partition, chunk, first in slices
         )
 
-    def has_records(self) -> bool:
-        """Returns True if the loop can take another record."""
-        return self.returned < self.count and monotonic() <= self.until
-
     def records(self, limit: int | None = None) -> Iterator[Record]:
         """Iterates over records. Asking for the next one marks the last one as processed."""
+        clock = self._clock
         for count, record in enumerate(islice(self._records, limit), self.returned + 1):
             # The clock also ends the turn after the process was frozen.
-            if monotonic() > self.until:
+            if clock() > self.until:
                 return
             self.returned = count
             yield record
@@ -121,13 +119,18 @@ class Turn:
 
     def batches(self, size: int) -> Iterator[list[Record]]:
         """Like `records`, for lists. Only the first one can be shorter, or even empty."""
-        while monotonic() <= self.until:
+        while self._clock() <= self.until:
             batch = list(islice(self._records, size))
             self.returned += len(batch)
             yield batch
             self.processed = self.returned
             if self.count - self.returned < size:
                 return
+
+    def finish_records(self) -> None:
+        """Marks the returned records as processed, without asking for the next one."""
+        if not self.callback:
+            self.processed = self.returned
 
     def finish_callback(self, result: object) -> None:
         """Notes that the callback has returned."""

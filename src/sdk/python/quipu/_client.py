@@ -6,6 +6,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
@@ -35,6 +36,7 @@ from ._requests import reply_address
 from ._runtime import EVENT_THREAD, STOP_TIMEOUT
 from ._session import Session, exit_timeout
 from ._transaction import TRANSFORM_RECORDS_MAX, Changes
+from ._worker import PROCESSING_TIMEOUT, WorkerOptions
 from .v1.group_pb2 import CreateGroupRequest
 
 if TYPE_CHECKING:
@@ -59,7 +61,8 @@ def connect(
         ca: The cluster's `ca.crt` file, or "system" for public CAs. By default QUIPU_CA. Setting a
             CA, a token or a certificate enables TLS.
         token: A token, a file with a token, or a function that returns a token. The file is read,
-            or the function invoked, for each call. By default QUIPU_TOKEN.
+            or the function invoked, for each call. If the token expires or is revoked later, the
+            client waits for a new one for `timeout`. By default QUIPU_TOKEN.
         client_cert: A PEM file with a certificate to log in with. By default QUIPU_CLIENT_CERT.
         client_key: A PEM file with the key of that certificate. By default QUIPU_CLIENT_KEY.
         timeout: How long, in seconds, to retry a call while the cluster is unavailable.
@@ -409,6 +412,7 @@ class Client:
         *,
         concurrency: int = 1,
         lease: float = 30,
+        processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
         """Calls a function for each job of a queue, until Ctrl-C, `stop` or `close`.
 
@@ -421,7 +425,11 @@ class Client:
             handler: The function. It runs in other threads.
             concurrency: The number of concurrent jobs, at most 1,000.
             lease: Seconds until the jobs of a crashed worker are redelivered. The worker extends
-                the lease for as long as the handler runs, and logs a warning every ten leases.
+                the lease while the handler runs.
+            processing_timeout: Time limit in seconds for one call of the handler, or None for no
+                limit. A longer `lease` takes precedence. After the limit, the job is redelivered as
+                a failure, `job.is_lost` becomes True, and the result of the handler has no effect.
+                The worker no longer waits for that call, and starts another job in its place.
 
         Raises:
             ConflictError: The name is that of a consumer group.
@@ -434,7 +442,9 @@ class Client:
             with session.handling():
                 _call_blocking(handler, job)
 
-        worker = session.worker(queue, handle, concurrency, lease)
+        worker = session.worker(
+            handle, WorkerOptions(queue, concurrency, lease, processing_timeout)
+        )
         try:
             session.start(worker)
             worker.done.wait()
@@ -463,6 +473,7 @@ class Client:
         group: str,
         start: Place = "earliest",
         on_gap: Callable[[Gap], object] | None = None,
+        processing_timeout: float = 300,
     ) -> None:
         """Stores results for each record exactly once, until Ctrl-C, `stop` or `close`.
 
@@ -474,16 +485,21 @@ class Client:
         cluster is unavailable. `consume` describes the other arguments.
         """
         _check_blocking(handler)
-        request, options = group_request(group, topics, start), Options("transactional", on_gap)
+        request = group_request(group, topics, start)
+        options = Options("transactional", on_gap, processing_timeout=processing_timeout)
         with self._session.handling(), self._join(request, options) as consumer:
             for turn in consumer._turns(Wanted(TRANSFORM_RECORDS_MAX)):
-                transaction = self.transaction()
+                changes = Changes()
                 for record in turn.records(TRANSFORM_RECORDS_MAX):
-                    _call_blocking(handler, record, transaction)
-                    if transaction._is_full():
+                    transaction = self.transaction()
+                    try:
+                        _call_blocking(handler, record, transaction)
+                    finally:
+                        changes._absorb(transaction)
+                    if changes._is_full():
                         break
                 if turn.returned:
-                    self._session.commit_turn(transaction, consumer._member, turn).result()
+                    self._session.commit_turn(changes, consumer._member, turn).result()
 
     def request(
         self,
@@ -641,7 +657,7 @@ class Producer:
 
 
 class _Loops:
-    """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
+    """Starts an iterator for each loop. Resuming a shared one would commit a failed batch."""
 
     def __init__(self, start: Callable[[], Iterator[list[Record]]]) -> None:
         self._start = start
@@ -678,11 +694,7 @@ class Consumer:
         self._member.leave()
 
     def __iter__(self) -> Iterator[Record]:
-        try:
-            for turn in self._turns(Wanted()):
-                yield from turn.records()
-        finally:
-            self._end_loop()
+        return self._iterate(Wanted(), Turn.records)
 
     def batches(
         self, max_records: int = 500, max_wait: float = 0, *, idle_timeout: float | None = None
@@ -698,7 +710,7 @@ class Consumer:
                 that it can do other work, or end. By default, a list is never empty.
         """
         wanted = Wanted(max_records, max_wait, idle_timeout)
-        return _Loops(lambda: self._batches(wanted))
+        return _Loops(lambda: self._iterate(wanted, lambda turn: turn.batches(max_records)))
 
     def commit(self, record: Record | None = None) -> bool:
         """Commits records, and waits for the confirmation. Requires `auto_commit=False`.
@@ -727,12 +739,23 @@ class Consumer:
         check_timeout(timeout)
         self._member.leave(timeout).wait()
 
-    def _batches(self, wanted: Wanted) -> Iterator[list[Record]]:
-        try:
-            for turn in self._turns(wanted):
-                yield from turn.batches(wanted.max_records)
-        finally:
-            self._end_loop()
+    def _iterate[T](self, wanted: Wanted, items: Callable[[Turn], Iterator[T]]) -> Iterator[T]:
+        """Returns an iterator that begins a new loop after it has raised an exception.
+
+        A single generator would seem to have stopped, for example after a timeout of gevent.
+        """
+        has_stopped = False
+
+        def loop() -> Iterator[T]:
+            nonlocal has_stopped
+            try:
+                for turn in self._turns(wanted):
+                    yield from items(turn)
+                has_stopped = True
+            finally:
+                self._end_loop()
+
+        return chain.from_iterable(iter(lambda: None if has_stopped else loop(), None))
 
     def _turns(self, wanted: Wanted) -> Iterator[Turn]:
         """Iterates over the turns with records, and runs the callbacks of the others."""

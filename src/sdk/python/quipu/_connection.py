@@ -14,17 +14,16 @@ import random
 import re
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from ._decode import ConsumedData, parse_response
 from ._errors import (
     ClosedError,
     InvalidArgumentError,
@@ -34,7 +33,8 @@ from ._errors import (
     from_status,
     is_temporary,
 )
-from ._runtime import log
+from ._log import log
+from ._runtime import Clock
 from ._window import Window
 from .v1 import (
     bucket_pb2,
@@ -49,7 +49,6 @@ from .v1 import (
     transaction_pb2,
     user_pb2,
 )
-from .v1.log_pb2 import ConsumeRequest, ConsumeResponse
 
 File = str | os.PathLike[str]
 """The path of a file."""
@@ -63,6 +62,10 @@ _ATTEMPT_TIMEOUT = 15.0
 _BYTES_PER_SECOND_MIN = 64 << 10
 # The time for which other nodes are preferred to a node that did not answer.
 _AVOID_FOR = 15.0
+# The time for which the network to a node counts as slow after a ping or a response was late.
+_SLOW_FOR = 300.0
+# The longest wait for one response on a slow network.
+_PATIENCE_MAX = 600.0
 _DISCOVERY_TIMEOUT = 3.0
 # The time for which a search for a node that serves waits for an answer.
 _SEARCH_TIMEOUT = 0.5
@@ -85,6 +88,7 @@ _PINGS = [
     ("grpc.http2.ping_timeout_ms", 2_000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
+_PING_FAILURE = re.compile("ping timeout|keepalive", re.IGNORECASE)
 _FILES = (
     *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
     *(queue_pb2, standby_pb2, topic_pb2, transaction_pb2, user_pb2),
@@ -98,20 +102,71 @@ _METHODS = {
 }
 
 
-class _Node:
-    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
+class _Pems(NamedTuple):
+    """The contents of the files for TLS."""
+
+    ca: bytes | None
+    key: bytes | None
+    cert: bytes | None
+
+
+class Node:
+    """The two connections to a node. Like any channel, each connects when it is first used."""
+
+    def __init__(self, address: str, pems: _Pems | None, clock: Clock) -> None:
         self.address = address
         self.avoid_until = 0.0
-        self.channel = _open_channel(address, credentials, _OPTIONS + _PINGS)
-        self.bulk_channel = _open_channel(address, credentials, _OPTIONS)
-        """For requests that may take so long to transmit that a ping behind them would time out.
+        self.channel = _open_channel(address, pems, _OPTIONS + _PINGS)
+        self.bulk_channel = _open_channel(address, pems, _OPTIONS)
+        """For messages that may take so long to transmit that a ping behind them would time out."""
+        self._clock = clock
+        self._pems = pems
+        self._slow_until = -math.inf
+        self._patience = _ATTEMPT_TIMEOUT
+        self._is_closed = False
+        self._replacing = threading.Lock()
 
-        Like any channel, it connects when it is first used.
-        """
+    def is_slow(self) -> bool:
+        """Returns True if records from this node should use `bulk_channel`."""
+        return self._clock() < self._slow_until
+
+    def patience(self) -> float:
+        """Returns the seconds that a response with records may take."""
+        return self._patience if self.is_slow() else _ATTEMPT_TIMEOUT
+
+    def note_delay(self) -> None:
+        """Notes that a ping or a message is late."""
+        self._patience = self.patience()
+        self._slow_until = self._clock() + _SLOW_FOR + self._patience
+
+    def note_silence(self, channel: grpc.Channel, seconds: float) -> None:
+        """Notes that a response was given up after some time. The next one may take longer."""
+        self.note_delay()
+        self._patience = min(max(self._patience, 2 * seconds), _PATIENCE_MAX)
+        with self._replacing:
+            # Without pings, gRPC would keep a connection that is broken, or full of old messages.
+            if channel is self.bulk_channel and not self._is_closed:
+                self.bulk_channel = _open_channel(self.address, self._pems, _OPTIONS)
+                channel.close()
+
+    def use(self, pems: _Pems | None) -> None:
+        """Replaces the connections if the files for TLS have changed."""
+        with self._replacing:
+            if pems == self._pems or self._is_closed:
+                return
+            self._pems = pems
+            replaced = self.channel, self.bulk_channel
+            self.channel = _open_channel(self.address, pems, _OPTIONS + _PINGS)
+            self.bulk_channel = _open_channel(self.address, pems, _OPTIONS)
+            for channel in replaced:
+                channel.close()
 
     def close(self) -> None:
-        self.channel.close()
-        self.bulk_channel.close()
+        """Ends all calls."""
+        with self._replacing:
+            self._is_closed = True
+            self.channel.close()
+            self.bulk_channel.close()
 
 
 class Connection:
@@ -125,18 +180,26 @@ class Connection:
         client_cert: File | None,
         client_key: File | None,
         timeout: float,
+        clock: Clock,
     ) -> None:
         if timeout <= 0:
             raise InvalidArgumentError(f"timeout must be above 0 seconds, not {timeout}")
         self.timeout = timeout
+        self.clock = clock
         self.closed = threading.Event()
         self.window = Window()
         self._token = token or os.environ.get("QUIPU_TOKEN")
         if self._token:
             _read_token(self._token)
-        credentials = _credentials(ca, client_cert, client_key, has_token=bool(self._token))
-        self._credentials = credentials
-        self._nodes = [_Node(address, credentials) for address in _addresses(servers)]
+        self._read_pems = partial(_read_pems, ca, client_cert, client_key, bool(self._token))
+        self._pems = pems = self._read_pems()
+        self._is_renewable = (
+            not _is_literal(self._token) if self._token else bool(pems and pems.cert)
+        )
+        # The time until which a refused token or certificate may be renewed. It is None while the
+        # cluster accepts them, and in the past until it has done so once.
+        self._renew_by: float | None = -math.inf
+        self._nodes = [Node(address, pems, clock) for address in _addresses(servers)]
         # Otherwise, all clients would use the first node.
         random.SystemRandom().shuffle(self._nodes)
         self._current = self._nodes[0]
@@ -152,9 +215,9 @@ class Connection:
             topology = self._send(self._current, request, _DISCOVERY_TIMEOUT)
             known = {node.address for node in self._nodes}
             for address in {node.address for node in topology.nodes} - known:
-                self._add_node(_Node(address, self._credentials), topology.cluster_id)
+                self._add_node(Node(address, self._pems, self.clock), topology.cluster_id)
 
-    def _add_node(self, node: _Node, cluster_id: str) -> None:
+    def _add_node(self, node: Node, cluster_id: str) -> None:
         # Behind NAT, an advertised address can be unreachable, or belong to another cluster.
         with contextlib.suppress(QuipuError):
             found = self._send(node, cluster_pb2.GetTopologyRequest(), _DISCOVERY_TIMEOUT)
@@ -221,9 +284,10 @@ class Connection:
 
     def attempt(self, request: Message, timeout: float = math.inf) -> Any:
         """Makes the call of a request once."""
-        return self._send(self._choose_node(), request, timeout)
+        return self._send(self.choose_node(), request, timeout)
 
-    def _choose_node(self) -> _Node:
+    def choose_node(self) -> Node:
+        """Returns the node for the next call."""
         self.check_open()
         with self._searching:
             if self._needs_search:
@@ -235,11 +299,11 @@ class Connection:
 
         Trying them in turn would take seconds for each node of a cluster that has gone silent.
         """
-        answers: queue.SimpleQueue[tuple[_Node, QuipuError | None]] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[tuple[Node, QuipuError | None]] = queue.SimpleQueue()
 
-        def ask(node: _Node) -> None:
+        def ask(node: Node) -> None:
             try:
-                self._send(node, cluster_pb2.GetTopologyRequest(), _SEARCH_TIMEOUT, is_probe=True)
+                self._probe(node, node.channel, _SEARCH_TIMEOUT)
                 answers.put((node, None))
             except QuipuError as error:
                 answers.put((node, error))
@@ -256,58 +320,102 @@ class Connection:
                 break
         self._needs_search = False
 
-    def _send(self, node: _Node, request: Message, timeout: float, is_probe: bool = False) -> Any:
+    def is_reachable(self, node: Node, channel: grpc.Channel, timeout: float) -> bool:
+        """Returns True if a node answers on one of its connections, even with a refusal."""
+        try:
+            self._probe(node, channel, timeout)
+        except QuipuError as error:
+            return bool(error.reason)
+        return True
+
+    def _probe(self, node: Node, channel: grpc.Channel, timeout: float) -> None:
+        request = cluster_pb2.GetTopologyRequest()
+        try:
+            self._invoke(node, channel, request, request.SerializeToString(), timeout)
+        except grpc.RpcError as status:
+            raise from_status(status, node.address) from None
+
+    def _send(self, node: Node, request: Message, timeout: float) -> Any:
         self.check_open()
-        method = _method_of(request)
-        path = f"/{method.containing_service.full_name}/{method.name}"
-        parse = GetMessageClass(method.output_type).FromString
         encoded = request.SerializeToString()
-        deadline = time.monotonic() + timeout
+        deadline = self.clock() + timeout
+        is_download = isinstance(request, queue_pb2.ReceiveRequest | log_pb2.FetchRequest)
+        patience = node.patience() if is_download else _ATTEMPT_TIMEOUT
         # The wait of a Receive or Fetch call does not count, nor does a slow transmission.
         wait_ms = getattr(request, "wait_ms", 0) or getattr(request, "max_wait_ms", 0)
-        attempt_timeout = _ATTEMPT_TIMEOUT + wait_ms / 1000 + len(encoded) / _BYTES_PER_SECOND_MIN
+        attempt_timeout = patience + wait_ms / 1000 + len(encoded) / _BYTES_PER_SECOND_MIN
         try:
             with contextlib.ExitStack() as stack:
                 if _has_records(request):
                     stack.enter_context(self.window.sending(len(encoded), deadline))
-                is_bulk = len(encoded) > self.window.bytes_max
-                send: Any = (node.bulk_channel if is_bulk else node.channel).unary_unary(
-                    path, None, parse
-                )
-                timeout = min(max(deadline - time.monotonic(), 0.1), attempt_timeout)
-                return send(encoded, timeout=timeout, metadata=self._metadata())
+                is_bulk = len(encoded) > self.window.bytes_max or (is_download and node.is_slow())
+                channel = node.bulk_channel if is_bulk else node.channel
+                timeout = min(max(deadline - self.clock(), 0.1), attempt_timeout)
+                response = self._invoke(node, channel, request, encoded, timeout)
         except grpc.RpcError as status:
-            if is_probe:
-                raise from_status(status, node.address) from None
+            is_late = status.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+            if is_download and is_late and timeout == attempt_timeout:
+                node.note_silence(channel, patience)
             raise self.note_failure(node, status) from None
-        except ValueError:
-            self.check_open()  # Another thread has closed the channel.
-            raise
+        self.note_success()
+        return response
 
-    def open_stream(self, first: ConsumeRequest) -> Stream:
-        """Begins a Consume call."""
+    def _invoke(
+        self, node: Node, channel: grpc.Channel, request: Message, encoded: bytes, timeout: float
+    ) -> Any:
+        method = _method_of(request)
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        parse = GetMessageClass(method.output_type).FromString
+        with self.starting_call(node, channel):
+            send: Any = channel.unary_unary(path, None, parse)
+            return send(encoded, timeout=timeout, metadata=self.metadata())
+
+    @contextlib.contextmanager
+    def starting_call(self, node: Node, channel: grpc.Channel) -> Iterator[None]:
+        """Converts the error of a call on a channel that another thread has just closed."""
         try:
-            return Stream(self, self._choose_node(), first, self._metadata())
+            yield
         except ValueError:
-            self.check_open()  # Another thread has closed the channel.
-            raise
+            self.check_open()
+            if channel is node.channel or channel is node.bulk_channel:
+                raise
+            raise UnavailableError(f"the connection to {node.address} was replaced") from None
 
-    def note_failure(self, node: _Node, status: grpc.RpcError) -> QuipuError:
+    def note_success(self) -> None:
+        """Notes that a node has accepted the token or the certificate."""
+        self._renew_by = None
+
+    def note_failure(self, node: Node, status: grpc.RpcError) -> QuipuError:
         """Converts the error of a call. Changes the node if another node may do better."""
         error = from_status(status, node.address)
-        if not is_temporary(error):
-            return error
-        now = time.monotonic()
-        if error.reason in ("", "NODE_DRAINING"):
+        if error.reason in ("", "INVALID_TOKEN"):
+            # A file that is being replaced is read again after the next failure.
+            with contextlib.suppress(InvalidArgumentError):
+                self._pems = self._read_pems()
+            node.use(self._pems)
+        if error.reason == "INVALID_TOKEN" and self._is_renewable:
+            renew_by = self._renew_by = self._renew_by or self.clock() + self.timeout
+            error._awaits_renewal = self.clock() < renew_by
+        elif is_temporary(error):
+            if not error.reason and _PING_FAILURE.search(str(error)):
+                # The node may be frozen, but the ping may also have waited behind records.
+                node.note_delay()
+            self.avoid(node, error.reason)
+        return error
+
+    def avoid(self, node: Node, reason: str = "") -> None:
+        """Continues with another node after a failure. A silent node has given no reason."""
+        now = self.clock()
+        if reason in ("", "NODE_DRAINING"):
             node.avoid_until = now + _AVOID_FOR
         if node is self._current:
-            self._needs_search = len(self._nodes) > 1 and error.reason in ("", "NOT_PRIMARY")
+            self._needs_search = len(self._nodes) > 1 and reason in ("", "NOT_PRIMARY")
             after = self._nodes.index(node) + 1
             following = self._nodes[after:] + self._nodes[:after]
             self._current = min(following, key=lambda other: max(other.avoid_until, now))
-        return error
 
-    def _metadata(self) -> tuple[tuple[str, str], ...]:
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """Returns the headers of a call, with the present token."""
         accepted = ("quipu-accepted-bytes", str(_ACCEPTED_BYTES))
         if not self._token:
             return (accepted,)
@@ -318,53 +426,11 @@ class Connection:
             raise UnavailableError(f"cannot get a token: {error!r}") from error
 
 
-class Stream:
-    """A Consume call. One thread reads it, and any thread can send on it or cancel it."""
-
-    def __init__(
-        self,
-        connection: Connection,
-        node: _Node,
-        first: ConsumeRequest,
-        metadata: tuple[tuple[str, str], ...],
-    ) -> None:
-        self._connection = connection
-        self._node = node
-        # Each request answers records or a revocation, so the credit limits this queue.
-        self._requests: queue.SimpleQueue[ConsumeRequest | None] = queue.SimpleQueue()
-        self._requests.put(first)
-        consume: Any = node.channel.stream_stream(
-            "/quipu.v1.LogService/Consume", ConsumeRequest.SerializeToString
-        )
-        self._call = consume(iter(self._requests.get, None), metadata=metadata)
-        self._is_cancelled = False
-        self.sent_at = 0.0
-
-    def send(self, request: ConsumeRequest) -> None:
-        """Sends a request without waiting."""
-        self._requests.put(request)
-        self.sent_at = time.monotonic()
-
-    def cancel(self) -> None:
-        """Ends the call, and the iteration in the reading thread."""
-        self._is_cancelled = True
-        self._call.cancel()
-        self._requests.put(None)
-
-    def __iter__(self) -> Iterator[ConsumedData | ConsumeResponse]:
-        try:
-            yield from map(parse_response, self._call)
-        except grpc.RpcError as status:
-            if not self._is_cancelled:
-                raise self._connection.note_failure(self._node, status) from None
-        finally:
-            self.cancel()
-
-
 class Retries:
     """The pauses between the attempts of one operation."""
 
     def __init__(self, connection: Connection, what: str, timeout: float = math.inf) -> None:
+        self._clock = connection.clock
         self._connection = connection
         self._what = what
         self._timeout = timeout
@@ -372,17 +438,17 @@ class Retries:
 
     def reset(self) -> None:
         """Notes progress, after which the whole time is available again."""
-        self.began = time.monotonic()
+        self.began = self._clock()
         self._warn_at = math.inf
         self._pause = 0.02
 
     def time_left(self) -> float:
         """Returns the seconds until the operation gives up."""
-        return self.began + self._timeout - time.monotonic()
+        return self.began + self._timeout - self._clock()
 
     def next_pause(self, error: QuipuError) -> float:
         """Logs a failed attempt, and returns the seconds until the next one."""
-        now = time.monotonic()
+        now = self._clock()
         # A change of leaders is routine. A failure that lasts is reported every 10 seconds.
         if now >= self._warn_at:
             log.warning("%s: %s; trying again", self._what, error)
@@ -406,6 +472,8 @@ class Retries:
         """Returns the error of an operation that has changed nothing, and whose time is over."""
         if self._connection.closed.is_set():
             return ClosedError("the client is closed")
+        if error._awaits_renewal:
+            return error
         text = f"{self._what} did not succeed within {self._timeout:g} s: {error}"
         return UnavailableError(text, error.reason)
 
@@ -419,12 +487,10 @@ def _has_records(request: Message) -> bool:
     return isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest)
 
 
-def _open_channel(
-    address: str, credentials: grpc.ChannelCredentials | None, options: list[tuple[str, int]]
-) -> grpc.Channel:
-    if credentials is None:
+def _open_channel(address: str, pems: _Pems | None, options: list[tuple[str, int]]) -> grpc.Channel:
+    if pems is None:
         return grpc.insecure_channel(address, options)
-    return grpc.secure_channel(address, credentials, options)
+    return grpc.secure_channel(address, grpc.ssl_channel_credentials(*pems), options)
 
 
 def adapt_to_gevent() -> None:
@@ -455,9 +521,9 @@ def _addresses(servers: str | Iterable[str] | None) -> list[str]:
     return addresses
 
 
-def _credentials(
+def _read_pems(
     ca: File | None, cert: File | None, key: File | None, has_token: bool
-) -> grpc.ChannelCredentials | None:
+) -> _Pems | None:
     ca = ca or os.environ.get("QUIPU_CA")
     cert = cert or os.environ.get("QUIPU_CLIENT_CERT")
     key = key or os.environ.get("QUIPU_CLIENT_KEY")
@@ -466,7 +532,7 @@ def _credentials(
     # A token is never sent without TLS.
     if not (ca or cert or has_token):
         return None
-    return grpc.ssl_channel_credentials(
+    return _Pems(
         _read_pem("ca", ca) if ca and ca != "system" else None,
         _read_pem("client_key", key) if key else None,
         _read_pem("client_cert", cert) if cert else None,
@@ -483,12 +549,16 @@ def _read_pem(name: str, file: File) -> bytes:
     return content
 
 
+def _is_literal(token: Token) -> bool:
+    return isinstance(token, str) and token.startswith(("quipu_", "eyJ"))
+
+
 def _read_token(token: Token) -> str:
     """Returns the present token. A file is read for each call, so that it can be replaced."""
     if callable(token):
         text = token()
-    elif isinstance(token, str) and token.startswith(("quipu_", "eyJ")):
-        text = token
+    elif _is_literal(token):
+        text = str(token)
     else:
         try:
             text = Path(token).read_text(errors="replace")

@@ -24,6 +24,8 @@ class QuipuError(Exception):
     _is_not_stored = False
     # True if the outcome is unknown, and no further attempt can clarify it.
     _is_final = False
+    # True if the node has refused a token or a certificate that may be renewed soon.
+    _awaits_renewal = False
 
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)
@@ -188,4 +190,4 @@ def from_status(status: grpc.RpcError, address: str) -> QuipuError:
 
 def is_temporary(error: QuipuError) -> bool:
     """Returns True if the same call can succeed later."""
-    return isinstance(error, UnavailableError | OutcomeUnknownError)
+    return isinstance(error, UnavailableError | OutcomeUnknownError) or error._awaits_renewal

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import os
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ from functools import partial
 from typing import Any, Literal
 
 from ._buffer import Buffer, Partition, Turn
-from ._connection import Connection, Retries, Stream
+from ._connection import Connection, Retries
 from ._decode import Chunk, ConsumedData, accepted_codecs, gap_of
 from ._errors import (
     ClosedError,
@@ -30,8 +29,11 @@ from ._errors import (
     QuipuError,
     is_temporary,
 )
+from ._log import log
 from ._records import Gap, Record, TopicPartition
-from ._runtime import Future, Runtime, deadline_after, log
+from ._runtime import Future, Runtime
+from ._stream import Stream
+from ._window import Credit
 from .v1.group_pb2 import CommitOffsetsRequest, CreateGroupRequest, OffsetCommit
 from .v1.log_pb2 import (
     LOST_REASON_TOPIC_DELETED,
@@ -57,8 +59,9 @@ _TURN = 0.1
 _TRANSACTION_TURN = 1.0
 # The minimum time between automatic commits. Each one is a write on all replicas of its partitions.
 _COMMIT_INTERVAL = 0.1
-# The bytes that may be on their way from the node.
-_CREDIT_BYTES = 4 << 20
+# The time by which the member enforces `processing_timeout` later than the node, which reassigns
+# the partitions sooner. It also covers the earlier records of a turn.
+_TIMEOUT_MARGIN = 1.0
 # The size of the buffer above which the node gets no credit.
 _BUFFER_BYTES = 32 << 20
 # The buffered bytes at which a partition is paused, to leave room for the others.
@@ -130,6 +133,7 @@ class Member:
         self.joined: Future[None] = Future(runtime)
         self.left: Future[None] = Future(runtime)
         self._runtime = runtime
+        self._clock = runtime.clock
         self._connection = connection
         self._join = ConsumeJoin(
             group=group.name,
@@ -137,7 +141,6 @@ class Member:
             start=group.start,
             client_id=f"python-{socket.gethostname()}-{os.getpid()}",
             processing_timeout_ms=int(options.processing_timeout * 1000),
-            credit_bytes=_CREDIT_BYTES,
             stored_batches=True,
             decompress=True,
             manual_start=options.on_assign is not None,
@@ -145,10 +148,13 @@ class Member:
         self._retries = Retries(connection, f"group {group.name}", connection.timeout)
         self._group_id = ""
         self._stream: Stream | None = None
-        # The time of the next attempt to join. Never, from a processing timeout until the
-        # application asks for records again.
+        # The time of the next attempt to join. Never, until the last attempt has ended.
         self._join_at = math.inf
+        # True from a processing timeout until the application asks for records again.
         self._is_hanging = False
+        # The time by which the application must ask for records or commit. The node has the same
+        # limit, but begins it anew with each stream.
+        self._overdue_at = math.inf
         # The partitions of the open stream by assignment id, and those of earlier streams that the
         # node has not confirmed yet.
         self._assigned: dict[int, Partition] = {}
@@ -159,7 +165,8 @@ class Member:
         self._revoked: list[Partition] = []
         self._lost: list[Partition] = []
         self._buffer = Buffer()
-        self._used_credit = 0
+        self._credit = Credit(self._clock())
+        self._sent_at = -math.inf
         self._turn: Turn | None = None
         self._request: _Request | None = None
         self._commits: list[_Commit] = []
@@ -168,6 +175,9 @@ class Member:
         self._has_lost_records = False
         # After this time without a message, other members may have the partitions.
         self._lease = self._lease_ends_at = math.inf
+        # The time at which the stream is given up. It is the end of the lease, unless a message
+        # seems to be on its way.
+        self._silent_at = math.inf
         self._wake_at = math.inf
         self._error: Exception | None = None
         self._has_ended_loop = False
@@ -245,22 +255,45 @@ class Member:
         """Does everything that is due, and sets a timer for the next such time."""
         if self.left.done():
             return
-        now = time.monotonic()
-        if now > self._lease_ends_at:
+        now = self._clock()
+        if now >= self._silent_at:
             self._forget_stream()
-        if now > self._resume_by:
+        if now >= self._resume_by:
             self._lose_former()
-        if now >= self._join_at and not self._is_leaving:
-            self._open_stream()
-        due = [self._lease_ends_at, self._join_at, self._resume_by if self._former else math.inf]
+        if now >= self._overdue_at and not self._is_leaving:
+            self._on_too_slow()
+        due = [self._silent_at, self._resume_by if self._former else math.inf]
+        if not (self._is_leaving or self._is_hanging or self._error):
+            if now >= self._join_at:
+                self._open_stream()
+            due.append(self._join_at)
         if self._request:
             self._grant_credit(self._request.wanted.max_records)
             due += [self._answer(self._request, now), now + self.options.processing_timeout / 4]
         due.append(self._commit_when_due(now))
         self._confirm_commits()
+        if self._overdue_at == math.inf and self._waits_for_application():
+            self._overdue_at = now + self.options.processing_timeout + _TIMEOUT_MARGIN
+        due.append(self._overdue_at)
         if min(due) < self._wake_at and not self._is_leaving:
             self._wake_at = min(due)
             self._runtime.call_at(self._wake_at, partial(self._on_timer, self._wake_at))
+
+    def _waits_for_application(self) -> bool:
+        """Returns True if the application is outside of the library, and has work to finish."""
+        if self._request or self._is_hanging:
+            return False
+        has_uncommitted = any(it.processed < it.returned for it in self._partitions())
+        return bool(has_uncommitted or self._buffer.count or self._new or self._revoked)
+
+    def _on_too_slow(self) -> None:
+        """Leaves the partitions to other members, until the application asks for records again."""
+        log.warning("group %s: %s", self._join.group, _TOO_SLOW)
+        self._commit()
+        self._forget_stream()
+        self._lose_former()
+        self._overdue_at = math.inf
+        self._is_hanging = self._request is None
 
     def _on_timer(self, wake_at: float) -> None:
         if wake_at == self._wake_at:
@@ -282,10 +315,10 @@ class Member:
         self._settle_turn()
         if last is None and self.options.commits == "manual":
             self._return_to_commits()
-        self._request = _Request(future, wanted, deadline_after(wanted.idle_timeout))
-        if self._is_hanging:
-            self._is_hanging = False
-            self._join_at = 0
+        idle_timeout = math.inf if wanted.idle_timeout is None else wanted.idle_timeout
+        self._request = _Request(future, wanted, self._clock() + idle_timeout)
+        self._is_hanging = False
+        self._overdue_at = math.inf
         self._advance()
 
     def _answer_after_end(self, future: Future[Turn | None], last: Turn | None) -> None:
@@ -387,7 +420,7 @@ class Member:
         if callback is None:
             finish(partitions, None)
             return self._next_callback()
-        turn = Turn([], 0)
+        turn = Turn([], 0, self._clock)
         turn.callback = partial(callback, [it.name for it in partitions])
         turn.on_processed = partial(finish, partitions)
         return turn
@@ -415,17 +448,18 @@ class Member:
 
     def _next_records(self, request: _Request, now: float) -> Turn | None:
         buffer, wanted = self._buffer, request.wanted
-        ready = [it for it in buffer.ready if self._is_assigned(it)]
+        has_lease = now < self._lease_ends_at
+        ready = [it for it in buffer.ready if has_lease and self._is_assigned(it)]
         for partition in ready:
             if gap := partition.chunks[0].gap:
-                turn = Turn([], 0)
+                turn = Turn([], 0, self._clock)
                 turn.callback = partial(self.options.on_gap or _warn_of_gap, gap)
                 chunk = partition.chunks[0]
                 turn.on_processed = lambda _: buffer.remove(partition, chunk, 0)  # noqa: B023
                 return turn
         if not ready:
             request.batch_due_at = math.inf
-            return Turn([], now + _TURN) if now >= request.idle_at else None
+            return Turn([], now + _TURN, self._clock) if now >= request.idle_at else None
         request.batch_due_at = min(request.batch_due_at, now + wanted.max_wait)
         is_full = buffer.count >= wanted.max_records or buffer.bytes >= _BUFFER_BYTES
         if not is_full and now < request.batch_due_at:
@@ -434,7 +468,7 @@ class Member:
         if self.options.commits == "transactional":
             ready, length = ready[:1], _TRANSACTION_TURN
         slices = buffer.view(ready, wanted.max_records, _BUFFER_BYTES)
-        return Turn(slices, min(now + length, self._lease_ends_at))
+        return Turn(slices, min(now + length, self._lease_ends_at), self._clock)
 
     def _grant_credit(self, wanted: int) -> None:
         """Asks for further records. Even without bytes, this is a sign of life."""
@@ -456,9 +490,9 @@ class Member:
             # The node reads in this order, and the topic may be full again after a few partitions.
             resumed.sort(key=lambda it: self._assigned[it].last_arrival)
             self._send(ConsumeRequest(resume=ConsumeResume(assignment_ids=resumed)))
-        credit = self._used_credit if self._buffer.bytes < _BUFFER_BYTES else 0
-        if credit >= _CREDIT_BYTES // 4 or time.monotonic() >= self._stream.sent_at + _TURN:
-            self._used_credit -= credit
+        credit = self._credit.owed if self._buffer.bytes < _BUFFER_BYTES else 0
+        if credit >= self._credit.bytes_max // 4 or self._clock() >= self._sent_at + _TURN:
+            self._credit.owed -= credit
             self._send(ConsumeRequest(credit=ConsumeCredit(bytes=credit)))
 
     def _full_topics(self) -> set[str]:
@@ -490,7 +524,7 @@ class Member:
                 offset = partition.committed = partition.processed
                 offsets.append(AssignmentCommit(assignment_id=assignment_id, next_offset=offset))
         if offsets:
-            self._committed_at = time.monotonic()
+            self._committed_at = self._clock()
             # The node responds only to a commit with a request id.
             request_id = int(self.options.commits == "manual")
             self._send(ConsumeRequest(commit=ConsumeCommit(offsets=offsets, request_id=request_id)))
@@ -501,6 +535,7 @@ class Member:
             return
         self._read_progress()
         partitions = self._partitions()
+        processed = sum(it.processed for it in partitions)
         if assignment is None:
             failure = _MOVED if self._has_lost_records else ""
             self._has_lost_records = False
@@ -511,6 +546,8 @@ class Member:
             partition.mark_processed(partition.taken if assignment is None else next_offset)
             if partition.commit_error:  # The failed commit is sent again.
                 partition.commit_error, partition.committed = "", partition.confirmed
+        if sum(it.processed for it in self._partitions()) > processed:
+            self._overdue_at = math.inf
         commit = _Commit(future, {it: it.processed for it in partitions}, failure)
         self._commits.append(commit)
         give_up = partial(self._end_commit, commit, "the cluster does not answer")
@@ -571,6 +608,7 @@ class Member:
     def _send(self, request: ConsumeRequest) -> None:
         if self._stream and not self._is_leaving:
             self._stream.send(request)
+            self._sent_at = self._clock()
 
     def _release(self, partitions: list[Partition]) -> None:
         """Commits the processed records, and then lets other members have the partitions."""
@@ -617,6 +655,8 @@ class Member:
 
     def _open_stream(self) -> None:
         self._join_at = math.inf
+        self._credit = Credit(self._clock())
+        self._join.credit_bytes = self._credit.bytes_max
         del self._join.positions[:]
         for partition in self._former:
             position = ResumePosition(
@@ -632,7 +672,7 @@ class Member:
         """Runs in the pool. The credit limits the messages that wait for the event thread."""
         post = self._runtime.post
         try:
-            stream = self._connection.open_stream(first)
+            stream = Stream(self._runtime, self._connection, first, self._on_delay)
             post(self._on_opened, stream)
             for response in stream:
                 post(self._on_response, stream, response)
@@ -641,10 +681,17 @@ class Member:
             post(self._on_ended, error)
 
     def _on_opened(self, stream: Stream) -> None:
-        if self._is_leaving:
+        if self._is_leaving or self._is_hanging:
             stream.cancel()
         else:
             self._stream = stream
+            self._sent_at = -math.inf
+
+    def _on_delay(self, stream: Stream) -> None:
+        """Waits longer for a message, but does not renew the lease: see `_stream`."""
+        now = self._clock()
+        if stream is self._stream and now < self._silent_at:
+            self._silent_at = max(self._silent_at, now + self._lease)
 
     def _on_ended(self, error: Exception | None) -> None:
         if self._is_leaving:
@@ -657,20 +704,17 @@ class Member:
         elif not isinstance(error, QuipuError) or not is_temporary(error):
             self._fail(error)
         elif error.reason == "SLOW_CONSUMER":
-            log.warning("group %s: %s", self._join.group, _TOO_SLOW)
-            # A member that hangs must leave the partitions to other members.
-            self._lose_former()
-            self._is_hanging = self._request is None
-            self._join_at = math.inf if self._is_hanging else 0
+            if not self._is_hanging:
+                self._on_too_slow()
+            self._join_at = 0
         elif not self.joined.done() and self._retries.time_left() <= 0:
             self._fail(self._retries.give_up(error))
-        elif not self._error:
-            self._join_at = time.monotonic() + self._retries.next_pause(error)
+        else:
+            self._join_at = self._clock() + self._retries.next_pause(error)
         self._advance()
 
     def _fail(self, error: Exception) -> None:
         self._error = self._error or error
-        self._join_at = math.inf
         self._forget_stream()
         self._lose_former()
         self.joined.set_error(self._error)
@@ -691,21 +735,20 @@ class Member:
                 # Each stream has its own credit, so the buffer would grow with each one.
                 self._buffer.truncate(partition, keep=self._chunks_in_turn(partition) or 1)
                 self._former.append(partition)
-        self._used_credit = 0
-        self._lease_ends_at = self._resume_by = math.inf
+        self._lease_ends_at = self._silent_at = self._resume_by = math.inf
 
     def _on_response(self, stream: Stream, response: ConsumedData | ConsumeResponse) -> None:
         # After a freeze of the process, the message may be as old as the freeze.
-        if stream is self._stream and time.monotonic() <= self._lease_ends_at:
+        if stream is self._stream and self._clock() < self._silent_at:
             self._handle(response)
             if self._stream:
-                self._lease_ends_at = time.monotonic() + self._lease
+                self._lease_ends_at = self._silent_at = self._clock() + self._lease
         self._advance()
 
     def _handle(self, response: ConsumedData | ConsumeResponse) -> None:
         if isinstance(response, ConsumedData):
             self._retries.reset()
-            self._used_credit += response.credit_used_bytes
+            self._credit.use(response.credit_used_bytes, self._clock())
             partition = self._assigned.get(response.assignment_id)
             if partition and not partition.is_revoked:
                 for chunk in response.chunks:
@@ -754,7 +797,7 @@ class Member:
             self._lose_former()
         self._join.member_id = joined.member_id
         self._lease = 2.5 * joined.heartbeat_interval_ms / 1000
-        self._resume_by = time.monotonic() + joined.session_timeout_ms / 1000
+        self._resume_by = self._clock() + joined.session_timeout_ms / 1000
         self.joined.set_result(None)
 
     def _revoke(self, partition: Partition) -> None:

@@ -35,8 +35,9 @@ from ._errors import (
     UnavailableError,
 )
 from ._lane import Batch, Destination, Lane, Layout, Outcome, find_layout
+from ._log import log
 from ._records import RecordMetadata, hash_key
-from ._runtime import Action, Future, Runtime, log
+from ._runtime import Action, Future, Runtime
 from .v1.log_pb2 import InitProducerRequest
 
 BUFFER_BYTES = 32 << 20

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from ._connection import Connection, Retries, Stream
+from ._connection import Connection, Retries
 from ._decode import Chunk, ConsumedData, accepted_codecs, gap_of
 from ._errors import (
     ClosedError,
@@ -22,9 +22,11 @@ from ._errors import (
     QuipuError,
     is_temporary,
 )
+from ._log import log
 from ._position import Place, Position, offset_spec, parse_position, position_of
 from ._records import Data, Record, to_bytes
-from ._runtime import Future, Runtime, log
+from ._runtime import Future, Runtime
+from ._stream import Stream
 from .v1 import log_pb2
 from .v1.log_pb2 import ConsumeAssign, ConsumeRequest, ConsumeResponse
 
@@ -231,7 +233,8 @@ class Cursor:
         if self._responses is None and not self.is_stopped:
             if self._has_started and not self._prepare_to_resume():
                 return None
-            self._stream = self._connection.open_stream(ConsumeRequest(assign=self._request))
+            first = ConsumeRequest(assign=self._request)
+            self._stream = Stream(self.runtime, self._connection, first)
             self._responses = iter(self._stream)
         if self.is_stopped or self._responses is None:
             self._close_stream()

@@ -139,12 +139,13 @@ class Job(Record):
     Attributes:
         attempt: The delivery attempt, starting at 1.
         receipt: Identifies the delivery in the calls of the gRPC API.
-        is_lost: Becomes True if the lease has expired and another worker may receive the job. A
-            long-running handler should check this attribute periodically, and return if it is set.
-            A lost job is never acknowledged, so it is redelivered.
+        is_lost: Becomes True if the lease has expired or `processing_timeout` is over, so that
+            another worker may receive the job. A long-running handler should check this attribute
+            periodically, and return if it is set. A lost job is never acknowledged, so it is
+            redelivered.
     """
 
-    __slots__ = ("attempt", "is_lost", "receipt")
+    __slots__ = ("_is_overdue", "attempt", "is_lost", "receipt")
 
     def __init__(
         self,
@@ -172,6 +173,7 @@ class Job(Record):
         self.attempt = attempt
         self.receipt = ""
         self.is_lost = False
+        self._is_overdue = False
 
 
 class RecordMetadata(NamedTuple):

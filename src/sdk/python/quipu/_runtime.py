@@ -9,7 +9,7 @@ pool runs the calls that block. The application's threads only do what is atomic
 set flags and counters that the library reads, and wait for futures.
 
 Invariants:
-* An event never blocks, and never runs code of the application.
+* An event never blocks, and never runs code of the application, not even a log handler.
 * Every wait ends with an error if the event thread has ended, or is missing after a fork.
 """
 
@@ -20,7 +20,6 @@ import contextlib
 import contextvars
 import heapq
 import itertools
-import logging
 import math
 import os
 import queue
@@ -31,10 +30,11 @@ from functools import partial
 from typing import Any
 
 from ._errors import ClosedError
-
-log = logging.getLogger("quipu")
+from ._log import log
 
 Action = Callable[[], object]
+Clock = Callable[[], float]
+"""A function like `time.monotonic`."""
 
 EVENT_THREAD = "quipu-events"
 """The name of each event thread."""
@@ -135,9 +135,10 @@ class Future[T]:
 
 
 class Runtime:
-    """The event thread and the pool of a client."""
+    """The event thread and the pool of a client. Its timers follow `clock`."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = time.monotonic) -> None:
+        self.clock = clock
         self.pid = os.getpid()
         self.has_ended = False
         self._failure: Exception | None = None
@@ -153,6 +154,7 @@ class Runtime:
 
     def start(self) -> None:
         """Starts the event thread."""
+        log.start()
         threading.Thread(target=self._run, name=EVENT_THREAD, daemon=True).start()
 
     def find_error(self) -> ClosedError | None:
@@ -206,7 +208,7 @@ class Runtime:
         self._tasks.put(partial(task, *arguments))
 
     def call_at(self, when: float, event: Action) -> None:
-        """Calls a function at a time of `time.monotonic`. Only for the event thread."""
+        """Calls a function at a time of `clock`. Only for the event thread."""
         heapq.heappush(self._timers, (when, next(self._timer_ids), event))
 
     def limit(self, future: Future[Any], timeout: float | None, give_up: Action) -> None:
@@ -217,7 +219,7 @@ class Runtime:
         if timeout is None and not self._is_stopping:
             self._limited_by_stop.append((future, give_up))
         else:
-            deadline = deadline_after(STOP_TIMEOUT if timeout is None else timeout)
+            deadline = self.clock() + (STOP_TIMEOUT if timeout is None else timeout)
             self.call_at(deadline, lambda: future.done() or give_up())
 
     def begin_stop(self) -> None:
@@ -234,7 +236,7 @@ class Runtime:
     def _run(self) -> None:
         try:
             while not self.has_ended:
-                pause = self._timers[0][0] - time.monotonic()
+                pause = self._timers[0][0] - self.clock()
                 try:
                     event = self._events.get(timeout=pause) if pause > 0 else None
                 except queue.Empty:
@@ -256,7 +258,7 @@ class Runtime:
             self._tasks.put(None)
             self._threads -= 1
             self._idle_threads -= 1
-        self.call_at(time.monotonic() + 2, self._tidy)
+        self.call_at(self.clock() + 2, self._tidy)
 
     def _work(self) -> None:
         while task := self._tasks.get():

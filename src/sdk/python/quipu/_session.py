@@ -27,17 +27,19 @@ from ._errors import (
     NotFoundError,
     OutcomeUnknownError,
 )
+from ._log import log
 from ._member import Member, Options
 from ._producer import BUFFER_BYTES, DELIVERY_TIMEOUT_MAX, Report, Sender, check_timeout
 from ._reader import Cursor
 from ._records import Job, RecordMetadata
 from ._requests import Inbox
-from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after, log
+from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after
 from ._transaction import Changes, Writers
-from ._worker import Worker
+from ._worker import Worker, WorkerOptions
 from .v1.cluster_pb2 import GetTopologyRequest
 from .v1.group_pb2 import CreateGroupRequest
 from .v1.log_pb2 import ConsumeAssign, ProduceRequest
+from .v1.queue_pb2 import ExtendRequest
 from .v1.topic_pb2 import CreateTopicRequest
 
 _CONNECT_TIMEOUT = 10.0
@@ -77,7 +79,7 @@ class Session:
         """Starts the threads, and connects. After an error, the caller calls `abort`."""
         adapt_to_gevent()
         self.runtime.start()
-        arguments = servers, ca, token, client_cert, client_key, timeout
+        arguments = servers, ca, token, client_cert, client_key, timeout, self.runtime.clock
         connected = self.runtime.submit(lambda: self._connect(Connection(*arguments)))
         # The deadlines of gRPC do not work if a fork has broken its threads.
         error = ClosedError(
@@ -106,11 +108,11 @@ class Session:
             sender.tick()
         self._senders = tuple(it for it in self._senders if not it.is_finished())
         self._loops = tuple(it for it in self._loops if not _has_ended(it))
-        self.runtime.call_at(time.monotonic() + 1, self._tick)
+        self.runtime.call_at(self.runtime.clock() + 1, self._tick)
 
     def _discover_nodes(self) -> None:
         self.runtime.spawn(self.connection.discover_nodes)
-        self.runtime.call_at(time.monotonic() + _DISCOVERY_INTERVAL, self._discover_nodes)
+        self.runtime.call_at(self.runtime.clock() + _DISCOVERY_INTERVAL, self._discover_nodes)
 
     def stop(self) -> None:
         """Ends the loops of all workers, consumers and followers after their current records."""
@@ -173,10 +175,12 @@ class Session:
             elif isinstance(loop, Member) and loop.options.commits == "transactional":
                 loop.left.wait(time_left())
         leaving = [loop.leave(time_left()) for loop in loops if isinstance(loop, Member)]
+        log.flush(time_left())  # A log handler may still need a producer.
         flushes = [sender.flush(time_left(), closes=True) for sender in self._senders]
         for left in leaving:
             left.wait()
         reports = [flush.result() for flush in flushes]
+        log.flush(time_left())
         self.connection.close()
         self.runtime.post(self._end, reports)
 
@@ -201,7 +205,17 @@ class Session:
 
     def call(self, request: Message) -> Future[Any]:
         """Makes a unary call."""
-        return self.runtime.submit(self.connection.call, request)
+        return self.runtime.submit(self._call, request)
+
+    def _call(self, request: Message) -> Any:
+        response = self.connection.call(request)
+        if isinstance(request, ExtendRequest):
+            for worker in self._workers():
+                worker.note_extended(request)
+        return response
+
+    def _workers(self) -> list[Worker]:
+        return [loop for loop in self._loops if isinstance(loop, Worker)]
 
     def create_topic(self, request: CreateTopicRequest, exist_ok: bool) -> Future[None]:
         """Creates a topic."""
@@ -313,12 +327,10 @@ class Session:
             self.runtime.post(self._add_loop, cursor)
         return cursor
 
-    def worker(
-        self, queue: str, handler: Callable[[Job], object], concurrency: int, lease: float
-    ) -> Worker:
+    def worker(self, handler: Callable[[Job], object], options: WorkerOptions) -> Worker:
         """Creates a worker, which does nothing until `start`."""
         self._check_running()
-        return Worker(self.runtime, self.connection, queue, handler, concurrency, lease)
+        return Worker(self.runtime, self.connection, handler, options)
 
     def start(self, worker: Worker) -> None:
         """Starts a worker. Further calls have no effect."""
@@ -335,16 +347,15 @@ class Session:
 
     def _commit(self, changes: Changes, keeps_trying: Callable[[], bool]) -> None:
         changes.is_repeated = self._writers.write(changes._build(), keeps_trying).is_repeated
-        for loop in self._loops:
-            if isinstance(loop, Worker):
-                loop.note_acknowledged(changes._receipts)
+        for worker in self._workers():
+            worker.note_acknowledged(changes._jobs)
 
     def commit_turn(self, changes: Changes, member: Member, turn: Turn) -> Future[None]:
         """Stores changes together with the offset after the records that a turn has returned."""
         changes._end()
 
         def commit() -> None:
-            changes._request.offsets.append(self.runtime.ask(member.offsets_of, turn).result())
+            changes._offsets.append(self.runtime.ask(member.offsets_of, turn).result())
             is_stored = True
             try:
                 self._commit(changes, keeps_trying=lambda: not member.is_stopped)

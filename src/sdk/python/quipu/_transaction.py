@@ -10,9 +10,17 @@ from datetime import datetime
 
 from ._connection import Connection
 from ._encode import encode_record, fill_batch
-from ._errors import ClosedError, InvalidArgumentError, OutcomeUnknownError, UnavailableError
+from ._errors import (
+    ClosedError,
+    ConflictError,
+    InvalidArgumentError,
+    OutcomeUnknownError,
+    QuipuError,
+    is_temporary,
+)
 from ._producer import check_partition
 from ._records import Data, HeadersLike, Job, to_bytes
+from .v1.group_pb2 import CommitOffsetsRequest
 from .v1.transaction_pb2 import WriteRequest, WriteResponse
 
 TRANSFORM_RECORDS_MAX = 500
@@ -44,9 +52,11 @@ class Changes:
         if writer == "":
             raise InvalidArgumentError("the name of a writer must not be empty")
         self.is_repeated = False
-        self._request = WriteRequest(writer=writer, number=number)
+        self._writer = writer
+        self._number = number
+        self._offsets: list[CommitOffsetsRequest] = []
         self._records: list[tuple[str, int | None, bytes | None, bytes]] = []
-        self._receipts: list[str] = []
+        self._jobs: list[Job] = []
         self._bytes = 0
         self._has_ended = False
 
@@ -69,16 +79,27 @@ class Changes:
         record = encode_record(value, key, headers, delay, event_time)
         self._records.append((topic, partition, key, record))
         self._bytes += len(record)
+        # Another thread may have ended the transaction meanwhile, without this record.
+        self._check_open()
 
     def ack(self, job: Job) -> None:
         """Acknowledges a job atomically with the other changes.
 
-        If another worker has since leased the job, the transaction fails with `ConflictError`.
+        If another worker has since leased the job, or if its handler has exceeded
+        `processing_timeout`, the transaction fails with `ConflictError`.
         """
         self._check_open()
         if not isinstance(job, Job):
             raise TypeError("only a job of a queue can be acknowledged: for a group, see transform")
-        self._receipts.append(job.receipt)
+        self._jobs.append(job)
+        self._check_open()
+
+    def _absorb(self, part: Changes) -> None:
+        """Takes over the changes of one call of a handler, which can then add no more."""
+        part._end()
+        self._records += part._records
+        self._jobs += part._jobs
+        self._bytes += part._bytes
 
     def _is_full(self) -> bool:
         return self._bytes >= _FULL_BYTES
@@ -107,12 +128,15 @@ class Changes:
                 batches.append(batch)
             batch.records.append(record)
             batch.size += len(record) + 16
-        request = self._request
+        request = WriteRequest(writer=self._writer, number=self._number, offsets=self._offsets)
         for batch in batches:
             added = request.records.add(topic=batch.topic, partition=batch.partition)
             fill_batch(added.batch, batch.records)
-        for receipt in self._receipts:
-            request.acks.add(receipts=[receipt])
+        for job in self._jobs:
+            if job._is_overdue:
+                # The node would accept the acknowledgement until it redelivers the job.
+                raise ConflictError("the job was given back after processing_timeout")
+            request.acks.add(receipts=[job.receipt])
         return request
 
 
@@ -148,7 +172,7 @@ class Writers:
                     request, is_repeatable=True, may_be_done=may_be_done
                 )
                 return response
-            except (UnavailableError, OutcomeUnknownError) as error:
+            except QuipuError as error:
                 may_be_done |= isinstance(error, OutcomeUnknownError)
-                if error._is_final or not keeps_trying():
+                if error._is_final or not is_temporary(error) or not keeps_trying():
                     raise

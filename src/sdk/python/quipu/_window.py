@@ -1,8 +1,8 @@
 """Limits the bytes that a client has in flight to what its network carries in about a second.
 
-Without a limit, a slow network would queue the whole buffers of all producers. Pings and responses
-would then be late, and the client would take a busy connection for a dead one. Only the threads of
-the library use this module.
+Without a limit, a slow network would queue the whole buffers of all producers and members. Pings
+and responses would then be late, and the client would take a busy connection for a dead one. Only
+the threads of the library use this module.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ _TARGET = 1.0
 # The time after which a request no longer counts. It probably waits for a leader, and must not hold
 # up the other partitions.
 _COUNTS_FOR = 5.0
+_CREDIT_BYTES_MIN = 256 << 10
+_CREDIT_BYTES_MAX = 4 << 20
 
 
 @dataclass(eq=False)
@@ -84,3 +86,30 @@ class Window:
             self.bytes_max = min(self.bytes_max, carried)
         elif is_answered:
             self.bytes_max = max(self.bytes_max, carried)
+
+
+class Credit:
+    """The bytes that may be on their way from a node to a member, on one stream.
+
+    Attributes:
+        bytes_max: The limit. It doubles whenever that many bytes have arrived within a second.
+        owed: The bytes that the member has yet to grant, so that the node has the whole limit.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.bytes_max = _CREDIT_BYTES_MIN
+        self.owed = 0
+        self._arrived = 0
+        self._counted_since = now
+
+    def use(self, size: int, now: float) -> None:
+        """Notes the arrival of a message."""
+        self.owed += size
+        self._arrived += size
+        if self._arrived < self.bytes_max:
+            return
+        if now - self._counted_since <= _TARGET and self.bytes_max < _CREDIT_BYTES_MAX:
+            self.owed += self.bytes_max
+            self.bytes_max *= 2
+        self._arrived = 0
+        self._counted_since = now

@@ -22,7 +22,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import datetime
@@ -36,7 +44,7 @@ from ._buffer import Turn
 from ._client import first_reply
 from ._connection import File, Token
 from ._encode import Compression, encode_record
-from ._errors import Retry
+from ._errors import ConflictError, Retry
 from ._member import Member, Options, Wanted
 from ._position import Place, Position
 from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
@@ -53,8 +61,10 @@ from ._records import (
     to_bytes,
 )
 from ._requests import reply_address
+from ._runtime import Future
 from ._session import Session, exit_timeout
 from ._transaction import TRANSFORM_RECORDS_MAX, Changes
+from ._worker import PROCESSING_TIMEOUT, WorkerOptions
 from .v1.group_pb2 import CreateGroupRequest
 from .v1.log_pb2 import ConsumeAssign
 
@@ -255,7 +265,12 @@ class Client:
         member = self._session.member(group, options)
         async with _closing(Consumer(member)) as consumer:
             await self._session.join(member, group)
-            yield consumer
+            try:
+                yield consumer
+            finally:
+                # A cancelled wait may have left a callback, which must not outlive the block.
+                if (callback := consumer._callback) and callback.cancel():
+                    await asyncio.wait([callback])
 
     def replay(
         self,
@@ -295,35 +310,50 @@ class Client:
         *,
         concurrency: int = 1,
         lease: float = 30,
+        processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
         """Awaits a handler for each job of a queue: see `quipu.Client.work`.
 
-        If the task is cancelled, the worker first lets the running handlers finish.
+        If the task is cancelled, the worker first lets the running handlers finish. A handler that
+        exceeds `processing_timeout` is cancelled.
         """
         _check_async(handler)
         session, loop = self._session, asyncio.get_running_loop()
         # An event loop refers to its tasks only weakly.
-        tasks: set[asyncio.Task[Any] | None] = set()
+        tasks: dict[str, asyncio.Task[Any] | None] = {}
 
         async def handle(job: Job) -> None:
-            tasks.add(asyncio.current_task())
+            tasks[job.receipt] = asyncio.current_task()
+            if job._is_overdue:  # The event loop was blocked.
+                cancel(job)
             try:
                 with session.handling():
                     await handler(job)
             finally:
-                tasks.discard(asyncio.current_task())
+                del tasks[job.receipt]
+
+        def cancel(job: Job) -> None:
+            if task := tasks.get(job.receipt):
+                task.cancel("the handler has exceeded processing_timeout")
+
+        def cancel_in_loop(job: Job) -> None:
+            with suppress(RuntimeError):  # The event loop has ended, and so has the handler.
+                loop.call_soon_threadsafe(cancel, job)
 
         def handle_in_loop(job: Job) -> None:
             handling = asyncio.run_coroutine_threadsafe(handle(job), loop)
             while not (handling.done() or loop.is_closed()):
                 with suppress(futures.CancelledError, futures.TimeoutError):
                     handling.exception(timeout=1)
-            if not handling.done() or (handling.cancelled() and worker.is_stopped):
+            if not handling.done() or (
+                handling.cancelled() and worker.is_stopped and not job._is_overdue
+            ):
                 raise Retry(0)
             # A cancellation counts as a failure. Otherwise, the job could come again without end.
             handling.result()
 
-        worker = session.worker(queue, handle_in_loop, concurrency, lease)
+        options = WorkerOptions(queue, concurrency, lease, processing_timeout, cancel_in_loop)
+        worker = session.worker(handle_in_loop, options)
         try:
             session.start(worker)
             await worker.done.wait_async()
@@ -347,21 +377,27 @@ class Client:
         group: str,
         start: Place = "earliest",
         on_gap: Callable[[Gap], object] | None = None,
+        processing_timeout: float = 300,
     ) -> None:
         """Stores results for each record exactly once: see `quipu.Client.transform`."""
         _check_async(handler)
-        request, options = group_request(group, topics, start), Options("transactional", on_gap)
-        wanted, turn = Wanted(TRANSFORM_RECORDS_MAX), None
+        request = group_request(group, topics, start)
+        options = Options("transactional", on_gap, processing_timeout=processing_timeout)
         async with self._join(request, options) as consumer:
-            while turn := await consumer._next_turn(turn, wanted):
-                transaction = self.transaction()
+            turns = _Turns(consumer, Wanted(TRANSFORM_RECORDS_MAX))
+            while turn := await turns.next():
+                changes = Changes()
                 for record in turn.records(TRANSFORM_RECORDS_MAX):
-                    with self._session.handling():
-                        await handler(record, transaction)
-                    if transaction._is_full():
+                    transaction = self.transaction()
+                    try:
+                        with self._session.handling():
+                            await handler(record, transaction)
+                    finally:
+                        changes._absorb(transaction)
+                    if changes._is_full():
                         break
                 if turn.returned:
-                    await self._session.commit_turn(transaction, consumer._member, turn)
+                    await self._session.commit_turn(changes, consumer._member, turn)
 
     async def request(
         self,
@@ -461,7 +497,7 @@ class Producer:
 
 
 class _Loops:
-    """Starts a generator for each loop. Resuming a shared one would commit a failed batch."""
+    """Starts an iterator for each loop. Resuming a shared one would commit a failed batch."""
 
     def __init__(self, start: Callable[[], AsyncIterator[list[Record]]]) -> None:
         self._start = start
@@ -471,25 +507,25 @@ class _Loops:
 
 
 class Consumer:
-    """A member of a consumer group: see `quipu.Consumer`."""
+    """A member of a consumer group: see `quipu.Consumer`.
+
+    Cancelling the wait for a record or a batch, for example with a timeout, loses nothing, and the
+    iterator continues with its next call. A callback that is running is not interrupted.
+    """
 
     def __init__(self, member: Member) -> None:
         self._member = member
+        self._callback: asyncio.Task[None] | None = None
 
-    async def __aiter__(self) -> AsyncIterator[Record]:
-        wanted, turn = Wanted(), None
-        while turn := await self._next_turn(turn, wanted):
-            while turn.has_records():
-                for record in turn.records(_RECORDS_AT_ONCE):
-                    yield record
-                await asyncio.sleep(0)
+    def __aiter__(self) -> AsyncIterator[Record]:
+        return _Loop(_Turns(self, Wanted()), Turn.records)
 
     def batches(
         self, max_records: int = 500, max_wait: float = 0, *, idle_timeout: float | None = None
     ) -> AsyncIterable[list[Record]]:
         """Iterates over lists of records: see `quipu.Consumer.batches`."""
         wanted = Wanted(max_records, max_wait, idle_timeout)
-        return _Loops(lambda: self._batches(wanted))
+        return _Loops(lambda: _Loop(_Turns(self, wanted), lambda turn: turn.batches(max_records)))
 
     async def commit(self, record: Record | None = None) -> bool:
         """Commits records, and waits for the confirmation: see `quipu.Consumer.commit`."""
@@ -504,20 +540,87 @@ class Consumer:
         check_timeout(timeout)
         await self._member.leave(timeout)
 
-    async def _batches(self, wanted: Wanted) -> AsyncIterator[list[Record]]:
-        turn = None
-        while turn := await self._next_turn(turn, wanted):
-            for batch in turn.batches(wanted.max_records):
-                yield batch
+    def _start_callback(self, turn: Turn, callback: Callable[[], Any]) -> None:
+        """Runs a callback, a coroutine function in a task that a timeout does not cancel.
 
-    async def _next_turn(self, last: Turn | None, wanted: Wanted) -> Turn | None:
+        A callback that began again could otherwise commit the work that it had left unfinished.
+        """
+
+        async def finish(result: Awaitable[object]) -> None:
+            turn.finish_callback(await result)
+
+        result = callback()
+        if inspect.isawaitable(result):
+            self._callback = asyncio.create_task(finish(result))
+        else:
+            turn.finish_callback(result)
+
+    async def _finish_callback(self) -> None:
+        """Waits for the running callback, and raises its exception once. Cancel safe."""
+        if callback := self._callback:
+            await asyncio.wait([callback])
+            if self._callback is callback:
+                self._callback = None
+            callback.result()
+
+
+class _Turns:
+    """The turns of one loop. All state is in attributes, so that a cancellation loses none."""
+
+    def __init__(self, consumer: Consumer, wanted: Wanted) -> None:
+        self.current: Turn | None = None
+        self._consumer = consumer
+        self._wanted = wanted
+        self._next: Future[Turn | None] | None = None
+
+    async def next(self) -> Turn | None:
         """Returns the next turn with records, and runs the callbacks of the turns before it."""
-        turn = await self._member.next_turn(last, wanted)
-        while turn and turn.callback:
-            result = turn.callback()
-            turn.finish_callback(await result if inspect.isawaitable(result) else result)
-            turn = await self._member.next_turn(turn, wanted)
-        return turn
+        consumer = self._consumer
+        while True:
+            await consumer._finish_callback()
+            self._next = self._next or consumer._member.next_turn(self.current, self._wanted)
+            turn = await self._next
+            if turn is None:
+                return None
+            self.current, self._next = turn, None
+            if not turn.callback:
+                return turn
+            consumer._start_callback(turn, turn.callback)
+
+
+class _Loop[T]:
+    """An iterator over records or batches. A generator would end when its wait is cancelled."""
+
+    def __init__(self, turns: _Turns, items_of: Callable[[Turn], Iterator[T]]) -> None:
+        self._turns = turns
+        self._items_of = items_of
+        self._items: Iterator[T] = iter(())
+        self._taken = 0
+        self._is_waiting = False
+
+    def __aiter__(self) -> _Loop[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        if self._is_waiting:
+            # Each task would mark the record of the other one as processed.
+            raise ConflictError("another task is waiting for this iterator")
+        self._taken += 1
+        if self._taken % _RECORDS_AT_ONCE and (item := next(self._items, None)) is not None:
+            return item
+        self._is_waiting = True
+        try:
+            if turn := self._turns.current:
+                turn.finish_records()
+            await asyncio.sleep(0)
+            # DURABILITY: no `await` follows the taking of an item, which could otherwise be lost.
+            while (item := next(self._items, None)) is None:
+                if (turn := await self._turns.next()) is None:
+                    raise StopAsyncIteration
+                self._items = self._items_of(turn)
+            return item
+        finally:
+            self._is_waiting = False
 
 
 class Reader:

@@ -4,11 +4,14 @@ import asyncio
 import gc
 import hashlib
 import json
+import logging
+import math
 import os
 import pickle
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import unittest
@@ -16,24 +19,28 @@ import uuid
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, islice, repeat
 from pathlib import Path
 from unittest import mock
 
+import grpc
+
 import quipu
 import quipu.aio
 from quipu._admin import group_request
 from quipu._buffer import Buffer, Partition
 from quipu._decode import Chunk
+from quipu._log import log
 from quipu._member import Member, Options
 from quipu._records import hash_key
+from quipu._worker import WorkerOptions
 from quipu.v1.exchange_pb2 import ListExchangesRequest
 from quipu.v1.group_pb2 import DeleteGroupRequest, FetchOffsetsRequest, ResetOffsetsRequest
 from quipu.v1.log_pb2 import Assignment, ConsumeGap, ConsumeResponse, ProduceRequest
-from quipu.v1.queue_pb2 import ListFailedRecordsRequest, ReceiveRequest
+from quipu.v1.queue_pb2 import ExtendRequest, ListFailedRecordsRequest, ReceiveRequest
 from quipu.v1.topic_pb2 import (
     AddPartitionsRequest,
     AlterTopicRequest,
@@ -41,7 +48,7 @@ from quipu.v1.topic_pb2 import (
     DeleteTopicRequest,
 )
 from quipu.v1.transaction_pb2 import WriteRequest
-from quipu.v1.user_pb2 import CreateUserRequest
+from quipu.v1.user_pb2 import AlterUserRequest, CreateUserRequest
 
 
 def wait_until(is_done: Callable[[], object]) -> None:
@@ -62,7 +69,25 @@ def chunk_of(count: int, size: int = 0) -> Chunk:
     return chunk
 
 
-class ClusterTest(unittest.TestCase):
+class LogTest(unittest.TestCase):
+    """Waits for the library's log thread before and after each check of its messages."""
+
+    @contextmanager
+    def assertLogs(self, *arguments):
+        log.flush()
+        with super().assertLogs(*arguments) as logs:
+            yield logs
+            log.flush()
+
+    @contextmanager
+    def assertNoLogs(self, *arguments):
+        log.flush()
+        with super().assertNoLogs(*arguments):
+            yield
+            log.flush()
+
+
+class ClusterTest(LogTest):
     def setUp(self) -> None:
         self.client = quipu.connect()
         self.addCleanup(self.client.close)
@@ -238,6 +263,7 @@ class ConnectionTest(ClusterTest):
             (TypeError, "a list", lambda: client.append(topic, "cup", key="a", if_absent=True)),
             (quipu.InvalidArgumentError, "either", lambda: client.append(topic, ["cup"], key="a")),
             (quipu.InvalidArgumentError, "delay", lambda: client.send(topic, "", delay=-5)),
+            (ValueError, "None for no", lambda: client.work("q", print, processing_timeout=0)),
             (TypeError, "quipu.aio", lambda: client.work("queue", asyncio.sleep)),
         ]
         for kind, text, call in cases:
@@ -249,6 +275,119 @@ class ConnectionTest(ClusterTest):
         self.client.create_group(self.group, [self.topic], exist_ok=True)
         with self.assertRaisesRegex(quipu.ConflictError, "consumer group"):
             self.client.create_queue(self.group, self.topic, exist_ok=True)
+
+
+class RenewalTest(ClusterTest):
+    def setUp(self) -> None:
+        super().setUp()
+        self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
+        self.client.call(
+            CreateUserRequest(name=self.topic, grants=[{"permission": "PERMISSION_ADMIN"}])
+        )
+        self.renew()
+
+    def renew(self) -> None:
+        token = f"quipu_{self.topic}_{uuid.uuid4().hex}"
+        digest = {"sha256": hashlib.sha256(token.encode()).digest()}
+        altered = self.client.call(AlterUserRequest(name=self.topic, add_tokens=[digest]))
+        [self.token_id] = [it.id for it in altered.user.tokens]
+        self.file.write_text(token)
+
+    def revoke(self) -> None:
+        self.client.call(AlterUserRequest(name=self.topic, revoke_tokens=[self.token_id]))
+
+    def test_all_loops_and_calls_continue_with_a_token_that_is_renewed_late(self) -> None:
+        results, queue = self.new_topic(), f"{self.topic}.queue"
+        self.client.create_queue(queue, self.topic)
+        pool = self.enterContext(ThreadPoolExecutor(6))
+        client = self.enterContext(quipu.connect(token=self.file))
+        consumer = client.consume(self.topic, group=self.group)
+        follower = client.follow(self.topic)
+        producer = client.producer(self.topic)
+        jobs = []
+        worker = pool.submit(client.work, queue, jobs.append)
+        readers = [pool.submit(take, source) for source in (consumer, follower)]
+
+        def write() -> None:
+            with client.transaction() as transaction:
+                transaction.send(results, "pot")
+
+        def wait_for_refusals(*names: str) -> None:
+            def is_refused(name: str) -> bool:
+                return any(it.startswith(f"DEBUG:quipu:{name}") for it in logs.output)
+
+            wait_until(lambda: worker.done() or all(map(is_refused, names)))
+
+        with self.assertLogs("quipu", "DEBUG") as logs:
+            self.revoke()
+            wait_for_refusals("group", "reading", "queue")
+            delivery, written = producer.send("cup"), pool.submit(write)
+            wait_for_refusals("sending", "Write")
+            self.renew()
+        self.assertEqual([it.result()[0].value for it in readers], [b"cup", b"cup"])
+        written.result()
+        wait_until(lambda: jobs or worker.done())
+        self.assertEqual([job.value for job in jobs], [b"cup"])
+        self.assertEqual((delivery.result(), self.values(results)), ((0, 0), [b"pot"]))
+
+    def test_a_token_that_is_not_renewed_is_refused_in_the_end(self) -> None:
+        for is_literal in False, True:
+            with quipu.connect(token=self.file.read_text() if is_literal else self.file) as client:
+                follower = client.follow(self.topic)
+                client._session.connection.timeout = 3600 if is_literal else 0.1
+                self.revoke()
+                self.assertRaises(quipu.PermissionDeniedError, next, follower)
+            self.renew()
+
+    def test_the_files_for_tls_are_read_again_after_a_failure(self) -> None:
+        ca = self.file.with_name("ca.crt")
+        ca.write_bytes(Path(os.environ["QUIPU_CA"]).read_bytes())
+        with ThreadPoolExecutor() as pool, quipu.connect(ca=ca, token=self.file) as client:
+            record = pool.submit(next, client.follow(self.topic))
+            ca.write_bytes(ca.read_bytes() * 2)
+            create = mock.Mock(wraps=grpc.ssl_channel_credentials)
+            with mock.patch("grpc.ssl_channel_credentials", create):
+                self.revoke()
+                self.renew()
+                wait_until(lambda: create.called)
+            self.assertEqual(create.call_args.args[0], ca.read_bytes())
+            self.client.send(self.topic, "cup")
+            self.assertEqual(record.result().value, b"cup")
+
+
+class LogHandlerTest(ClusterTest):
+    def test_a_log_handler_can_send_the_messages_of_the_library_to_quipu(self) -> None:
+        logs = self.new_topic()
+        program = f"""if True:
+            import logging, quipu
+            class Handler(logging.Handler):
+                def emit(self, record):
+                    client.send({logs!r}, self.format(record))
+            with quipu.connect() as client:
+                logging.basicConfig(level=logging.INFO, handlers=[Handler()])
+                for record in client.consume({self.topic!r}, group={self.group!r}):
+                    client.stop()
+                logging.info("done")"""
+        self.fill(1)
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+        self.assertIn(b"INFO:root:done", self.values(logs))
+
+    def test_a_handler_that_fails_and_causes_its_message_again_is_called_once(self) -> None:
+        def emit(record: logging.LogRecord) -> None:
+            seen.append(record.getMessage())
+            if len(seen) == 1:
+                log.error("1 record for logs failed")
+                raise quipu.PermissionDeniedError("the user may not write")
+
+        seen = []
+        with (
+            mock.patch.object(logging.getLogger("quipu"), "handle", emit),
+            mock.patch.object(logging.Handler, "handleError") as printed,
+        ):
+            for text in "1 record for logs failed", "next":
+                log.error(text)
+                log.flush()
+        self.assertEqual((seen, printed.call_count), (["1 record for logs failed", "next"], 1))
 
 
 class ProducerTest(ClusterTest):
@@ -630,7 +769,7 @@ class ConsumerTest(ClusterTest):
             [record] = take(hanging)
             wait_until(lambda: hanging._member._is_hanging)
             self.assertFalse(hanging.commit(record))
-            self.assertIn("has moved", logs.output[-1])
+            wait_until(lambda: any("has moved" in line for line in logs.output))
             self.assertIsNone(hanging._member._stream)
             self.assertEqual(take(hanging)[0].offset, 0)
 
@@ -644,9 +783,9 @@ class ConsumerTest(ClusterTest):
 
     def test_a_backlog_pauses_only_its_topic_and_resumes_with_the_unserved_partitions(self) -> None:
         group = group_request(self.group, ["backlog", "quiet"], "earliest")
-        member = Member(mock.Mock(), mock.Mock(), group, Options("auto"))
+        member = Member(mock.Mock(clock=time.monotonic), mock.Mock(), group, Options("auto"))
         sent = []
-        member._stream = mock.Mock(send=sent.append, sent_at=0)
+        member._stream = mock.Mock(send=sent.append)
         for number, topic in enumerate(["backlog"] * 100 + ["quiet"]):
             member._assign(Assignment(assignment_id=number, topic=topic))
         for number in range(17):
@@ -788,20 +927,59 @@ class WorkerTest(ClusterTest):
         with self.assertNoLogs("quipu", "WARNING"):
             self.client.work(self.group, handle)
 
-    def test_a_handler_that_hangs_is_reported(self) -> None:
-        def is_reported() -> bool:
-            return any("may hang" in record.getMessage() for record in logs.records)
-
-        def handle(_: quipu.Job) -> None:
+    @mock.patch.object(WorkerOptions, "limit", 0.1)
+    @mock.patch("quipu._worker._CLEANUP_TIMEOUT", 0)
+    def test_a_hung_handler_holds_up_neither_its_job_nor_the_next_one_nor_a_stop(self) -> None:
+        def handle(job: quipu.Job) -> None:
+            if job.offset == 1:
+                self.client.stop()
+                return
+            seen.extend([release.wait(60), job.is_lost])
             try:
-                wait_until(is_reported)
-            finally:
+                with self.client.transaction() as transaction:
+                    transaction.ack(job)
+            except quipu.ConflictError:
+                seen.append("refused")
+
+        release, seen = threading.Event(), []
+        self.group += ".once"
+        self.client.create_queue(self.group, self.topic, max_attempts=1)
+        self.fill(2)
+        with self.assertLogs("quipu", "WARNING") as logs:
+            self.client.work(self.group, handle)
+            self.assertEqual(seen, [])
+            release.set()
+            wait_until(lambda: any("/0/0 has returned after" in line for line in logs.output))
+        self.assertEqual(seen, [True, True, "refused"])
+        failed = self.client.call(ListFailedRecordsRequest(filter={"group": self.group})).records
+        error = "TimeoutError: the handler has exceeded processing_timeout (0.1 s)"
+        self.assertEqual((failed[0].offset, failed[0].error), (0, error))
+
+    def test_the_processing_timeout_shortens_no_lease_and_can_be_turned_off(self) -> None:
+        def handle(job: quipu.Job) -> None:
+            [slot] = self.client._session._workers()[0]._slots.values()
+            for lease_ms in 1000, 7_200_000:
+                self.client.call(ExtendRequest(receipts=[job.receipt], lease_ms=lease_ms))
+                minutes.append(round((slot.overdue_at - slot.started_at) / 600) * 10)
+            self.client.stop()
+
+        minutes = []
+        self.fill(1)
+        self.client.work(self.group, handle)
+        self.assertEqual(minutes, [30, 120])
+        limits = [WorkerOptions("jobs", 1, 60, timeout).limit for timeout in (5, 90, None)]
+        self.assertEqual(limits, [60, 90, math.inf])
+
+    def test_a_worker_leases_no_job_that_it_cannot_start(self) -> None:
+        def handle(_: quipu.Job) -> None:
+            leased.append(self.client.call(FetchOffsetsRequest(group=self.group)).offsets[0].leased)
+            if len(leased) == 3:
                 self.client.stop()
 
-        self.fill(1)
-        with self.assertLogs("quipu", "WARNING") as logs:
-            self.client.work(self.group, handle, lease=1)
-        self.assertTrue(is_reported())
+        leased = []
+        self.fill(5)
+        self.client.work(self.group, handle)
+        self.assertEqual(leased, [1, 1, 1])
 
     def test_a_worker_runs_after_the_end_of_the_main_thread(self) -> None:
         results = self.new_topic()
@@ -974,7 +1152,7 @@ class TransactionTest(ClusterTest):
         self.assertEqual(self.values(results), [b"%d%d" % (n, n) for n in range(20)])
 
 
-class AsyncioTest(unittest.IsolatedAsyncioTestCase):
+class AsyncioTest(LogTest, unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
         asyncio.get_running_loop().set_debug(False)
         stack = AsyncExitStack()
@@ -1041,6 +1219,36 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 await asyncio.wait_for(anext(records), 0.1)
             await self.client.send(self.topic, "late")
             self.assertEqual((await anext(records)).value, b"late")
+
+    async def test_two_tasks_cannot_wait_for_the_same_iterator(self) -> None:
+        async with self.client.consume(self.topic, group=self.topic) as consumer:
+            records = aiter(consumer)
+            first = asyncio.ensure_future(anext(records))
+            await asyncio.sleep(0)
+            with self.assertRaises(quipu.ConflictError):
+                await anext(records)
+            await self.client.send(self.topic, "cup")
+            self.assertEqual((await first).value, b"cup")
+
+    async def test_a_handler_that_exceeds_the_processing_timeout_is_cancelled(self) -> None:
+        self.enterContext(mock.patch.object(WorkerOptions, "limit", 0.1))
+        await self.client.create_queue(self.topic, self.topic, max_attempts=1)
+        await self.client.send(self.topic, "hangs")
+        seen = []
+
+        async def handle(_: quipu.Job) -> None:
+            self.client.stop()
+            try:
+                await asyncio.sleep(60)
+            except asyncio.CancelledError as error:
+                seen.append(str(error))
+                raise
+
+        with self.assertLogs("quipu", "ERROR"):
+            await self.client.work(self.topic, handle)
+        failed = await self.client.call(ListFailedRecordsRequest(filter={"group": self.topic}))
+        self.assertEqual(seen, ["the handler has exceeded processing_timeout"])
+        self.assertIn("processing_timeout", failed.records[0].error)
 
     async def test_a_waiting_handler_is_not_garbage_collected(self) -> None:
         await self.client.create_queue(self.topic, self.topic)

@@ -5,6 +5,7 @@ import sys
 import textwrap
 import unittest
 import uuid
+from unittest import mock
 
 import quipu
 
@@ -124,3 +125,13 @@ class InterruptionTest(unittest.TestCase):
                     producer.send("pot").result()
             """)
         self.assertRegex(printed, r"^done\nrefused\nrefused\ndone\n(done|refused)\n$")
+
+    def test_an_iterator_continues_after_an_exception_has_ended_its_wait(self) -> None:
+        with self.client.consume(self.topic, group=self.topic) as consumer:
+            records = iter(consumer)
+            with mock.patch("quipu._runtime.Future.result", side_effect=TimeoutError):
+                self.assertRaises(TimeoutError, next, records)
+            self.client.send(self.topic, "cup")
+            self.assertEqual(next(records).value, b"cup")
+            consumer.stop()
+            self.assertEqual(list(records), [])
