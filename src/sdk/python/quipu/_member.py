@@ -256,7 +256,8 @@ class Member:
         if self.left.done():
             return
         now = self._clock()
-        if now >= self._silent_at:
+        if self._stream and now >= self._silent_at:
+            self._stream.avoid_node()
             self._forget_stream()
         if now >= self._resume_by:
             self._lose_former()

@@ -24,6 +24,8 @@ from .v1.log_pb2 import ConsumeRequest, ConsumeResponse
 _HEARTBEAT_INTERVAL = 5.0
 # The number of intervals after which a heartbeat is late.
 _LATE = 1.25
+# The number of intervals for which a stream always waits if its node is reachable.
+_MISSED_MAX = 3
 
 
 class Stream:
@@ -69,6 +71,10 @@ class Stream:
         self._call.cancel()
         self._requests.put(None)
 
+    def avoid_node(self) -> None:
+        """Lets later calls prefer other nodes to the node of this call."""
+        self._connection.avoid(self._node)
+
     def __iter__(self) -> Iterator[ConsumedData | ConsumeResponse]:
         try:
             # The first message may wait for an election. If there are pings, they suffice.
@@ -78,6 +84,9 @@ class Stream:
                 if not self._is_answered:
                     self._on_first(response)
                 yield response
+                if not (self._has_pings or self._node.is_slow()):
+                    # Pings notice a frozen node much sooner than heartbeats do.
+                    raise UnavailableError("the stream returns to the connection with pings")
                 self._waits_since = self._runtime.clock()
         except grpc.RpcError as status:
             if self._is_cancelled:
@@ -115,9 +124,10 @@ class Stream:
         seconds = self._runtime.clock() - since
         if self._waits_since == since and not self._is_cancelled:
             # Even if the node is reachable, the connection of this call may be broken.
-            if seconds > node.patience() or not (is_reachable or self._has_pings):
+            patience = max(node.patience(), _MISSED_MAX * self._heartbeat_interval)
+            if seconds > patience or not (is_reachable or self._has_pings):
                 node.note_silence(self._channel, seconds)
-                self._connection.avoid(node)
+                self.avoid_node()
                 text = f"{node.address} has sent no complete message for {seconds:.0f} s"
                 self._silence = UnavailableError(text)
                 self._call.cancel()

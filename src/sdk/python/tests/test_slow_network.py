@@ -87,6 +87,12 @@ class SlowNetworkTest(unittest.TestCase):
         self.node.do_freeze()
         self.receive(1, delay_ms=0, within_ms=5_000)
 
+    def test_a_stream_gets_its_pings_back_when_no_message_has_been_late_for_minutes(self) -> None:
+        self.receive(0, delay_ms=12_000)
+        self.application.do_idle(330_000)
+        self.receive(1, delay_ms=0)
+        self.assertEqual(self.node.calls, [True, False, True])
+
     def test_a_late_message_does_not_extend_the_right_to_deliver_records(self) -> None:
         self.node.ping_timeout_ms = 60_000
         self.node.do_append(0, [0, 1])
