@@ -113,6 +113,13 @@ impl Calls {
         }
     }
 
+    /// Returns the number of attempts that the queue allows. 0 means no limit.
+    pub(super) async fn attempts_max(&self) -> Result<u32, Error> {
+        let group = self.config.group.clone();
+        let request = api::DescribeGroupRequest { group, page_token: String::new() };
+        Ok(self.client.call(request).await?.group.unwrap_or_default().max_attempts())
+    }
+
     async fn stream(&self) -> Arc<WorkStream> {
         let mut current = self.stream.lock().await;
         current.take_if(|stream| !stream.is_open()).inspect(|former| former.close());

@@ -1,8 +1,8 @@
 //! Workers of queues: receive records, and acknowledge them after their work.
 //!
 //! A worker has a record during a *lease*. [`Worker::process`] extends the lease until the work is
-//! done. If that fails, another worker may get the record, so the work is stopped before the lease
-//! ends.
+//! done, or exceeds the processing timeout. If an extension fails, another worker may get the
+//! record, so the work is stopped before the lease ends.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -22,7 +22,7 @@ mod prefetch;
 mod stream;
 mod task;
 
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -52,15 +52,24 @@ pub struct WorkerConfig {
     ///
     /// The worker leases only as many as it will process in about 0.2 s, and returns a record that
     /// has waited for a second. If the process crashes, a failed attempt is counted for each
-    /// prefetched record. Use 0 if that matters, for example in a queue that allows only one
-    /// attempt.
+    /// prefetched record. For that reason, the worker prefetches nothing from a queue that allows
+    /// three attempts or fewer.
     pub prefetch: usize,
+    /// The time after which [`Worker::process`] cancels the work, and fails the attempt. A longer
+    /// `lease` takes its place. With `None`, work that hangs keeps its record forever. Default: 30
+    /// minutes.
+    pub processing_timeout: Option<Duration>,
 }
 
 impl WorkerConfig {
     /// Creates the default configuration for a queue.
     pub fn new(group: impl Into<String>) -> Self {
-        Self { group: group.into(), lease: Duration::from_secs(30), prefetch: 256 }
+        Self {
+            group: group.into(),
+            lease: Duration::from_secs(30),
+            prefetch: 256,
+            processing_timeout: Some(Duration::from_mins(30)),
+        }
     }
 
     /// Returns the part of a lease in which the worker may rely on it.
@@ -72,8 +81,7 @@ impl WorkerConfig {
 /// A worker of a queue. To process several records concurrently, call its methods from several
 /// tasks.
 ///
-/// When the topics of the queue move to another cluster, the worker continues there. It also looks
-/// for the queue in other clusters if its own cluster does not respond.
+/// With the addresses of a primary and of its standby, the worker follows each takeover.
 ///
 /// Call [`Worker::close`] before the program ends. Otherwise, the last records may be redelivered.
 #[derive(Debug, Clone)]
@@ -183,8 +191,8 @@ impl Worker {
     /// Runs `work` and acknowledges the record if it succeeds. If it fails, the [`Failure`] decides
     /// what happens to the record. If the lease is lost, `work` is dropped.
     ///
-    /// The lease is extended for as long as `work` runs, so limit work that could hang with
-    /// [`tokio::time::timeout`].
+    /// The lease is extended while `work` runs. After [`WorkerConfig::processing_timeout`], `work`
+    /// is dropped, the attempt fails, and a warning is logged with `tracing`.
     ///
     /// Returns as soon as the work completes, so that the next job need not wait for the cluster.
     /// To confirm that the cluster has stored the outcome, await the result, too.
@@ -196,9 +204,10 @@ impl Worker {
         let done = tokio::select! {
             biased;
             () = self.keep(job) => return OutcomeFuture { result: None },
-            done = work => done,
+            done = work => done.map_err(Into::into),
+            failure = self.time_out(job) => Err(failure),
         };
-        OutcomeFuture { result: Some(self.0.shared.settle(job, done.map_err(Into::into))) }
+        OutcomeFuture { result: Some(self.0.shared.settle(job, done)) }
     }
 
     /// Stops this worker and its clones from receiving records. Releases prefetched records without
@@ -212,6 +221,22 @@ impl Worker {
     pub async fn close(&self) -> Result<(), Error> {
         self.0.shared.enter(Stage::Closed);
         self.0.shared.emptied().await
+    }
+
+    /// Waits for the processing timeout. Returns the failure of the job.
+    async fn time_out(&self, job: &Job) -> Failure {
+        let config = &self.0.shared.calls.config;
+        let Some(timeout) = config.processing_timeout else { return pending().await };
+        let limit = timeout.max(config.lease);
+        sleep(limit).await;
+        let error = format!(
+            "the handler exceeded the processing timeout of {}; raise `processing_timeout` for \
+             longer jobs",
+            humantime::format_duration(limit)
+        );
+        let Record { topic, partition, offset, .. } = &job.record;
+        tracing::warn!(queue = config.group, %topic, partition, offset, "{error}");
+        Failure::Retry(error)
     }
 
     /// Extends the lease of a record. Returns when it is lost.
@@ -292,6 +317,19 @@ mod tests {
 
     use super::*;
     use crate::ClientConfig;
+
+    #[tokio::test]
+    async fn work_that_hangs_is_cancelled() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let servers = [silent.local_addr().unwrap().to_string()];
+        let client = Client::new(ClientConfig::new(servers)).unwrap();
+        let lease = Duration::from_millis(10);
+        let processing_timeout = Some(2 * lease);
+        let config = WorkerConfig { lease, processing_timeout, ..WorkerConfig::new("jobs") };
+        let job = Job::new(api::Delivery::default(), Instant::now() + Duration::from_secs(20));
+        let outcome = client.worker(config).process(&job, pending::<Result<(), Failure>>()).await;
+        assert!(outcome.result.is_some(), "the work has run until its lease was lost");
+    }
 
     #[tokio::test]
     async fn work_does_not_continue_if_the_lease_ended_while_the_process_was_suspended() {

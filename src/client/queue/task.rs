@@ -122,6 +122,7 @@ impl Shared {
     async fn run(self: Arc<Self>) {
         let mut settling = FuturesUnordered::new();
         let mut receiving = FuturesUnordered::new();
+        let mut asking = FuturesUnordered::new();
         let mut closed_too_long = pin!(self.close_calls().fuse());
         loop {
             let return_at = {
@@ -134,6 +135,9 @@ impl Shared {
                 }
                 if was_congested {
                     self.changed.notify_waiters();
+                }
+                if asking.is_empty() && state.prefetch.asks_for_attempts(now) {
+                    asking.push(self.ask_for_attempts());
                 }
                 while let Some(demand) = state.next_demand(now) {
                     receiving.push(self.receive(demand));
@@ -151,6 +155,7 @@ impl Shared {
                 biased;
                 Some(()) = settling.next() => {}
                 Some(()) = receiving.next() => {}
+                Some(()) = asking.next() => {}
                 () = &mut closed_too_long => receiving.clear(),
                 () = self.has_work.notified() => {}
                 Some(()) = OptionFuture::from(return_at.map(sleep_until)) => {}
@@ -175,14 +180,23 @@ impl Shared {
         self.state().outbox.on_answer(batch, &lost);
     }
 
+    async fn ask_for_attempts(&self) {
+        // After an error, the last answer applies until the next question. The worker's other calls
+        // report a lasting cause.
+        if let Ok(attempts_max) = self.calls.attempts_max().await {
+            self.state().prefetch.on_attempts(attempts_max);
+        }
+    }
+
     async fn receive(&self, demand: Demand) {
+        let began = Instant::now();
         let received = self.calls.receive(demand).await;
         let held_until = Instant::now() + HOLD_MAX;
         // A job needs time to extend its lease. After an election, a response can be too late for
         // that.
         let hold = |job: Job| (held_until.min(job.end - self.calls.config.lease / 5), job);
         let mut state = self.state();
-        state.prefetch.on_answer(demand, received.as_ref().map_or(0, Vec::len));
+        state.prefetch.on_answer(demand, received.as_ref().map_or(0, Vec::len), began.elapsed());
         match received {
             Ok(jobs) => state.held.extend(jobs.into_iter().map(hold)),
             Err(error) => state.error = Some(error),

@@ -234,6 +234,55 @@ async fn a_worker_keeps_a_record_that_it_has_held_for_most_of_the_lease() {
     assert_eq!(worker.process(&job, work).await.await.unwrap(), JobOutcome::Done);
 }
 
+#[apply(simulated)]
+async fn hung_work_fails_after_the_processing_timeout_or_a_longer_lease() {
+    let (_nodes, client) = start(1, 1).await;
+    let default = WorkerConfig::new(QUEUE);
+    assert_eq!(default.processing_timeout, Some(Duration::from_mins(30)));
+    let lease = Duration::from_secs(6);
+    for (timeout, limit) in [(Some(20), Some("20s")), (Some(1), Some("6s")), (None, None)] {
+        send(&client, 0..1).await;
+        let processing_timeout = timeout.map(Duration::from_secs);
+        let worker = client.worker(WorkerConfig { lease, processing_timeout, ..default.clone() });
+        let job = worker.next().await.unwrap();
+        let work = async {
+            tokio::time::sleep(Duration::from_secs(25)).await;
+            Ok::<_, &str>(())
+        };
+        let outcome = worker.process(&job, work).await.await.unwrap();
+        worker.close().await.unwrap();
+        let Some(limit) = limit else { return assert_eq!(outcome, JobOutcome::Done) };
+        assert_eq!(outcome, JobOutcome::Failed);
+        let filter = FailedRecordFilter {
+            group: QUEUE.to_owned(),
+            error: format!("processing timeout of {limit}; raise `processing_timeout`"),
+            retrying: true,
+            ..Default::default()
+        };
+        let drop = DropRecordsRequest { filter: Some(filter), ..Default::default() };
+        assert_eq!(client.call(drop).await.unwrap().records, 1);
+    }
+}
+
+#[apply(simulated)]
+async fn records_that_were_prefetched_behind_hung_work_go_to_other_workers() {
+    let (_nodes, client) = start(1, 1).await;
+    send(&client, 0..200).await;
+    let worker = client.worker(WorkerConfig::new(QUEUE));
+    for _ in 0..50 {
+        let job = worker.next().await.unwrap();
+        worker.process(&job, async { Ok::<_, &str>(()) }).await.await.unwrap();
+    }
+    let job = worker.next().await.unwrap();
+    assert!(open(&client).await.1 > 1, "the worker prefetches");
+    let returned = wait_for("their return", async || (open(&client).await.1 == 1).then_some(()));
+    tokio::select! {
+        _ = worker.process(&job, std::future::pending::<Result<(), &str>>()) => unreachable!(),
+        () = returned => {}
+    }
+    assert_eq!(next(&client, QUEUE).await.attempt, 1);
+}
+
 /// The operator has seen and confirmed the former ones.
 #[apply(simulated)]
 async fn records_that_fail_after_a_question_are_not_dropped() {
