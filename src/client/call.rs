@@ -88,7 +88,7 @@ impl Client {
                     self.note_success();
                     return Ok(response);
                 }
-                Err(failure) => failure.requested_from(&route.address),
+                Err(failure) => route.explain(failure),
             };
             may_be_stored |= stores_records && failure.effect() == Effect::Unknown;
             let names_leader = self.note_failure(target, &route, &failure);

@@ -22,14 +22,15 @@ use quipu_protocol::proto::Method;
 use quipu_protocol::proto::limits::{ACCEPTED_BYTES_HEADER, READ_STANDBY_HEADER};
 use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorReason, GetTopologyRequest, GetTopologyResponse};
-use quipu_protocol::tls::{self, Tls, Token};
+use quipu_protocol::tls::KeepaliveConnector;
 use quipu_protocol::types::{TRACEPARENT, TraceContext};
 use tokio::sync::watch;
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status, Streaming};
 
+use super::bearer::{Authorization, Bearer};
 use super::retry::{Breaker, random_number};
 use super::{ClientConfig, Error, ErrorDetail};
 
@@ -57,8 +58,6 @@ const AUTHORIZATION: &str = "authorization";
 /// Age up to which a topology is not fetched again. After the failure of a node, many partitions
 /// request a new one at the same time.
 const TOPOLOGY_FRESH: Duration = Duration::from_millis(200);
-/// Age up to which the file of a token is not read again.
-const TOKEN_FRESH: Duration = Duration::from_secs(1);
 /// Time after which a client that has no failures fetches the addresses of the nodes
 /// again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -84,45 +83,44 @@ pub(super) struct Route {
 #[derive(Debug, Clone, Default)]
 struct Headers {
     trace: Option<TraceContext>,
-    token: Option<Arc<Mutex<Bearer>>>,
+    bearer: Option<Arc<Mutex<Bearer>>>,
+    /// A route keeps the token that it sends, so that it knows which one was refused.
+    token: Option<Authorization>,
     reads_standby: bool,
-}
-
-/// The token of a client.
-#[derive(Debug)]
-struct Bearer {
-    token: Token,
-    /// The value of `authorization`. Its `Debug` hides the token.
-    value: MetadataValue<Ascii>,
-    read_at: Instant,
 }
 
 impl Headers {
     fn of(config: &ClientConfig) -> Self {
-        let token = config.token.as_ref().map(|token| Arc::new(Mutex::new(Bearer::latest(token))));
-        Self { trace: config.trace, token, reads_standby: false }
-    }
-}
-
-impl Bearer {
-    /// Reads the file of a token again, if the token has one.
-    fn latest(token: &Token) -> Self {
-        let token = token.renewed().unwrap_or_else(|| token.clone());
-        let value = MetadataValue::try_from(format!("Bearer {}", token.reveal()));
-        let mut value = value.expect("a token is ASCII");
-        value.set_sensitive(true);
-        Self { token, value, read_at: Instant::now() }
+        let new = |token| Arc::new(Mutex::new(Bearer::new(token, config.timeout, Instant::now())));
+        let bearer = config.token.as_ref().map(new);
+        Self { trace: config.trace, bearer, token: None, reads_standby: false }
     }
 
-    fn value(&mut self) -> MetadataValue<Ascii> {
-        if self.read_at.elapsed() > TOKEN_FRESH {
-            *self = Self::latest(&self.token);
-        }
-        self.value.clone()
+    /// Returns the headers for a new route.
+    fn current(&self) -> Self {
+        let token = self.bearer().map(|mut bearer| bearer.value(Instant::now()));
+        Self { token, ..self.clone() }
+    }
+
+    fn bearer(&self) -> Option<MutexGuard<'_, Bearer>> {
+        Some(self.bearer.as_ref()?.lock().expect("no thread panics with the lock"))
     }
 }
 
 impl Route {
+    /// Completes the failure of a call over this route. It names the server, and can be retried if
+    /// the server has refused a token that is being renewed.
+    pub(super) fn explain(&self, failure: impl Into<ErrorDetail>) -> ErrorDetail {
+        let mut failure = failure.into().requested_from(&self.address);
+        if failure.reason == ErrorReason::InvalidToken
+            && let Some(sent) = &self.headers.token
+            && let Some(mut bearer) = self.headers.bearer()
+        {
+            failure.awaits_token = bearer.on_refused(sent, Instant::now());
+        }
+        failure
+    }
+
     /// Returns a request with its headers.
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
@@ -134,10 +132,7 @@ impl Route {
             request.metadata_mut().insert(READ_STANDBY_HEADER, MetadataValue::from_static("on"));
         }
         if let Some(token) = &self.headers.token {
-            request.metadata_mut().insert(
-                AUTHORIZATION,
-                token.lock().expect("no thread panics with the lock").value(),
-            );
+            request.metadata_mut().insert(AUTHORIZATION, token.clone());
         }
         if let Some(trace) = self.headers.trace {
             let value = MetadataValue::try_from(trace.child().to_string());
@@ -203,7 +198,7 @@ impl Topology {
 /// The known nodes and leaders of a cluster.
 #[derive(Debug)]
 pub(super) struct Nodes {
-    config: ConnectionConfig,
+    connector: KeepaliveConnector,
     headers: Headers,
     state: Arc<Mutex<State>>,
     /// Held while a topology is fetched, so that concurrent callers share one request.
@@ -220,14 +215,6 @@ struct Http2Sizes {
     stream_window_bytes: u32,
     connection_window_bytes: u32,
     frame_bytes_max: u32,
-}
-
-/// The properties of all connections.
-#[derive(Debug, Clone)]
-struct ConnectionConfig {
-    connect_timeout: Duration,
-    silence_max: Duration,
-    tls: Option<Tls>,
 }
 
 #[derive(Debug, Default)]
@@ -281,20 +268,20 @@ impl Nodes {
             return Err(ErrorDetail::invalid(text.to_owned()).into());
         }
         let mut state = State::default();
-        let connections = ConnectionConfig {
+        let connector = KeepaliveConnector {
             connect_timeout: config.connect_timeout,
             silence_max: config.silence_max,
             tls: config.tls.clone(),
         };
         for server in &config.servers {
-            let address = state.add(server, &connections).ok_or_else(|| bad_address(server))?;
+            let address = state.add(server, &connector).ok_or_else(|| bad_address(server))?;
             state.node_mut(&address).first = FirstConnection::Made;
         }
         if state.nodes.is_empty() {
             return Err(bad_address(""));
         }
         Ok(Self {
-            config: connections,
+            connector,
             headers: Headers::of(config),
             state: Arc::new(Mutex::new(state)),
             fetching: Default::default(),
@@ -322,7 +309,7 @@ impl Nodes {
     /// Like [`Self::any`], but avoids the node with an address if there is another one.
     pub(super) fn any_but(&self, address: &str) -> Route {
         let route = self.state().any(address, Instant::now());
-        Route { headers: self.headers.clone(), ..route }
+        Route { headers: self.headers.current(), ..route }
     }
 
     /// Returns the known leader of a partition, or any node if it is unknown or unreachable.
@@ -330,7 +317,8 @@ impl Nodes {
         let mut state = self.state();
         let now = Instant::now();
         let route = state.leader(topic, partition, now).unwrap_or_else(|| state.any("", now));
-        Route { headers: self.headers.clone(), ..route }
+        drop(state);
+        Route { headers: self.headers.current(), ..route }
     }
 
     /// Returns `route` if its node can be reached. Otherwise returns a route through the node that
@@ -356,7 +344,7 @@ impl Nodes {
             return route;
         };
         let channel = node.channel.clone();
-        let headers = self.headers.clone();
+        let headers = self.headers.current();
         Route { address: address.clone(), channel, is_direct: false, headers }
     }
 
@@ -435,7 +423,7 @@ impl Nodes {
 
     fn route_to(&self, address: Arc<str>) -> Route {
         let channel = self.state().node_mut(&address).channel.clone();
-        Route { address, channel, is_direct: false, headers: self.headers.clone() }
+        Route { address, channel, is_direct: false, headers: self.headers.current() }
     }
 
     /// Notes that a node has refused a request, because its cluster is not the primary.
@@ -462,12 +450,12 @@ impl Nodes {
         }
         let (made, is_made) = watch::channel(false);
         node.first = FirstConnection::Pending(is_made.clone());
-        let endpoint = endpoint(address, &self.config).expect("the address was checked");
-        let tls = self.config.tls.clone();
+        let endpoint = endpoint(address, &self.connector).expect("the address was checked");
+        let connector = self.connector.clone();
         let nodes = self.state.clone();
         let address = address.clone();
         tokio::spawn(async move {
-            let Ok(channel) = tls::connect(&endpoint, tls.as_ref()).await else { return };
+            let Ok(channel) = endpoint.connect_with_connector(connector).await else { return };
             let mut state = nodes.lock().expect("no thread panics with the lock");
             let node = state.node_mut(&address);
             node.channel = channel;
@@ -485,6 +473,13 @@ impl Nodes {
         state.node_mut(address).breaker.on_success();
         if state.last_responding.as_ref() != Some(address) {
             state.last_responding = Some(address.clone());
+        }
+    }
+
+    /// Notes that a call has succeeded.
+    pub(super) fn on_accepted(&self) {
+        if let Some(mut bearer) = self.headers.bearer() {
+            bearer.on_accepted();
         }
     }
 
@@ -532,7 +527,7 @@ impl Nodes {
         state.cluster = (response.cluster_id, response.epoch);
         let discovered = if self.discovers_nodes { &response.nodes[..] } else { &[] };
         for node in discovered {
-            state.learn_address(node.id, &node.address, &self.config);
+            state.learn_address(node.id, &node.address, &self.connector);
         }
         for topic in requested {
             state.topics.remove(topic);
@@ -562,7 +557,7 @@ impl Nodes {
             return false;
         };
         if let Some(address) = hint("leader_address") {
-            state.learn_address(id, address, &self.config);
+            state.learn_address(id, address, &self.connector);
             // A node never names itself, so another node has the same address.
             if route.is_direct && *address == *route.address {
                 state.node_mut(address).is_shared = true;
@@ -592,11 +587,11 @@ impl State {
     }
 
     /// Adds a node by its address. Returns `None` if the address is invalid.
-    fn add(&mut self, address: &str, config: &ConnectionConfig) -> Option<Arc<str>> {
+    fn add(&mut self, address: &str, connector: &KeepaliveConnector) -> Option<Arc<str>> {
         if let Some((address, _)) = self.nodes.get_key_value(address) {
             return Some(address.clone());
         }
-        let channel = tls::connect_lazy(&endpoint(address, config)?, config.tls.as_ref());
+        let channel = endpoint(address, connector)?.connect_with_connector_lazy(connector.clone());
         let address: Arc<str> = address.into();
         let breaker = Breaker::default();
         let node = Node {
@@ -616,8 +611,8 @@ impl State {
     }
 
     /// Stores the address of a node, or removes it if the new one is invalid.
-    fn learn_address(&mut self, id: u64, address: &str, config: &ConnectionConfig) {
-        match self.add(address, config) {
+    fn learn_address(&mut self, id: u64, address: &str, connector: &KeepaliveConnector) {
+        match self.add(address, connector) {
             Some(address) => self.addresses_by_id.insert(id, address),
             None => self.addresses_by_id.remove(&id),
         };
@@ -683,16 +678,13 @@ impl State {
     }
 }
 
-fn endpoint(address: &str, config: &ConnectionConfig) -> Option<Endpoint> {
-    let sizes = if config.silence_max > FAST_SILENCE_MAX { SLOW_NETWORK } else { FAST_NETWORK };
-    let endpoint = Endpoint::from(uri(address)?)
-        .connect_timeout(config.connect_timeout)
-        .tcp_nodelay(true)
+fn endpoint(address: &str, connector: &KeepaliveConnector) -> Option<Endpoint> {
+    let sizes = if connector.silence_max > FAST_SILENCE_MAX { SLOW_NETWORK } else { FAST_NETWORK };
+    let endpoint = connector
+        .endpoint(uri(address)?)
         .initial_stream_window_size(sizes.stream_window_bytes)
         .initial_connection_window_size(sizes.connection_window_bytes)
-        .max_frame_size(sizes.frame_bytes_max)
-        .http2_keep_alive_interval(config.silence_max / 3)
-        .keep_alive_timeout(config.silence_max * 2 / 3);
+        .max_frame_size(sizes.frame_bytes_max);
     Some(endpoint)
 }
 

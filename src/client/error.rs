@@ -207,6 +207,8 @@ pub struct ErrorDetail {
     pub(super) code: Code,
     /// True if the server has verified that no attempt has stored the records.
     pub(super) is_not_stored: bool,
+    /// True if the server has refused a token, and the client has or expects another one.
+    pub(super) awaits_token: bool,
 }
 
 /// The source of a failure.
@@ -232,6 +234,7 @@ impl ErrorDetail {
             server: String::new(),
             code,
             is_not_stored: false,
+            awaits_token: false,
         }
     }
 
@@ -283,6 +286,7 @@ impl ErrorDetail {
             }
             FailureSource::NotSent => Effect::Final,
             FailureSource::Connection => Effect::Unknown,
+            FailureSource::Server if self.awaits_token => Effect::NotApplied,
             FailureSource::Server if self.reason == ErrorReason::Unspecified => {
                 self.effect_by_code()
             }
@@ -329,6 +333,7 @@ impl From<api::ErrorDetail> for ErrorDetail {
             server: String::new(),
             code: Code::from_i32(error.code),
             is_not_stored: error.is_not_stored,
+            awaits_token: false,
         }
     }
 }

@@ -27,8 +27,8 @@
 
 mod admin;
 mod append;
+mod bearer;
 mod call;
-
 mod connection;
 mod consumer;
 mod credit;
@@ -89,14 +89,16 @@ pub struct ClientConfig {
     /// The timeout for opening a connection. Default: 3 s.
     pub connect_timeout: Duration,
     /// How long a connection may stay silent, even to HTTP/2 pings, before it is closed. The client
-    /// then uses other nodes. Set 10 s for networks with a high latency or a low bandwidth: above 5
-    /// s, the client also receives smaller frames, and up to 32 MiB ahead instead of 16. Default: 3
-    /// s.
+    /// then uses other nodes. A slow connection stays open as long as any bytes arrive. Set 10 s
+    /// for networks with a high latency: above 5 s, the client also receives smaller frames, and up
+    /// to 32 MiB ahead instead of 16. Default: 3 s.
     pub silence_max: Duration,
     /// The certificate authorities that the client trusts. Setting this enables TLS. Default: none.
     pub tls: Option<Tls>,
     /// The token of the user. Clusters with TLS need a token or a [client
-    /// certificate](Tls::with_client_certificate). Default: none.
+    /// certificate](Tls::with_client_certificate). With [`Token::read`], calls and streams continue
+    /// with the token that replaces an expired or revoked one in the file, and wait up to `timeout`
+    /// for it. Default: none.
     pub token: Option<Token>,
     /// The trace context that the client sends with each call. It is also added to records that
     /// have no `traceparent` header. Default: none.
@@ -232,6 +234,7 @@ impl Client {
     }
 
     fn note_success(&self) {
+        self.nodes().on_accepted();
         self.shared.budget.lock().expect("no thread panics with the lock").deposit();
     }
 }

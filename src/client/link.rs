@@ -182,7 +182,7 @@ impl Client {
             _ => None,
         };
         let fail = move |failure: ErrorDetail| {
-            let failure = failure.requested_from(&route.address);
+            let failure = route.explain(failure);
             let target = match &leader {
                 Some((topic, partition)) => Target::Leader { topic, partition: *partition },
                 None => Target::Any,

@@ -228,7 +228,12 @@ async fn streams_end_with_their_token_unless_the_client_has_a_new_one() {
     let revoke_identities = vec![IDENTITY.to_owned()];
     std::fs::write(&file, company.issuer.token(600)).unwrap();
     company.admin.call(AlterUserRequest { revoke_identities, ..of_shop() }).await.unwrap();
-    assert_eq!(timeout(TIMEOUT, continuing).await.unwrap().unwrap(), ErrorReason::InvalidToken);
+    // The stream has ended, and the client waits for a token that the cluster accepts.
+    wait_for("the refusal", async || {
+        let failure = renewing.retried_failure().borrow().clone();
+        failure.is_some_and(|failure| failure.reason == ErrorReason::InvalidToken)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -433,7 +433,7 @@ async fn subscribe(client: Client, assign: ConsumeAssign) -> Result<Subscription
     let nodes = client.nodes();
     let route = nodes.reachable(nodes.any()).await;
     let subscription = Subscription::open(&route, assign).await.map_err(|failure| {
-        let failure = failure.requested_from(&route.address);
+        let failure = route.explain(failure);
         client.note_failure(Target::Any, &route, &failure);
         failure
     })?;

@@ -7,6 +7,7 @@ use quipu_protocol::proto::v1::consume_request::Message;
 use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
 use quipu_protocol::proto::v1::{ConsumeAssign, ConsumeCredit, ConsumeRequest, ConsumeResponse};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -27,6 +28,10 @@ pub(super) struct Subscription {
     requests: mpsc::Sender<ConsumeRequest>,
     responses: Streaming<ConsumeResponse>,
     credit: Credit,
+    route: Route,
+    /// The start of the wait for the next message. It outlives a cancelled call, because an
+    /// application that polls with a short timeout would otherwise never notice a silence.
+    waiting_since: Option<Instant>,
 }
 
 impl Subscription {
@@ -40,13 +45,16 @@ impl Subscription {
         )
         .await;
         let responses = opened.map_err(|_| ErrorDetail::silent(SILENCE_MAX))??;
-        Ok(Self { requests, responses, credit })
+        Ok(Self { requests, responses, credit, route: route.clone(), waiting_since: None })
     }
 
     /// Waits for the next message of the server. Cancel safe.
     pub(super) async fn on_message(&mut self) -> Result<ServerMessage, ErrorDetail> {
-        let message = tokio::time::timeout(SILENCE_MAX, self.responses.message()).await;
-        match message.map_err(|_| ErrorDetail::silent(SILENCE_MAX))?? {
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let message = timeout_at(since + SILENCE_MAX, self.responses.message()).await;
+        self.waiting_since = None;
+        let message = message.map_err(|_| ErrorDetail::silent(SILENCE_MAX))?;
+        match message.map_err(|status| self.route.explain(status))? {
             Some(ConsumeResponse { message: Some(message) }) => Ok(message),
             Some(ConsumeResponse { message: None }) => {
                 Err(ErrorDetail::cut("the server sent a message that this client does not know"))

@@ -248,7 +248,7 @@ async fn read(
                     response.throttled |= is_stored && blocked_until.is_some();
                     listeners.dispatch(response);
                 }
-                Some(Err(status)) => break status.into(),
+                Some(Err(status)) => break route.explain(status),
                 None => break ErrorDetail::cut("the server ended the stream"),
             },
             Some((permit, request)) = next_request, if blocked_until.is_none() => {

@@ -90,7 +90,7 @@ impl WorkStream {
                     self.close();
                 }
                 self.client.note_failure(Target::Any, &self.route, &failure);
-                Err(failure.requested_from(&self.route.address))
+                Err(self.route.explain(failure))
             }
         }
     }

@@ -26,7 +26,7 @@ use super::{HTTP2, Stream, TlsError, provider};
 /// Time limit for an endpoint that has none.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The certificate authorities that a client trusts. With them, it connects only with TLS. A cheap
 /// clone.
@@ -196,7 +196,7 @@ fn is_plaintext(error: &io::Error) -> bool {
 
 /// Opens TLS connections for a gRPC channel.
 #[derive(Debug, Clone)]
-struct Connector {
+pub(super) struct Connector {
     tcp: HttpConnector,
     tls: Tls,
     timeout: Duration,
@@ -204,11 +204,8 @@ struct Connector {
 
 impl Connector {
     /// Creates a connector. Each connection has `timeout` for TCP and TLS together.
-    fn new(tls: Tls, timeout: Duration) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        Self { tcp, tls, timeout }
+    pub(super) fn new(tls: Tls, timeout: Duration) -> Self {
+        Self { tcp: tcp_connector(), tls, timeout }
     }
 
     async fn connect(mut self, uri: Uri) -> Result<Stream, BoxError> {
@@ -252,6 +249,13 @@ impl Service<Uri> for Connector {
             }
         })
     }
+}
+
+pub(super) fn tcp_connector() -> HttpConnector {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp
 }
 
 /// Opens a gRPC channel, with TLS if `tls` is given.

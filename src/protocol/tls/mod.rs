@@ -15,6 +15,7 @@ mod clients;
 mod connect;
 #[cfg(feature = "server")]
 mod files;
+mod keepalive;
 #[cfg(feature = "server")]
 mod node;
 mod scram;
@@ -32,6 +33,7 @@ pub use self::certificate::ClientCertificate;
 pub use self::connect::{HandshakeError, Tls, connect, connect_lazy};
 #[cfg(feature = "server")]
 pub use self::files::{ADMIN, Created, create};
+pub use self::keepalive::{KeepaliveConnector, Watched};
 #[cfg(feature = "server")]
 pub use self::node::{NodeTls, TlsConfig, TlsMode};
 pub use self::scram::Scram;

@@ -72,6 +72,11 @@ impl Token {
         Self::read(self.file.as_ref()?).ok()
     }
 
+    /// Returns true if the token comes from [`Self::read`].
+    pub fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
     /// Returns the name of the user. The name is empty for a JWT, because only the cluster knows
     /// that user.
     pub fn user(&self) -> &str {

@@ -4,3 +4,4 @@ mod admin;
 mod consume;
 mod consume_group;
 mod produce;
+mod slow_link;

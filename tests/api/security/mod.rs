@@ -4,6 +4,7 @@ mod access;
 mod amqp;
 mod certificates;
 mod kafka;
+mod renewal;
 mod stranger;
 mod tls;
 mod tls_changes;
