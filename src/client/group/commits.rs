@@ -4,12 +4,14 @@
 //!   and the callers of both get the same outcome.
 //! * A commit is sent again after a retriable failure or a broken stream, because commits are
 //!   idempotent.
+//! * A sent commit does not time out while records arrive. On a slow line, its response follows all
+//!   records that the server has credit for.
 //! * At most [`IN_FLIGHT_MAX`] requests are unanswered.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::assignment_commit_outcome::Outcome;
@@ -113,10 +115,14 @@ pub(super) struct Commits {
     backoff: Backoff,
     /// The end of the pause after a failure. No commit is sent before.
     not_before: Option<Instant>,
+    /// The time limit for a commit.
+    timeout: Duration,
+    /// The time at which the last records have arrived.
+    records_at: Option<Instant>,
 }
 
 impl Commits {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(timeout: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -124,6 +130,8 @@ impl Commits {
             last_request_id: 0,
             backoff: Backoff::default(),
             not_before: None,
+            timeout,
+            records_at: None,
         }
     }
 
@@ -228,6 +236,16 @@ impl Commits {
         unreported
     }
 
+    /// Notes that the server has sent records.
+    pub(super) fn on_records(&mut self, now: Instant) {
+        self.records_at = Some(now);
+    }
+
+    /// Returns the time before which a missing response may still be behind records.
+    fn delayed_until(&self) -> Option<Instant> {
+        self.records_at.map(|at| at + self.timeout)
+    }
+
     /// Notes that the group has committed this offset. Commits of earlier offsets then succeed.
     pub(super) fn note_committed(&mut self, key: PartitionKey, next_offset: u64) {
         let committed = self.committed.entry(key).or_default();
@@ -326,6 +344,9 @@ impl Commits {
             let entry = self.waiting.remove(&key).expect("it was just found");
             unreported.extend(self.give_up(key, entry, timed_out()));
         }
+        if self.delayed_until().is_some_and(|until| now < until) {
+            return unreported;
+        }
         let sent = self.in_flight.values_mut().flatten().map(|(_, entry)| entry);
         for entry in sent.filter(|entry| late(entry)) {
             let waiters = std::mem::take(&mut entry.waiters);
@@ -339,6 +360,7 @@ impl Commits {
         let waiting = self.waiting.values().map(|entry| entry.deadline);
         let has_waiter = |entry: &&(PartitionKey, Entry)| !entry.1.waiters.is_empty();
         let sent = self.in_flight.values().flatten().filter(has_waiter).map(|(_, e)| e.deadline);
+        let sent = sent.map(|deadline| deadline.max(self.delayed_until().unwrap_or(deadline)));
         let retry = self.not_before.filter(|at| *at > now && !self.waiting.is_empty());
         waiting.chain(sent).chain(retry).min()
     }

@@ -21,6 +21,17 @@ use crate::{Error, ErrorDetail, ErrorReason, Event, LostReason};
 
 /// The sleep time if no timer is set.
 const IDLE: Duration = Duration::from_secs(60);
+/// The minimum time between two checks of the timers.
+const TICK_MIN: Duration = Duration::from_millis(5);
+
+/// The result of [`Member::next_batch`].
+#[derive(Debug)]
+pub(super) enum Batch {
+    Ready(Vec<Event>),
+    /// The batch waits this much longer for further records.
+    Incomplete(Duration),
+    Empty,
+}
 
 /// A change of the assignments that the application has not received yet.
 #[derive(Debug)]
@@ -71,6 +82,10 @@ pub(super) struct Member {
     in_hand: Vec<Delivered>,
     /// The time when the application took the last event. `None` after it was processed.
     delivered_at: Option<Instant>,
+    /// The time since which an incomplete batch waits.
+    batch_began: Option<Instant>,
+    /// The time of the last check of the timers.
+    ticked_at: Instant,
     /// The time of the next automatic commit.
     auto_at: Instant,
     /// The time until which the partitions are assigned to the member although the stream broke.
@@ -88,13 +103,15 @@ impl Member {
             joined_group_id: String::new(),
             partitions: Partitions::default(),
             buffer: Buffer::default(),
-            commits: Commits::new(),
+            commits: Commits::new(timeout),
             notifications: VecDeque::new(),
             session: None,
             error: None,
             intent: Intent::Stay,
             in_hand: Vec::new(),
             delivered_at: None,
+            batch_began: None,
+            ticked_at: now,
             auto_at: now,
             lease_until: None,
             overdue: Vec::new(),
@@ -197,29 +214,52 @@ impl Member {
 
     /// Returns the next event.
     pub(super) fn next_event(&mut self, now: Instant) -> Option<GroupEvent> {
-        let event = self.next_notice().or_else(|| self.next_record(now).map(GroupEvent::from))?;
+        let event =
+            self.next_notice(now).or_else(|| self.next_record(now).map(GroupEvent::from))?;
         self.delivered_at = Some(now);
         Some(event)
     }
 
     /// Returns true if a batch cannot grow any further.
-    pub(super) fn has_full_batch(&self, records_max: usize) -> bool {
+    fn has_full_batch(&self, records_max: usize) -> bool {
         self.buffer.count(records_max) >= records_max
             || self.buffer.bytes() >= u64::from(self.config.credit_bytes / 2)
     }
 
     /// Returns up to `records_max` records and gaps, unless a change of assignments comes first.
-    pub(super) fn next_batch(&mut self, now: Instant, records_max: usize) -> Vec<Event> {
+    pub(super) fn next_batch(
+        &mut self,
+        now: Instant,
+        records_max: usize,
+        wait_max: Duration,
+    ) -> Batch {
         if !self.notifications.is_empty() {
-            return Vec::new();
+            return Batch::Empty;
         }
+        if self.buffer.count(records_max) > 0 && !self.has_full_batch(records_max) {
+            let waited = now.saturating_duration_since(*self.batch_began.get_or_insert(now));
+            if waited < wait_max {
+                return Batch::Incomplete(wait_max - waited);
+            }
+        }
+        self.batch_began = None;
         let batch: Vec<_> =
             std::iter::from_fn(|| self.next_record(now)).take(records_max).collect();
-        self.delivered_at = (!batch.is_empty()).then_some(now);
-        batch
+        if batch.is_empty() {
+            return Batch::Empty;
+        }
+        self.delivered_at = Some(now);
+        Batch::Ready(batch)
     }
 
-    pub(super) fn next_notice(&mut self) -> Option<GroupEvent> {
+    /// Returns the next change of assignments. The processing timeout applies to it, too.
+    pub(super) fn next_notice(&mut self, now: Instant) -> Option<GroupEvent> {
+        let notice = self.take_notification()?;
+        self.delivered_at = Some(now);
+        Some(notice)
+    }
+
+    fn take_notification(&mut self) -> Option<GroupEvent> {
         loop {
             match self.notifications.pop_front()? {
                 Notification::Assigned(assigned) if assigned.is_empty() => {}
@@ -386,6 +426,7 @@ impl Member {
     /// # Errors
     /// Returns a failure if the server has sent nothing for too long.
     pub(super) fn on_timer(&mut self, now: Instant) -> Result<(), ErrorDetail> {
+        self.ticked_at = now;
         self.give_up_overdue(now);
         if self.resume_deadline().is_some_and(|at| at <= now) {
             let keys: Vec<PartitionKey> = self.unconfirmed().collect();
@@ -418,7 +459,7 @@ impl Member {
             return None;
         }
         let delivered_at = self.delivered_at?;
-        self.config.processing_timeout.map(|timeout| delivered_at + timeout)
+        delivered_at.checked_add(self.config.processing_timeout?)
     }
 
     /// Returns the partitions that the server has not confirmed on the open stream.
@@ -480,10 +521,15 @@ impl Member {
             session.map(Session::liveness_deadline),
             heartbeat_at,
             self.processing_deadline(),
+            // The application can take an event at any time, without waking the task.
+            self.config.processing_timeout.and_then(|timeout| now.checked_add(timeout)),
             self.resume_deadline(),
             self.commits.wake_at(now),
         ];
-        times.into_iter().flatten().chain(by).min().unwrap_or(now + IDLE)
+        let due = times.into_iter().flatten().chain(by).min().unwrap_or(now + IDLE);
+        // Counted from `now`, the pause would start again with each message, and a busy member
+        // would never commit.
+        due.max(self.ticked_at + TICK_MIN)
     }
 
     // Lost partitions and streams.

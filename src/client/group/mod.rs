@@ -14,7 +14,8 @@
 //! * Memory is bounded. The server sends no more bytes than it has credit for. The consumer returns
 //!   the credit of a message after the application has taken all its records.
 //!
-//! [`member`] has the state of the member without I/O. [`task`] has the I/O.
+//! [`member`] has the state of the member without I/O. [`task`] has the I/O. The files in
+//! `proto/transcripts` specify the member of every library, and a unit test replays them.
 
 mod buffer;
 mod commits;
@@ -23,17 +24,23 @@ mod event;
 mod member;
 mod on_message;
 mod partitions;
+mod rejoin;
 mod send;
 mod session;
 mod task;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transcripts;
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, Stream};
+use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
@@ -43,10 +50,12 @@ pub use self::config::{Commit, GroupConsumerConfig};
 pub use self::event::{
     Assigned, GroupEvent, Lost, Rebalance, Revoked, RevokedPartitions, TopicPartition,
 };
-use self::member::Member;
+use self::member::{Batch, Member};
+use self::rejoin::StreamEnd;
 use self::task::Driver;
 use super::{Client, Error, ErrorDetail, Record};
 use crate::Event;
+use crate::decode::Decoder;
 
 /// The maximum number of unanswered commits with a caller that waits for them.
 const COMMITS_MAX: usize = 4096;
@@ -67,6 +76,15 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    fn new(member: Member) -> Self {
+        Self {
+            member: Mutex::new(member),
+            is_running: Mutex::new(false),
+            to_driver: Notify::new(),
+            to_application: Notify::new(),
+        }
+    }
+
     fn member(&self) -> MutexGuard<'_, Member> {
         self.member.lock().expect("no thread panics with the lock")
     }
@@ -75,6 +93,31 @@ impl Shared {
     fn set_running(&self, is_running: bool) -> bool {
         let mut state = self.is_running.lock().expect("no thread panics with the lock");
         std::mem::replace(&mut state, is_running)
+    }
+
+    /// Handles a message of the server. The lock is not held while batches are decoded, so the
+    /// application can take buffered records.
+    fn receive(
+        &self,
+        now: Instant,
+        message: ServerMessage,
+        decoder: &mut Decoder,
+    ) -> Result<(), StreamEnd> {
+        let mut member = self.member();
+        member.on_activity(now)?;
+        if let ServerMessage::Data(data) = &message {
+            member.commits.on_records(now);
+            if let Some(source) = member.source(data.assignment_id) {
+                drop(member);
+                let mut events = VecDeque::new();
+                let take = |record| events.push_back(Event::Record(record));
+                let of = (&source.topic, source.partition);
+                decoder.decode(of, &data.batches, source.from, take).map_err(StreamEnd::Corrupt)?;
+                self.member().on_data(&source, data, events);
+                return Ok(());
+            }
+        }
+        Ok(member.on_response(now, message)?)
     }
 
     fn commit(
@@ -112,15 +155,9 @@ impl Client {
     /// Creates a group consumer.
     pub fn group_consumer(&self, config: GroupConsumerConfig) -> GroupConsumer {
         let member = Member::new(config.bounded(), self.config().timeout, Instant::now());
-        let shared = Shared {
-            member: Mutex::new(member),
-            is_running: Mutex::new(false),
-            to_driver: Notify::new(),
-            to_application: Notify::new(),
-        };
         GroupConsumer {
             client: self.clone(),
-            shared: Arc::new(shared),
+            shared: Arc::new(Shared::new(member)),
             task: None,
             permits: Arc::new(Semaphore::new(COMMITS_MAX)),
             callback: None,
@@ -168,7 +205,7 @@ impl GroupConsumer {
     /// previous batch as processed. Rebalances are reported only to [`Self::on_rebalance`].
     ///
     /// An incomplete batch is returned after `wait_max`, or once it reaches half of
-    /// [`GroupConsumerConfig::credit_bytes`].
+    /// [`GroupConsumerConfig::credit_bytes`]. A cancelled call does not restart that time.
     ///
     /// # Errors
     /// Like [`GroupConsumer::next`].
@@ -181,38 +218,32 @@ impl GroupConsumer {
         wait_max: Duration,
     ) -> Result<Vec<Event>, Error> {
         self.mark_processed();
-        let records_max = records_max.max(1);
-        let mut began = None;
         loop {
-            let notice = self.shared.member().next_notice();
+            let notice = self.shared.member().next_notice(Instant::now());
             if let Some(notice) = notice {
                 self.finish_rebalance(notice);
                 continue;
             }
-            let mut wait = Duration::ZERO;
-            {
+            let wait = {
                 let mut member = self.shared.member();
-                if member.buffer.count(records_max) > 0 && !member.has_full_batch(records_max) {
-                    wait =
-                        wait_max.saturating_sub(began.get_or_insert_with(Instant::now).elapsed());
+                let batch = member.next_batch(Instant::now(), records_max.max(1), wait_max);
+                if member.has_credit_to_give() {
+                    self.shared.to_driver.notify_one();
                 }
-                if wait.is_zero() {
-                    let batch = member.next_batch(Instant::now(), records_max);
-                    if member.has_credit_to_give() {
-                        self.shared.to_driver.notify_one();
-                    }
-                    if !batch.is_empty() {
-                        return Ok(batch);
-                    }
-                }
+                let wait = match batch {
+                    Batch::Ready(events) => return Ok(events),
+                    Batch::Incomplete(wait) => Some(wait),
+                    Batch::Empty => None,
+                };
                 if let Some(error) = member.take_error() {
                     return Err(error);
                 }
-            }
+                wait
+            };
             self.ensure_running();
             tokio::select! {
                 () = self.shared.to_application.notified() => {}
-                () = tokio::time::sleep(wait), if !wait.is_zero() => {}
+                Some(()) = OptionFuture::from(wait.map(tokio::time::sleep)) => {}
             }
         }
     }

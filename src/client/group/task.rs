@@ -3,53 +3,29 @@
 //! If the stream breaks, the task joins again through another node, as the same member with its
 //! current offsets. So the application does not get records twice.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quipu_protocol::proto::Method;
-use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::consume_request::Message;
-use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
-use quipu_protocol::proto::v1::{ConsumeData, ConsumeRequest, ConsumeResponse};
+use quipu_protocol::proto::v1::{ConsumeRequest, ConsumeResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::Shared;
 use super::member::Intent;
-use super::session::Session;
+use super::rejoin::StreamEnd;
 use crate::call::Target;
 use crate::connection::Route;
 use crate::decode::Decoder;
 use crate::retry::Failures;
-use crate::{Client, Error, ErrorDetail, ErrorReason, Event};
+use crate::{Client, Error, ErrorDetail, ErrorReason};
 
 /// The maximum number of queued requests.
 const REQUESTS_MAX: usize = 16;
 /// The time limit for the server to end a stream after the client has left the group.
 const STREAM_END_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum time between two checks of the timers.
-const TICK_MIN: Duration = Duration::from_millis(5);
-
-/// The reason for the end of a stream.
-#[derive(Debug)]
-enum StreamEnd {
-    Failed(ErrorDetail),
-    /// The node closes its streams. The member has to join through another node.
-    GoAway(ErrorDetail),
-    /// A received batch was corrupt.
-    Corrupt(Error),
-}
-
-impl From<ErrorDetail> for StreamEnd {
-    fn from(failure: ErrorDetail) -> Self {
-        match failure.reason {
-            ErrorReason::NodeDraining | ErrorReason::ConnectionExpired => Self::GoAway(failure),
-            _ => Self::Failed(failure),
-        }
-    }
-}
 
 /// An open stream.
 struct Stream {
@@ -77,7 +53,7 @@ impl Drop for Running {
         *is_running = false;
         // A commit that is requested from now on starts another task.
         if let Ok(mut member) = self.0.member.lock() {
-            member.commits.fail_all();
+            member.on_stopped();
         }
         self.0.to_application.notify_one();
     }
@@ -98,26 +74,19 @@ impl Driver {
     pub(super) async fn run(mut self) {
         let _running = Running(self.shared.clone());
         loop {
-            let done = self.serve().await;
-            self.shared.member().on_disconnect(Instant::now());
-            let continues = match done {
-                Ok(()) => false,
-                Err(cut) => self.recover(cut).await,
-            };
+            let end = self.serve().await;
+            let failure = self.shared.member().on_stream_end(Instant::now(), end);
             self.shared.to_application.notify_one();
-            if !continues {
-                break;
+            let Some(failure) = failure else { return };
+            self.back_off(&failure).await;
+            if self.shared.member().is_idle() {
+                return;
             }
-        }
-        let mut member = self.shared.member();
-        if member.intent == Intent::Out {
-            member.on_removed();
-            member.intent = Intent::Stay;
         }
     }
 
-    /// Runs the member on one stream until the stream ends. Returns `Ok` if the member has left.
-    async fn serve(&mut self) -> Result<(), StreamEnd> {
+    /// Runs the member on one stream until the stream ends.
+    async fn serve(&mut self) -> StreamEnd {
         let client = self.client.clone();
         let nodes = client.nodes();
         let route = nodes.reachable(nodes.any_but(&self.last_node)).await;
@@ -126,14 +95,15 @@ impl Driver {
             Ok(stream) => self.exchange(stream).await,
             Err(failure) => Err(failure.into()),
         };
-        done.map_err(|cut| match cut {
-            StreamEnd::Failed(failure) => {
-                let failure = failure.requested_from(&route.address);
+        match done {
+            Ok(()) => StreamEnd::Left,
+            Err(StreamEnd::Failed(failure)) if !is_go_away(&failure) => {
+                let failure = route.explain(failure);
                 client.note_failure(Target::Any, &route, &failure);
                 StreamEnd::Failed(failure)
             }
-            StreamEnd::GoAway(_) | StreamEnd::Corrupt(_) => cut,
-        })
+            Err(end) => end,
+        }
     }
 
     async fn open(&self, route: &Route) -> Result<Stream, ErrorDetail> {
@@ -158,14 +128,13 @@ impl Driver {
     ) -> Result<T, ErrorDetail> {
         tokio::pin!(awaited);
         loop {
-            let now = Instant::now();
-            let wake_at = self.shared.member().wake_at(now).max(now + TICK_MIN);
+            let wake_at = self.shared.member().wake_at(Instant::now());
             tokio::select! {
                 output = &mut awaited => return Ok(output),
                 () = self.shared.to_driver.notified() => {}
                 () = tokio::time::sleep_until(wake_at.into()) => self.on_timer()?,
             }
-            if self.is_idle() {
+            if self.shared.member().is_idle() {
                 return Err(ErrorDetail::cut("the member leaves the group"));
             }
         }
@@ -177,16 +146,6 @@ impl Driver {
         done
     }
 
-    /// Returns true if the member leaves and has no commits to send, so that it does not need a
-    /// stream.
-    fn is_idle(&self) -> bool {
-        let member = self.shared.member();
-        let has_joined = member.session.as_ref().is_some_and(Session::has_joined);
-        !has_joined
-            && (member.intent == Intent::Out
-                || member.intent != Intent::Stay && member.commits.is_empty())
-    }
-
     async fn exchange(&mut self, mut stream: Stream) -> Result<(), StreamEnd> {
         let mut request = None;
         loop {
@@ -195,7 +154,7 @@ impl Driver {
                 let mut member = self.shared.member();
                 request = request.or_else(|| member.next_request(now));
                 let has_left = member.session.as_ref().is_some_and(|session| session.has_left);
-                (member.wake_at(now).max(now + TICK_MIN), has_left)
+                (member.wake_at(now), has_left)
             };
             if request.is_none() && has_left {
                 if self.shared.member().intent != (Intent::Leave { sends_leave: false }) {
@@ -225,12 +184,7 @@ impl Driver {
             Some(ConsumeResponse { message: None }) => return Ok(()),
             None => return Err(ErrorDetail::cut("the server ended the stream").into()),
         };
-        let now = Instant::now();
-        self.shared.member().on_activity(now)?;
-        match message {
-            ServerMessage::Data(data) => self.on_data(now, data)?,
-            message => self.shared.member().on_response(now, message)?,
-        }
+        self.shared.receive(Instant::now(), message, &mut self.decoder)?;
         self.client.refresh();
         if self.failures.clear() {
             self.client.note_recovery();
@@ -239,83 +193,21 @@ impl Driver {
         Ok(())
     }
 
-    /// Decodes batches. The lock is not held meanwhile, so the application can take buffered
-    /// records.
-    fn on_data(&mut self, now: Instant, data: ConsumeData) -> Result<(), StreamEnd> {
-        let source = self.shared.member().source(data.assignment_id);
-        let Some(source) = source else {
-            return Ok(self.shared.member().on_response(now, ServerMessage::Data(data))?);
-        };
-        let mut events = VecDeque::new();
-        let take = |record| events.push_back(Event::Record(record));
-        let of = (&source.topic, source.partition);
-        let decoded = self.decoder.decode(of, &data.batches, source.from, take);
-        decoded.map_err(StreamEnd::Corrupt)?;
-        self.shared.member().on_data(&source, &data, events);
-        Ok(())
-    }
-
-    /// Handles the end of a stream and waits before the next attempt. Returns false if the task
-    /// ends.
-    async fn recover(&mut self, cut: StreamEnd) -> bool {
-        let failure = match cut {
-            StreamEnd::Corrupt(error) => {
-                self.shared.member().fail(error);
-                return false;
-            }
-            StreamEnd::GoAway(failure) | StreamEnd::Failed(failure)
-                if self.is_leaving(&failure) =>
-            {
-                return false;
-            }
-            StreamEnd::GoAway(failure) if self.failures.is_empty() => {
-                self.failures.add(Instant::now());
-                return self.may_continue(&failure);
-            }
-            StreamEnd::GoAway(failure) | StreamEnd::Failed(failure) => failure,
-        };
-        if !self.may_continue(&failure) {
-            return false;
-        }
+    /// Waits before the next attempt. Tells the application if the attempts have failed for long.
+    async fn back_off(&mut self, failure: &ErrorDetail) {
+        let is_first = self.failures.is_empty();
         let failing_for = self.failures.add(Instant::now());
+        if is_first && is_go_away(failure) {
+            return;
+        }
         if failing_for >= self.client.config().timeout {
             self.failures.clear();
             self.shared.member().fail(Error::of_read(failure.clone()));
             self.shared.to_application.notify_one();
         }
-        let pause = self.failures.next_pause(&failure, false);
+        let pause = self.failures.next_pause(failure, false);
         // The pause ends at once if the member leaves.
-        let _ = self.wait_and_run_timers(self.client.wait_to_retry(&failure, pause)).await;
-        !self.is_idle()
-    }
-
-    /// Returns true if the member leaves and has no commits that can still succeed.
-    fn is_leaving(&self, failure: &ErrorDetail) -> bool {
-        let mut member = self.shared.member();
-        if let Intent::Leave { .. } = member.intent
-            && !member.commits.is_empty()
-            && failure.effect() == Effect::Final
-        {
-            member.fail(failure.clone().into());
-            return true;
-        }
-        member.intent != Intent::Stay && (member.commits.is_empty() || member.intent == Intent::Out)
-    }
-
-    /// Handles failures that another node would return too. Returns false if the failure is
-    /// permanent.
-    fn may_continue(&self, failure: &ErrorDetail) -> bool {
-        let mut member = self.shared.member();
-        if failure.reason == ErrorReason::SessionExpired {
-            member.on_removed();
-            return true;
-        }
-        if failure.effect() == Effect::Final {
-            member.on_removed();
-            member.fail(Error::of_read(failure.clone()));
-            return false;
-        }
-        true
+        let _ = self.wait_and_run_timers(self.client.wait_to_retry(failure, pause)).await;
     }
 }
 
@@ -327,4 +219,9 @@ impl Stream {
         let rest = async { while let Ok(Some(_)) = responses.message().await {} };
         let _ = tokio::time::timeout(STREAM_END_TIMEOUT, rest).await;
     }
+}
+
+/// Returns true if the node closes its streams, so that the member has to join through another one.
+fn is_go_away(failure: &ErrorDetail) -> bool {
+    matches!(failure.reason, ErrorReason::NodeDraining | ErrorReason::ConnectionExpired)
 }

@@ -2,8 +2,10 @@
 //! skips no record, and returns no record twice while it keeps the partition.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use proptest::prelude::*;
 use quipu_protocol::proto::v1::assignment_commit_outcome::Outcome;
 use quipu_protocol::proto::v1::consume_request::Message;
@@ -12,9 +14,11 @@ use quipu_protocol::proto::v1::{
     Assignment, AssignmentCommitOutcome, ConsumeAssigned, ConsumeCommit, ConsumeCommitted,
     ConsumeData, ConsumeJoin, ConsumeJoined, ConsumeLost, ConsumeRevoke,
 };
+use tokio::sync::Semaphore;
 
+use super::commits::{CommitRequest, Waiter};
 use super::config::{Commit, GroupConsumerConfig};
-use super::event::GroupEvent;
+use super::event::{GroupEvent, TopicPartition};
 use super::member::Member;
 use crate::{ErrorDetail, Event, Record};
 
@@ -312,4 +316,31 @@ fn a_partition_resumed_after_dropped_records_is_rejected() {
     world.member.on_removed();
     let failure = world.assign(0, Some(5)).unwrap_err();
     assert!(failure.message.contains("an offset that the member has dropped"), "{failure}");
+}
+
+#[test]
+fn a_due_timer_is_not_postponed_by_further_messages() {
+    let mut world = World::new();
+    world.step(Step::Wait(0));
+    let later = world.now + Duration::from_secs(1);
+    assert!(world.member.wake_at(later) <= later, "the automatic commit is due");
+}
+
+#[test]
+fn a_commit_does_not_time_out_while_its_response_is_behind_records() {
+    let mut world = World::new();
+    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+    let (waiter, mut outcome) = Waiter::new(permit);
+    let at = TopicPartition { topic: "t".into(), partition: 0 };
+    world
+        .member
+        .commit(world.now, &at, CommitRequest::new(0, String::new()), Some(waiter))
+        .unwrap();
+    for _ in 0..5 {
+        world.step(Step::Wait(20_000));
+        world.member.commits.on_records(world.now);
+    }
+    assert!((&mut outcome).now_or_never().is_none(), "the commit has timed out");
+    world.step(Step::Wait(30_000));
+    assert!(outcome.now_or_never().unwrap().is_err());
 }

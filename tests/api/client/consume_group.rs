@@ -635,3 +635,19 @@ async fn a_commit_fails_if_a_corrupt_batch_ends_the_stream() {
     session.send(ToClient::Data(data)).await;
     timeout(TIMEOUT, committing).await.expect("the commit has an outcome").unwrap_err();
 }
+
+#[tokio::test]
+async fn an_incomplete_batch_is_returned_although_each_call_is_cancelled_before_its_time() {
+    let mut cluster = GroupCluster::start().await;
+    let (mut consumer, session) = member(&mut cluster, manual()).await;
+    session.send_records(1, 0..2).await;
+    let poll = async {
+        loop {
+            let batch = consumer.next_batch(10, Duration::from_millis(300));
+            if let Ok(batch) = timeout(Duration::from_millis(10), batch).await {
+                break batch.unwrap();
+            }
+        }
+    };
+    assert_eq!(timeout(TIMEOUT, poll).await.expect("no batch is returned").len(), 2);
+}
