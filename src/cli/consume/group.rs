@@ -1,7 +1,7 @@
 //! `quipu consume --group`: reads as a member of a group.
 //!
-//! A record counts as processed when it is written to standard output. So the output is flushed
-//! before each offset commit.
+//! A record counts as processed when it has reached the [`Destination`] of standard output. So that
+//! is confirmed before each offset commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,16 +9,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use quipu_client::{
     Assigned, Client, Commit, Error, GroupConsumer, GroupConsumerConfig, GroupEvent, OffsetSpec,
-    TopicPartition,
+    Record, TopicPartition,
 };
 use quipu_engine::telemetry::is_hangup_ignored;
 use quipu_protocol::proto::v1::{ErrorReason, Group, GroupMode, GroupPartition};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::{END_CHECK_INTERVAL, Printer, announce_gap, announce_held_back, queue};
+use super::destination::Destination;
+use super::{END_CHECK_INTERVAL, Printer, announce_gap, announce_held_back, queue, tell};
+use crate::EXIT_FAILED;
 use crate::connection::{usage_error, with_group_hint};
 use crate::output::Output;
+
+/// Time after the second signal in which the command can end in order.
+const END_WAIT: Duration = Duration::from_secs(5);
 
 /// The options of a group member.
 #[derive(Debug, clap::Args)]
@@ -65,7 +70,7 @@ pub(super) async fn consume(
     }
     let (stop, mut end) = interruptions()?;
     if matches!(group.mode(), GroupMode::Queue | GroupMode::KeyedQueue) {
-        return queue::work(args, named.group, client, &printer, output, stop, end).await;
+        return queue::work(args, &group, client, &printer, output, stop, end).await;
     }
     tokio::select! {
         consumed = consume_until(args, named, client, printer, output, stop) => consumed,
@@ -83,11 +88,18 @@ async fn consume_until(
     stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     args.work.check_no_queue(named.group);
+    let destination = Destination::of_stdout(stop.clone()).context("standard output")?;
+    if !args.member.no_commit {
+        args.check_output(named.group, &destination);
+    }
     let config = args.member.config(named.group);
     let mut reader = Reader {
         consumer: client.group_consumer(config),
         printer,
         output,
+        destination,
+        unconfirmed: 0,
+        has_unprinted: false,
         group: named.group,
         commit_interval: args.member.commit_interval(),
         committed: Instant::now(),
@@ -150,6 +162,9 @@ fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, watch::Receiver<boo
         sender.send_replace(true);
         next().await;
         end.send_replace(true);
+        // A write to a full pipe can block the command, which then notices no signal.
+        tokio::time::sleep(END_WAIT).await;
+        std::process::exit(EXIT_FAILED.into());
     });
     Ok((receiver, ended))
 }
@@ -193,6 +208,11 @@ struct Reader<'a> {
     consumer: GroupConsumer,
     printer: Printer,
     output: &'a mut Output,
+    destination: Destination,
+    /// The number of printed records that may not have reached the destination.
+    unconfirmed: u64,
+    /// True if the output of the last record has failed.
+    has_unprinted: bool,
     group: &'a str,
     /// `None` if no offsets are committed.
     commit_interval: Option<Duration>,
@@ -252,21 +272,30 @@ impl Reader<'_> {
         match event {
             GroupEvent::Record(record) => {
                 self.left -= 1;
-                self.printer.print(&record, self.output)?;
+                self.print(&record).await.inspect_err(|_| self.has_unprinted = true)?;
             }
             GroupEvent::Gap(gap) => announce_gap(&gap),
             GroupEvent::Assigned(assigned) => self.on_assigned(&assigned),
             GroupEvent::Revoked(revoked) => {
-                eprintln!("released {}", list(&revoked.partitions));
+                tell(format!("released {}", list(&revoked.partitions)));
                 self.forget(&revoked.partitions);
                 self.commit().await?;
             }
             GroupEvent::Lost(lost) => {
                 let reason = lost.reason.as_str_name().trim_start_matches("LOST_REASON_");
-                eprintln!("lost {}: {}", list(&lost.partitions), reason.to_lowercase());
+                tell(format!("lost {}: {}", list(&lost.partitions), reason.to_lowercase()));
                 self.forget(&lost.partitions);
             }
         }
+        Ok(())
+    }
+
+    async fn print(&mut self, record: &Record) -> anyhow::Result<()> {
+        self.printer.print(record, self.output)?;
+        if self.commit_interval.is_some() && self.destination.takes_single_records() {
+            return self.destination.confirm(self.output, 1).await;
+        }
+        self.unconfirmed += 1;
         Ok(())
     }
 
@@ -275,7 +304,7 @@ impl Reader<'_> {
             format!("{}/{} at {}", assigned.topic, assigned.partition, assigned.next_offset)
         };
         let positions: Vec<String> = assigned.iter().map(describe).collect();
-        eprintln!("reading {} as {}", positions.join(", "), self.group);
+        tell(format!("reading {} as {}", positions.join(", "), self.group));
         for assigned in assigned {
             let topic = assigned.topic.clone();
             let partition = TopicPartition { topic, partition: assigned.partition };
@@ -302,24 +331,34 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Flushes the output and commits its offsets. If a partition was lost meanwhile, its new
+    /// Confirms the output and commits its offsets. If a partition was lost meanwhile, its new
     /// member continues at the last commit.
     async fn commit(&mut self) -> anyhow::Result<()> {
-        self.output.flush()?;
-        if self.commit_interval.is_some() {
-            match self.consumer.commit_processed().await {
-                Err(error) if is_lost(&error) => eprintln!("not committed: {error}"),
-                outcome => outcome.context("committing offsets")?,
-            }
+        if self.commit_interval.is_none() {
+            return self.output.flush();
+        }
+        if self.unconfirmed > 0 {
+            self.destination.confirm(self.output, self.unconfirmed).await?;
+            self.unconfirmed = 0;
+        }
+        match self.consumer.commit_processed().await {
+            Err(error) if is_lost(&error) => tell(format!("not committed: {error}")),
+            outcome => outcome.context("committing offsets")?,
         }
         self.committed = Instant::now();
         Ok(())
     }
 
     async fn finish(&mut self) -> anyhow::Result<()> {
-        self.output.flush()?;
-        self.consumer.mark_processed();
-        self.commit().await
+        if !self.has_unprinted {
+            self.consumer.mark_processed();
+        }
+        let committed = self.commit().await;
+        if self.commit_interval.is_some() && self.unconfirmed > 0 {
+            let records = self.unconfirmed;
+            tell(format!("not committed: the last {records} records may not have been read"));
+        }
+        committed
     }
 }
 

@@ -1,7 +1,8 @@
 //! `quipu consume`: prints records.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _};
+use std::fmt::Display;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
@@ -11,6 +12,7 @@ use quipu_protocol::filter::Match;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, PartitionOffset};
 
+use self::destination::{Destination, Kind};
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
 use super::group::is_queue;
@@ -19,6 +21,7 @@ use super::output::{Format, Output, Printing};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
 
+mod destination;
 mod group;
 mod last;
 mod queue;
@@ -64,6 +67,9 @@ pub(super) struct Args {
     /// Read as a member of this consumer group, or as a worker of this queue
     #[arg(long, value_name = "NAME", visible_alias = "queue", add = completions::groups())]
     group: Option<String>,
+    /// Finish records or commit their offsets wherever they are printed, even to /dev/null
+    #[arg(long, requires = "group", conflicts_with_all = ["exec", "no_commit"])]
+    ack: bool,
     #[command(flatten)]
     member: group::Membership,
     #[command(flatten)]
@@ -158,13 +164,14 @@ Without --from, reading starts at latest, or with --until and --until-end at ear
 --until-end prints its position to standard error. Pass it to --from to continue there.
 
 With --group, reading continues at the group's committed offsets until Ctrl-C.
-Offsets are committed after their records are written, every second and at the
-end. After a crash some records are read again.
+Offsets are committed every second and at the end, after a file has stored their records or the
+reader of a pipe has taken them. After a crash some records are read again.
 
 With --queue, each record goes to one consumer. With --exec, a command processes the records. If
-it fails, the record is redelivered after a delay. With exit status 65, it becomes a dead
-letter: see `quipu queue`. The command's environment contains QUIPU_TOPIC, QUIPU_PARTITION,
-QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a record is finished as soon as it is written.
+it fails or exceeds --processing-timeout, the record is redelivered after a delay. With exit
+status 65, it becomes a dead letter: see `quipu queue`. The command's environment contains
+QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, printing a record
+removes it from the queue, which needs --max-records, --ack or a file as the output.
 --until-end stops when every record is finished, is a dead letter, or is delayed by its
 producer.
 
@@ -361,6 +368,16 @@ impl Args {
         }
     }
 
+    /// Exits if the command would commit records that nobody can see.
+    fn check_output(&self, group: &str, destination: &Destination) {
+        if destination.kind == Kind::Nowhere && !self.ack {
+            usage_error(&format!(
+                "standard output is closed or /dev/null, so {group} would lose its records. To \
+                 discard them, add --ack"
+            ));
+        }
+    }
+
     /// Returns the position at which reading ends.
     fn end(&self) -> Option<OffsetSpec> {
         if self.until_end { Some(OffsetSpec::Latest) } else { self.until }
@@ -387,6 +404,12 @@ fn announce(topic: &str, started: &[(u32, u64)]) {
         starts.push(format!("and {} more partitions", started.len() - PARTITIONS_MAX));
     }
     eprintln!("reading {topic}, partition {}", starts.join(", "));
+}
+
+/// Writes a line to standard error. `eprintln!` would panic if that is a closed pipe, and the
+/// command would neither return its records nor leave its group.
+fn tell(line: impl Display) {
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 pub(super) fn announce_gap(gap: &Gap) {

@@ -1,11 +1,8 @@
 //! `quipu consume --queue`: gives each record to a command, or prints it.
 
 use std::cell::Cell;
-use std::convert::Infallible;
-use std::fmt::Display;
+use std::collections::BTreeSet;
 use std::future::{pending, ready};
-use std::io::{self, Write as _};
-use std::os::fd::AsFd as _;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -14,15 +11,16 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::future::{FutureExt as _, join_all};
 use quipu_client::{Client, Error, Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
+use quipu_protocol::proto::v1::Group;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Interest};
-use tokio::net::unix::pipe;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{Args, END_CHECK_INTERVAL, Printer};
+use super::destination::{Destination, Kind, broken_pipe};
+use super::{Args, END_CHECK_INTERVAL, Printer, tell};
 use crate::connection::usage_error;
 use crate::output::Output;
 
@@ -38,8 +36,8 @@ const LAST_ERRORS_WAIT: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_secs(10);
 /// Time in which an interrupted worker returns its records.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
-/// Interval at which a running command is reported.
-const WARNING_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The most records that share one sync of a file.
+const UNSYNCED_MAX: usize = 1_000;
 
 /// The options of a worker.
 #[derive(Debug, clap::Args)]
@@ -52,7 +50,12 @@ pub(super) struct Work {
     #[arg(long, value_name = "N", default_value_t = 1, requires = "exec",
         value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
-    /// Prefetch at most this many records from a queue, from 0 (off) to 1000 [default: 256]
+    /// Fail a record of a queue after this time, and kill its command; 0 means never [default: 30m]
+    #[arg(long, value_name = "DURATION", requires = "group",
+        value_parser = humantime::parse_duration)]
+    processing_timeout: Option<Duration>,
+    /// Prefetch at most this many records from a queue with more than three attempts, from 0 (off)
+    /// to 1000 [default: 256]
     #[arg(long, value_name = "N", requires = "group", allow_negative_numbers = true,
         value_parser = clap::value_parser!(u16).range(..=1_000))]
     prefetch: Option<u16>,
@@ -61,8 +64,12 @@ pub(super) struct Work {
 impl Work {
     /// Exits if an option needs a queue. `name` is the topic or the group that the command reads.
     pub(super) fn check_no_queue(&self, name: &str) {
-        if self.exec.is_some() || self.prefetch.is_some() {
-            let option = if self.exec.is_some() { "--exec" } else { "--prefetch" };
+        let options = [
+            ("--exec", self.exec.is_some()),
+            ("--processing-timeout", self.processing_timeout.is_some()),
+            ("--prefetch", self.prefetch.is_some()),
+        ];
+        if let Some((option, _)) = options.iter().find(|(_, is_given)| *is_given) {
             usage_error(&format!(
                 "{option} needs a queue, and {name} is none. Create a queue with `quipu queue \
                  create`, and name it with --queue"
@@ -74,21 +81,31 @@ impl Work {
 /// Processes records until `stop` is true. When `end` is true, running commands fail.
 pub(super) async fn work(
     args: &Args,
-    group: &str,
+    queue: &Group,
     client: &Client,
     printer: &Printer,
     output: &mut Output,
     stop: watch::Receiver<bool>,
     end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
+    let group = queue.name.as_str();
     args.member.check_queue(group);
+    let destination = Destination::of_stdout(stop.clone()).context("standard output")?;
+    if args.work.exec.is_none() {
+        args.check_output(group, &destination);
+        check_consent(args, queue, &destination);
+    }
     let mut config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) };
+    // The worker's own timeout would name another option, and could not be shorter than the lease.
+    let default_timeout = config.processing_timeout.take();
+    let processing_timeout = args.work.processing_timeout.or(default_timeout);
     let left = args.max_records.unwrap_or(u64::MAX);
     let further = left.saturating_sub(1) as usize;
     config.prefetch = args.work.prefetch.map_or(config.prefetch, usize::from).min(further);
     let jobs = Jobs {
         worker: client.worker(config),
         left: Cell::new(left),
+        processing_timeout: processing_timeout.filter(|timeout| !timeout.is_zero()),
         stop: stop.clone(),
         has_ended: SetOnce::new(),
     };
@@ -103,11 +120,13 @@ pub(super) async fn work(
     let work = async {
         let done = match &args.work.exec {
             Some(command) => {
-                let pipe = OutputPipe::new();
-                let one = |_| run_commands(&jobs, command, &pipe, end.clone());
+                let one = |_| run_commands(&jobs, command, &destination, end.clone());
                 join_all((0..args.work.concurrency).map(one)).await.into_iter().collect()
             }
-            None => print(&jobs, printer, output).await,
+            None if destination.kind == Kind::File => {
+                save(&jobs, printer, output, &destination).await
+            }
+            None => print(&jobs, printer, output, &destination).await,
         };
         let closed = jobs.worker.close().await;
         done.and(closed.context("some records may come again"))
@@ -129,6 +148,21 @@ pub(super) async fn work(
     Ok(watched?)
 }
 
+/// Exits unless the user wants printed records to leave the queue. Neither a terminal nor a reader
+/// such as `grep` keeps what it takes, so a look would empty the queue.
+fn check_consent(args: &Args, queue: &Group, destination: &Destination) {
+    if args.ack || args.max_records.is_some() || destination.kind == Kind::File {
+        return;
+    }
+    let topics: BTreeSet<_> = queue.partitions.iter().map(|at| at.topic.as_str()).collect();
+    usage_error(&format!(
+        "printing the records of queue {} would remove them from it. To only look, use `quipu \
+         consume {} --until-end`. To finish them, add --exec COMMAND, --max-records N or --ack",
+        queue.name,
+        topics.first().unwrap_or(&"TOPIC")
+    ));
+}
+
 /// Waits until a queue has no lag. The lag includes the records that other workers have, and those
 /// that wait for a retry, because such records can come again.
 async fn wait_until_empty(client: &Client, queue: &str) -> Result<(), Error> {
@@ -146,6 +180,7 @@ struct Jobs {
     worker: Worker,
     /// The number of jobs that may still begin.
     left: Cell<u64>,
+    processing_timeout: Option<Duration>,
     stop: watch::Receiver<bool>,
     /// Set when `--until-end` has seen the end.
     has_ended: SetOnce<()>,
@@ -174,6 +209,17 @@ impl Jobs {
         }
     }
 
+    /// Waits for the processing timeout of a job that begins now. Returns the job's error.
+    async fn time_out(&self) -> anyhow::Error {
+        let Some(limit) = self.processing_timeout else { return pending().await };
+        sleep(limit).await;
+        anyhow!(
+            "the job exceeded the processing timeout of {}; raise --processing-timeout for longer \
+             jobs",
+            humantime::format_duration(limit)
+        )
+    }
+
     /// Lets no further job begin, and returns the cause. Running commands continue to their end,
     /// because their records would otherwise count a failure.
     async fn give_up(&self, cause: anyhow::Error) -> anyhow::Error {
@@ -183,15 +229,77 @@ impl Jobs {
     }
 }
 
-/// Prints records. A record is finished when it is written.
-async fn print(jobs: &Jobs, printer: &Printer, output: &mut Output) -> anyhow::Result<()> {
+/// Prints one record after the other, and finishes each when it has arrived.
+async fn print(
+    jobs: &Jobs,
+    printer: &Printer,
+    output: &mut Output,
+    destination: &Destination,
+) -> anyhow::Result<()> {
     while let Some(job) = jobs.next().await? {
-        let printed = printer.print(&job.record, output).and_then(|()| output.flush());
-        let outcome = if printed.is_ok() { Ok(()) } else { Err(Failure::Postpone) };
-        jobs.worker.process(&job, ready(outcome)).await;
-        printed?;
+        let mut printed = None;
+        let work = async {
+            let deliver = async {
+                printer.print(&job.record, output)?;
+                destination.confirm(output, 1).await
+            };
+            tokio::select! {
+                result = deliver => outcome_of(printed.insert(result)),
+                error = jobs.time_out() => {
+                    tell(format!("{}: {error}", name_of(&job)));
+                    Err(error.into())
+                }
+            }
+        };
+        jobs.worker.process(&job, work).await;
+        match printed {
+            Some(printed) => printed?,
+            // The record has returned to the queue. Further ones would only wait behind it.
+            None => destination.confirm(output, 1).await?,
+        }
     }
     Ok(())
+}
+
+/// Prints records to a file, and finishes them when it is synced.
+async fn save(
+    jobs: &Jobs,
+    printer: &Printer,
+    output: &mut Output,
+    destination: &Destination,
+) -> anyhow::Result<()> {
+    let mut unsynced: Vec<Job> = Vec::new();
+    loop {
+        let mut next = pin!(jobs.next());
+        // The records that the worker holds already share a sync.
+        let held = if unsynced.len() < UNSYNCED_MAX { next.as_mut().now_or_never() } else { None };
+        if !matches!(held, Some(Ok(Some(_)))) && !unsynced.is_empty() {
+            let printed = unsynced.iter().try_for_each(|job| printer.print(&job.record, output));
+            let saved = match printed {
+                Ok(()) => destination.confirm(output, unsynced.len() as u64).await,
+                failed => failed,
+            };
+            for job in unsynced.drain(..) {
+                jobs.worker.process(&job, ready(outcome_of(&saved))).await;
+            }
+            saved?;
+        }
+        let next = match held {
+            Some(held) => held,
+            None => next.await,
+        };
+        let Some(job) = next? else { return Ok(()) };
+        unsynced.push(job);
+    }
+}
+
+/// Returns the outcome of a printed record. A failure of the output is not the record's fault.
+fn outcome_of(printed: &anyhow::Result<()>) -> Result<(), Failure> {
+    if printed.is_ok() { Ok(()) } else { Err(Failure::Postpone) }
+}
+
+fn name_of(job: &Job) -> String {
+    format!("{}/{}@{}", job.record.topic, job.record.partition, job.record.offset)
 }
 
 /// Runs the command for one record after the other. A record whose outcome cannot be stored comes
@@ -199,19 +307,19 @@ async fn print(jobs: &Jobs, printer: &Printer, output: &mut Output) -> anyhow::R
 async fn run_commands(
     jobs: &Jobs,
     command: &str,
-    pipe: &OutputPipe,
+    destination: &Destination,
     mut end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let mut reports = JoinSet::new();
     while let Some(job) = jobs.next().await? {
-        let name = format!("{}/{}@{}", job.record.topic, job.record.partition, job.record.offset);
+        let name = name_of(&job);
         // A cause that would make all records fail, and so turn them into dead letters.
         let mut fatal = None;
         let run = async {
             let ended = tokio::select! {
                 ended = run_command(command, &job) => ended,
                 _ = end.changed() => Err(anyhow!("the worker was interrupted")),
-                never = warn_while_running(&name) => match never {},
+                error = jobs.time_out() => Err(error),
             };
             let (status, error) = ended.inspect_err(|error| tell(format!("{name}: {error:#}")))?;
             if status.success() {
@@ -225,7 +333,7 @@ async fn run_commands(
                 Some(EXIT_NOT_EXECUTABLE | EXIT_NOT_FOUND) => {
                     anyhow!("the shell cannot run a command of `{command}`: correct --exec")
                 }
-                _ if pipe.is_closed() => io::Error::from(io::ErrorKind::BrokenPipe).into(),
+                _ if destination.is_closed() => broken_pipe(),
                 _ => return Err(Failure::Retry(error)),
             });
             Err(Failure::Postpone)
@@ -241,14 +349,6 @@ async fn run_commands(
     Ok(())
 }
 
-/// Reports a command that runs for long, because it keeps its lease even if it hangs.
-async fn warn_while_running(name: &str) -> Infallible {
-    loop {
-        sleep(WARNING_INTERVAL).await;
-        tell(format!("{name}: the command is still running, and may hang"));
-    }
-}
-
 /// Tells the user if the cluster does not store the outcome of a record.
 async fn report(name: String, outcome: OutcomeFuture) {
     match outcome.await {
@@ -257,29 +357,6 @@ async fn report(name: String, outcome: OutcomeFuture) {
             tell(format!("{name}: the lease has ended, or the queue was reset or deleted"));
         }
         Err(error) => tell(format!("{name}: {error}; the record comes again")),
-    }
-}
-
-/// Writes a line to standard error. `eprintln!` would panic if that is a closed pipe, and the
-/// worker would not return its records.
-fn tell(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
-}
-
-/// The standard output that the commands inherit. `None` if it is a file, which has no reader.
-struct OutputPipe(Option<pipe::Sender>);
-
-impl OutputPipe {
-    fn new() -> Self {
-        // The checked constructor would make the pipe non-blocking, also for the commands.
-        let output = io::stdout().as_fd().try_clone_to_owned();
-        Self(output.and_then(pipe::Sender::from_owned_fd_unchecked).ok())
-    }
-
-    /// Returns true if the reader has ended, as `head` does after its last line.
-    fn is_closed(&self) -> bool {
-        let state = self.0.as_ref().and_then(|pipe| pipe.ready(Interest::WRITABLE).now_or_never());
-        matches!(state, Some(Ok(state)) if state.is_write_closed())
     }
 }
 

@@ -115,7 +115,7 @@ pub async fn create(root: &Path) {
     server.run("exchange publish work --key job.1 failed");
     server.run("consume --queue jobs --until-end --exec false");
     server.run("exchange publish work --key job.2 finished");
-    server.run("consume --queue jobs --until-end");
+    server.run("consume --queue jobs --until-end --ack");
     server.run("exchange publish work --key job.3 waiting");
 
     let token = server.run("user create shop --read orders");
@@ -177,7 +177,7 @@ pub async fn expect(server: &Server) {
 
     assert!(server.run("queue dead-letters jobs").contains("jobs/0@0"));
     server.run("exchange publish work --key job.4 new");
-    assert_eq!(server.run("consume --queue jobs --until-end"), "waiting\nnew\n");
+    assert_eq!(server.run("consume --queue jobs --until-end --ack"), "waiting\nnew\n");
 
     assert_eq!(server.run("consume prices --until-end -o %k:%v;"), "pot:5;cup:2;");
     assert_eq!(server.run("consume news --until-end"), "mirrored\n");

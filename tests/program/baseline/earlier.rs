@@ -71,9 +71,9 @@ fn expect_ledger(cluster: &Cluster) {
 fn expect_jobs(run: &dyn Fn(&str) -> String) {
     let dead: Value = serde_json::from_str(&run("queue dead-letters jobs -o json")).unwrap();
     assert_eq!((&dead[0]["record"]["value"], &dead[1]), (&"bad".into(), &Value::Null), "{dead}");
-    assert_eq!(run("consume --queue jobs --until-end"), "waiting\n");
+    assert_eq!(run("consume --queue jobs --until-end --ack"), "waiting\n");
     run("queue redrive jobs");
-    assert_eq!(run("consume --queue jobs --until-end"), "bad\n");
+    assert_eq!(run("consume --queue jobs --until-end --ack"), "bad\n");
 }
 
 fn expect_queues(cluster: &Cluster) {
@@ -87,7 +87,7 @@ fn expect_queues(cluster: &Cluster) {
         ("capped", "paid\nlater\n"),
         ("filtered", "paid\nlater\n"),
     ] {
-        assert_eq!(run(cluster, &format!("consume --queue {queue} --until-end")), records);
+        assert_eq!(run(cluster, &format!("consume --queue {queue} --until-end --ack")), records);
     }
     let urgent = json_of(cluster, "queue describe urgent");
     assert_eq!(urgent["bindings"][0]["source"], "events");

@@ -11,6 +11,7 @@ mod groups;
 mod links;
 mod offline;
 mod open_files;
+mod pipes;
 mod queues;
 mod serve;
 mod support;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use quipu::amqp::codec::Table;
 use quipu::client::{Client, NewTopic};
-use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
+use quipu::proto::v1::{
+    AckRequest, FailedRecordFilter, GroupMode, ListFailedRecordsRequest, NackRequest,
+};
 use quipu_testing::amqp::{self, Confirm, durable};
 use quipu_testing::queues::{
     QUEUE, create_group, create_topic, open, receive, send, send_one, value,
@@ -47,7 +49,7 @@ async fn a_mistake_in_the_shell_costs_no_record_an_attempt() {
         command.args(["consume", "--group", QUEUE, "--server", &nodes.servers()[0]]).args(options);
         command
     };
-    for options in [&[][..], &["--exec", "echo warning >&2; cat", "--concurrency", "3"]] {
+    for options in [&["--ack"][..], &["--exec", "echo warning >&2; cat", "--concurrency", "3"]] {
         // The reader of all output has ended, as `head` does.
         let (_, pipe) = std::io::pipe().unwrap();
         let mut worker =
@@ -101,6 +103,33 @@ async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_hung_command_is_killed_with_its_children_and_its_record_fails() {
+    let (nodes, client) = start(1, 1).await;
+    send(&client, 0..1).await;
+    // The output ends only when the child of the shell has ended, too.
+    let exec = ["--exec", "(sleep 30; echo survived) & wait", "--processing-timeout", "300ms"];
+    let work = ["consume", "--queue", QUEUE, "--max-records", "1"];
+    let ended = nodes.try_run(&[&work[..], &exec].concat());
+    assert!(ended.status.success() && ended.stdout.is_empty(), "{ended:?}");
+    let reason = "processing timeout of 300ms; raise --processing-timeout";
+    assert!(String::from_utf8_lossy(&ended.stderr).contains(reason), "{ended:?}");
+    let filter = FailedRecordFilter { group: QUEUE.into(), retrying: true, ..Default::default() };
+    let list = ListFailedRecordsRequest { filter: Some(filter), ..Default::default() };
+    let failed = client.call(list).await.unwrap().records.remove(0);
+    assert!(failed.failures == 1 && failed.error.contains(reason), "{failed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_costs_only_the_running_record_one_of_few_attempts() {
+    let (nodes, client) = start(1, 1).await;
+    nodes.run(&["queue", "alter", QUEUE, "--max-attempts", "3"]);
+    send(&client, 0..50).await;
+    let crash = "test $QUIPU_OFFSET != 19 || kill -KILL $PPID";
+    nodes.try_run(&["consume", "--queue", QUEUE, "--exec", crash]);
+    assert_eq!(open(&client).await.0, 30, "the later records were never leased");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
     let nodes = Cluster::start(3).await;
     let client = nodes.client();
@@ -124,13 +153,13 @@ async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
     assert!(quipu("queue list").contains("mails") && !quipu("group list").contains("mails"));
 
     send(&["a", "b"]).await;
-    assert_eq!(quipu("consume --queue mails --until-end"), "a\nb\n");
+    assert_eq!(quipu("consume --queue mails --until-end --ack"), "a\nb\n");
     send(&["bad"]).await;
     assert_eq!(quipu("consume --queue mails --until-end --exec false"), "");
     send(&["c", "d"]).await;
     assert_eq!(quipu("queue purge mails --yes"), "purged queue mails, which had 2 records\n");
     assert_eq!(quipu("queue redrive mails"), "redrove 1 record\n");
-    assert_eq!(quipu("consume --queue mails --until-end"), "bad\n");
+    assert_eq!(quipu("consume --queue mails --until-end --ack"), "bad\n");
 
     // The user decides whether a new queue delivers the records of an existing topic.
     assert!(quipu("queue delete mails --yes").starts_with("deleted mails"));
@@ -249,7 +278,7 @@ async fn a_queue_is_deleted_with_the_topic_that_it_owns() {
         run("queue create mails").unwrap();
         send_one(&cluster.client(), "mails", "", "hello", Duration::ZERO).await;
         assert!(run("queue delete mails --yes").unwrap_err().contains("unfinished records (1)"));
-        run("consume --queue mails --until-end").unwrap();
+        run("consume --queue mails --until-end --ack").unwrap();
         run("queue delete mails --yes").unwrap();
     }
     run("queue create mails").unwrap();
@@ -300,7 +329,8 @@ async fn jobs_are_read_through_a_symbolic_link() {
     std::os::unix::fs::symlink(file, &link).unwrap();
     cluster.run(&["queue", "create", "mails"]);
     cluster.run(&["produce", "mails", "--file", link.to_str().unwrap()]);
-    assert_eq!(cluster.try_run(&["consume", "--queue", "mails", "--until-end"]).stdout, b"hello\n");
+    let consumed = cluster.try_run(&["consume", "--queue", "mails", "--until-end", "--ack"]);
+    assert_eq!(consumed.stdout, b"hello\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,6 +142,6 @@ async fn full_queue(nodes: u64) {
     assert!(remedy.contains(&runbook("QueueFull", "drop", &[])));
     site.follow(remedy.split_once(", or").unwrap().1).await;
     site.expect_end_of("is full").await;
-    assert!(site.run("quipu consume --queue jobs --until-end").ends_with("1000001\n"));
+    assert!(site.run("quipu consume --queue jobs --until-end --ack").ends_with("1000001\n"));
     site.wait_for(&runbook("QueueFull", "--partitions", &[("orders", "jobs"), ("N", "2")])).await;
 }
