@@ -22,6 +22,7 @@ use quipu_protocol::tls::NodeTls;
 
 pub use self::login::{Credential, Principal, password};
 pub use self::permission::dead_letter_queue_in;
+pub(crate) use self::permission::dead_letter_queue_of;
 pub use self::view::View;
 use super::{Context, Error};
 use crate::Freshness;

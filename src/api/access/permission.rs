@@ -12,7 +12,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{KafkaAcl, User};
 use quipu_engine::group::subscription::matches;
 use quipu_engine::group::{Group, Mode, link_group_name};
-use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
+use quipu_protocol::proto::access::{Guarded, Need, Object, Permission, REDRIVE_POLICY_KEY};
 use quipu_protocol::types::NAME_BYTES_MAX;
 use uuid::Uuid;
 
@@ -203,6 +203,15 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
         }
         Object::RedrivePolicy => Some(dead_letter_queue_in(&need.name)?.into()),
     }
+}
+
+/// Returns the name of the SQS queue that shows the dead letters of another queue.
+pub(crate) fn dead_letter_queue_of(state: &State, queue: &Group) -> Option<String> {
+    if !queue.mode().is_queue() {
+        return None;
+    }
+    let policy = state.topic_named(&queue.name)?.settings.get(REDRIVE_POLICY_KEY)?;
+    dead_letter_queue_in(policy).filter(|target| *target != queue.name)
 }
 
 /// Returns the name of the queue that a `RedrivePolicy` of SQS names.

@@ -278,6 +278,9 @@ pub fn dead_end_of(state: &State, route: &DeadLetterRoute) -> Option<String> {
 }
 
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
+    if mode.is_queue() && failures_max == UNLIMITED_FAILURES {
+        return Ok(());
+    }
     let limit = if mode.is_queue() { ATTEMPTS_MAX } else { 0 };
     if failures_max > limit {
         let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a consumer group");

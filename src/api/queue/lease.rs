@@ -30,7 +30,7 @@ use super::expiry::{self, Expiry};
 use super::times::{self, Times};
 use super::upcoming::{self, Listing};
 use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
-use super::{open, settle};
+use super::{open, settle, sqs};
 use crate::commands::{execute, execute_one};
 use crate::context::key_orders::KeyOrder;
 use crate::counters::add;
@@ -176,6 +176,8 @@ struct Lease {
     /// True if a read has failed. Other workers can have got many later records meanwhile, so the
     /// records that come again then count as redelivered.
     has_failed_read: bool,
+    /// See [`sqs::delay_ms`].
+    delay_ms: u64,
 }
 
 impl Lease {
@@ -198,6 +200,7 @@ impl Lease {
             is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
             breaker_failures: group.settings().breaker_failures,
             returns_first: group.settings().returns_first,
+            skips_backoff: sqs::skips_backoff(&context.node().state(), group),
             failures_max: group.settings().failures_max,
             call: call_id,
             repetition,
@@ -217,6 +220,7 @@ impl Lease {
             partition: partition.clone(),
             leased,
             has_failed_read: false,
+            delay_ms: sqs::delay_ms(&context.node().state(), group, &partition.topic),
         })
     }
 
@@ -292,7 +296,7 @@ impl Lease {
         expiry: &Expiry,
         order: Option<&KeyOrder>,
     ) -> Option<Verdict> {
-        let times = Times::of(delivery);
+        let times = Times::of(delivery).with_delay(delivery.append_time_ms, self.delay_ms);
         if times.is_malformed {
             return Some(Verdict::Reject(times::MALFORMED));
         }

@@ -16,6 +16,7 @@
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
 //! | `full` | tells a worker why a full queue delivers nothing |
+//! | `sqs` | the attributes of SQS that apply to all workers |
 //! | `tasks/` | background work: filters, expiry, the maximum length and dead-letter routing |
 
 pub mod content;
@@ -32,6 +33,7 @@ pub mod receive;
 pub mod search;
 pub mod session;
 pub mod settle;
+pub mod sqs;
 pub mod tasks;
 mod times;
 pub(crate) mod upcoming;

@@ -47,6 +47,15 @@ impl Times {
         }
     }
 
+    /// Adds the delay that a queue has for all records of a topic. The later time counts.
+    pub(super) fn with_delay(self, append_time_ms: i64, delay_ms: u64) -> Self {
+        if delay_ms == 0 {
+            return self;
+        }
+        let at_ms = append_time_ms.saturating_add_unsigned(delay_ms);
+        Self { deliver_at_ms: self.deliver_at_ms.max(Some(at_ms)), ..self }
+    }
+
     /// Returns the delivery time if it is in the future.
     pub(super) fn delayed_until_ms(self) -> Option<i64> {
         self.deliver_at_ms.filter(|at_ms| *at_ms > now_ms())

@@ -14,6 +14,7 @@ use quipu_protocol::types::Level;
 
 use super::content::fetch_from;
 use super::expiry::{Expiry, earlier};
+use super::sqs;
 use super::times::Times;
 use crate::convert::parse_filter;
 use crate::counters::{Counters, add};
@@ -77,6 +78,7 @@ pub(super) async fn read_timed(
         stops_at_due: matches!(listing, Listing::UntilDue),
         is_keyed: queue.mode() == Mode::KeyedQueue,
         keeps_unreadable: keeps_unreadable(context, queue, topic),
+        delay_ms: sqs::delay_ms(&context.node().state(), queue, topic),
         expiry,
         counters: context.counters().clone(),
         slice: TimeSlice::default(),
@@ -147,6 +149,8 @@ struct Reader {
     stops_at_due: bool,
     is_keyed: bool,
     keeps_unreadable: bool,
+    /// See [`sqs::delay_ms`].
+    delay_ms: u64,
     expiry: Expiry,
     counters: Arc<Counters>,
     slice: TimeSlice,
@@ -202,6 +206,7 @@ impl Reader {
             let times = Times::parse(
                 &record.headers().map(|(name, value)| (name, value.unwrap_or_default())),
             );
+            let times = times.with_delay(stored.append_time_ms, self.delay_ms);
             let deliver_at_ms = times.delayed_until_ms();
             let has_expired = self.expiry.has_expired(stored.append_time_ms, times);
             if !has_expired {

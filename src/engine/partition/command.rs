@@ -353,6 +353,7 @@ impl Command {
             {
                 Level::SECOND
             }
+            Self::LeaseRecords(LeaseRecords { skips_backoff: true, .. }) => Level::SECOND,
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

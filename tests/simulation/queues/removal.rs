@@ -36,7 +36,8 @@ async fn dead_letters(client: &Client, queue: &str) -> Vec<(u64, String)> {
 
 /// Returns the offsets that a worker gets within five seconds, and finishes them.
 async fn work(client: &Client, queue: &str) -> Vec<u64> {
-    let request = api::ReceiveRequest { group: queue.into(), wait_ms: Some(5_000), ..Default::default() };
+    let request =
+        api::ReceiveRequest { group: queue.into(), wait_ms: Some(5_000), ..Default::default() };
     let mut offsets = Vec::new();
     while let [job] = &client.call(request.clone()).await.unwrap().deliveries[..] {
         offsets.push(job.offset);

@@ -5,10 +5,12 @@
 //! | `scan` | finds the matching records of filtered queues |
 //! | `upkeep` | drops expired and excess records, and starts the routing of dead letters |
 //! | `dead_letters` | publishes dead letters to their exchange |
+//! | `sqs_retention` | drops the expired messages of SQS dead-letter queues |
 //! | `webhook/` | sends the records of queues to HTTP endpoints |
 
 mod dead_letters;
 mod scan;
+mod sqs_retention;
 mod upkeep;
 mod webhook;
 
@@ -23,5 +25,6 @@ pub fn start(context: &Context, webhooks: Connector, tasks: &mut JoinSet<()>) {
     let runner = context.runner();
     tasks.spawn(runner.guard("queue_scans", scan::scan_queues(context.clone())));
     tasks.spawn(runner.guard("queue_upkeeps", upkeep::keep_up_queues(context.clone())));
+    tasks.spawn(runner.run(sqs_retention::SqsRetention(context.clone())));
     tasks.spawn(runner.guard("webhooks", webhook::send_queues(context.clone(), webhooks)));
 }

@@ -62,6 +62,9 @@ pub struct LeaseRecords {
     /// True if records that come again go before new records, in the order of their offsets.
     #[prost(bool, tag = "15")]
     pub returns_first: bool,
+    /// True if a record is due as soon as its lease ends, however often it has failed.
+    #[prost(bool, tag = "16")]
+    pub skips_backoff: bool,
 }
 
 /// Drops the oldest records that wait for a worker, until at most `length_max` are left.

@@ -634,7 +634,7 @@ impl Queue {
             // The record cannot be delivered again, so it stays removed.
             return;
         }
-        let is_shortened = record.is_shortened;
+        let skips_backoff = record.is_shortened || command.skips_backoff;
         record.end_lease();
         record.note_error(if has_space { NO_ANSWER } else { "" }, context.log_time_ms);
         if self.is_attempt(offset, &record) {
@@ -642,7 +642,7 @@ impl Queue {
         }
         if command.returns_first {
             record.due_ms = 0;
-        } else if record.failures > 1 && !is_shortened && !record.is_dead {
+        } else if record.failures > 1 && !skips_backoff && !record.is_dead {
             // The first failure has no delay, so that another worker takes over from a crashed
             // worker at once. Later failures have one: if no worker answers, the record must
             // not become a dead letter within minutes.

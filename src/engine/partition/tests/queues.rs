@@ -136,6 +136,7 @@ impl Cluster {
             generation: 0,
             breaker_failures: self.breaker_failures,
             returns_first: self.returns_first,
+            skips_backoff: false,
         }
     }
 

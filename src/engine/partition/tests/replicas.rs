@@ -104,6 +104,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         generation: ms % 2,
         breaker_failures: ms as u32 % 5,
         returns_first: ms % 7 < 3,
+        skips_backoff: ms % 11 < 4,
     });
     let settle = (id.clone(), 0..12u64, 0..1_000u64, 1..3u32, 0..4_000u64);
     let settle = settle.prop_map(|(group, offset, epoch, delivery, leader_ms)| SettleRecords {
