@@ -1,14 +1,16 @@
 //! Finds the routes that a revocation would leave behind. No I/O.
 //!
-//! A *route* is a binding, an alternate exchange, or the dead-letter route of a queue. Permissions
-//! are checked when a route is created, and it then delivers records until it is removed. So the
-//! administrator who revokes such a permission decides whether the route stays.
+//! A *route* is a binding, an alternate exchange, or the dead-letter route or `RedrivePolicy` of a
+//! queue. Permissions are checked when a route is created, and it then delivers records until it is
+//! removed. So the administrator who revokes such a permission decides whether the route stays.
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Binding, Routes, User};
 use quipu_engine::group::{DeadLetterRoute, user_of_generated};
 use quipu_protocol::proto::access::Permission::{Read, Write};
+use quipu_protocol::types::Level;
 
+use super::permission::dead_letter_queue_of;
 use crate::names::shown_route;
 
 /// Returns the routes through which a user would keep an access that it loses with a change, and
@@ -53,6 +55,16 @@ pub(super) fn outliving(
         if queue.topics.iter().any(|topic| outlives(topic, &destination)) {
             described.push(format!("dead letters of {} to {destination}", queue.name));
             routes.dead_letters_of.push(queue.id);
+        }
+    }
+    // The command that removes a policy belongs to this level.
+    if state.level() >= Level::SECOND {
+        for queue in state.groups().iter() {
+            let Some(target) = dead_letter_queue_of(state, queue) else { continue };
+            if queue.topics.iter().any(|topic| outlives(topic, &target)) {
+                described.push(format!("RedrivePolicy of {} to {target}", queue.name));
+                routes.redrive_policies_of.push(queue.id);
+            }
         }
     }
     (routes, described)

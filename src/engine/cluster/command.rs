@@ -524,6 +524,7 @@ const ADDITIONS: &[(Level, Addition)] = &[
     (Level::SECOND, has_virtual_host),
     (Level::SECOND, has_used_name),
     (Level::SECOND, changes_offset_lifetime),
+    (Level::SECOND, removes_redrive_policy),
 ];
 
 fn changes_offset_lifetime(command: &CommandKind) -> bool {
@@ -551,6 +552,11 @@ fn has_default_replicas(command: &CommandKind) -> bool {
 fn has_used_name(command: &CommandKind) -> bool {
     let CommandKind::Synchronize(sync) = command else { return false };
     sync.changes.iter().any(|change| matches!(change.kind, Some(ChangeKind::SetUsedName(_))))
+}
+
+fn removes_redrive_policy(command: &CommandKind) -> bool {
+    let CommandKind::SetUser(set) = command else { return false };
+    set.removed_routes.as_ref().is_some_and(|routes| !routes.redrive_policies_of.is_empty())
 }
 
 fn has_virtual_host(command: &CommandKind) -> bool {

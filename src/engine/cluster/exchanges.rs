@@ -20,12 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use prost::{Enumeration, Message};
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::error::Rejection;
 use super::state::{CommandResult, State};
 use crate::cluster::command::Id;
-use crate::group::{Group, GroupKind};
+use crate::group::{Group, GroupKind, UNLIMITED_FAILURES};
 
 /// Maximum size of all exchanges and bindings, in bytes. That is about 30,000 bindings. They must
 /// fit into one command, because a restore brings them back together with their queues.
@@ -151,6 +152,9 @@ pub struct Routes {
     /// The queues that lose their dead-letter route.
     #[prost(message, repeated, tag = "3")]
     pub dead_letters_of: Vec<Id>,
+    /// The queues that lose their `RedrivePolicy`, and with it their limit of attempts.
+    #[prost(message, repeated, tag = "4")]
+    pub redrive_policies_of: Vec<Id>,
 }
 
 /// The result of [`Exchanges::route`].
@@ -602,6 +606,23 @@ impl State {
             if let Ok(Group { kind: GroupKind::Queue(queue), .. }) = self.groups.group_mut(*id) {
                 queue.dead_letter_route = None;
             }
+        }
+        for id in &routes.redrive_policies_of {
+            self.remove_redrive_policy(*id);
+        }
+    }
+
+    /// DURABILITY: the dead letters stay in their queue, where an operator can redrive them.
+    fn remove_redrive_policy(&mut self, id: Id) {
+        let Ok(Group { name, kind: GroupKind::Queue(queue), .. }) = self.groups.group_mut(id)
+        else {
+            return;
+        };
+        queue.failures_max = UNLIMITED_FAILURES;
+        let name = name.clone();
+        let topic = self.topic_named(&name).map(|topic| topic.id);
+        if let Some(topic) = topic.and_then(|id| self.topics.get_mut(&id)) {
+            topic.settings.remove(REDRIVE_POLICY_KEY);
         }
     }
 
