@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use quipu_testing::Servers;
 use quipu_testing::http1::{Response, post, request, send};
 use serde_json::{Value, json};
 
@@ -191,6 +192,20 @@ async fn invalid_requests_change_nothing_and_have_the_errors_of_sqs() {
         ("TagQueue", json!({"QueueUrl": q, "Tags": tags}), "InvalidParameterValue"),
         ("UntagQueue", json!({"QueueUrl": q, "TagKeys": []}), "MissingParameter"),
         ("AddPermission", json!({"QueueUrl": q}), "UnsupportedOperation"),
+        ("PurgeQueue", json!({"QueueUrl": q, "DryRun": true}), "InvalidParameterValue"),
+        ("CreateQueue", json!({"QueueName": "q", "tags": {"a": "b"}}), "QueueAlreadyExists"),
+        (
+            "CreateQueue",
+            json!({"QueueName": "a", "Attributes": {"SqsManagedSseEnabled": "true"}}),
+            "UnsupportedOperation",
+        ),
+        (
+            "SendMessage",
+            json!({"QueueUrl": q, "MessageBody": large[1..], "MessageAttributes": {
+                "a": {"DataType": "String", "StringValue": "b"},
+            }}),
+            "InvalidParameterValue",
+        ),
     ] {
         assert_eq!(fail(address, operation, body.clone()).await, code, "{operation} {body}");
     }
@@ -348,7 +363,8 @@ async fn requests_with_many_or_deeply_nested_values_are_refused() {
     let address = cluster.nodes[0].address;
     let many = json!({"unknown": vec![json!({"": 0}); 1_000]});
     assert_eq!(fail(address, "ListQueues", many).await, "InvalidParameterValue");
-    call(address, "ListQueues", json!({"unknown": "\",[{".repeat(3_000)})).await;
+    let text = ask(address, "ListQueues", &json!({"unknown": "\",[{".repeat(3_000)})).await;
+    assert!(text.body.contains("does not know the field"), "a text is a single value");
     for parameters in
         ["&a=1".repeat(3_000), format!("&{}Id=x", "BatchRequestEntry.1.".repeat(100_000))]
     {
@@ -463,11 +479,10 @@ async fn a_move_task_is_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attributes_show_delayed_messages_and_the_setting_for_encryption() {
+async fn attributes_show_delayed_messages() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;
-    let create = json!({"QueueName": "jobs", "Attributes": {"SqsManagedSseEnabled": "true"}});
-    call(address, "CreateQueue", create).await;
+    call(address, "CreateQueue", json!({"QueueName": "jobs"})).await;
     for delay in [0, 900, 900] {
         let message = json!({"QueueUrl": url("jobs"), "MessageBody": "a", "DelaySeconds": delay});
         call(address, "SendMessage", message).await;
@@ -476,7 +491,111 @@ async fn attributes_show_delayed_messages_and_the_setting_for_encryption() {
     let found = call(address, "GetQueueAttributes", all).await["Attributes"].take();
     assert_eq!(found["ApproximateNumberOfMessages"], "1");
     assert_eq!(found["ApproximateNumberOfMessagesDelayed"], "2");
-    assert_eq!(found["SqsManagedSseEnabled"], "true");
+}
+
+async fn attributes(address: SocketAddr, queue: &str) -> Value {
+    let all = json!({"QueueUrl": url(queue), "AttributeNames": ["All"]});
+    call(address, "GetQueueAttributes", all).await["Attributes"].take()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attributes_show_what_is_in_effect_and_not_what_is_stored() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 3).await;
+    let stored = json!({"sqs.SqsManagedSseEnabled": "true", "sqs.CreatedTimestamp": "1"});
+    for (path, body) in [
+        ("TopicService/AlterTopic", json!({"name": "jobs", "set": stored})),
+        ("GroupService/AlterGroup", json!({"group": "jobs", "maxAttempts": 7, "ttlMs": 90_000})),
+    ] {
+        assert_eq!(post(address, &format!("/quipu.v1.{path}"), body.to_string()).await.status, 200);
+    }
+    let change = json!({"QueueUrl": url("jobs"), "Attributes": {"DelaySeconds": "1"}});
+    call(address, "SetQueueAttributes", change).await;
+    let found = attributes(address, "jobs").await;
+    assert_eq!(found["SqsManagedSseEnabled"], "false");
+    assert_eq!(found["MessageRetentionPeriod"], "90");
+    assert!(found["RedrivePolicy"].as_str().unwrap().contains(r#""maxReceiveCount":7"#), "{found}");
+    assert_ne!(found["LastModifiedTimestamp"], found["CreatedTimestamp"]);
+}
+
+/// Terraform waits until the queue returns each attribute that it has sent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_on_encrypted_disks_returns_the_attributes_of_terraform() {
+    let cluster = Servers::start_with(1, |config| config.limits.is_encrypted_at_rest = true).await;
+    let address = cluster.addresses()[0];
+    let sent = json!({
+        "KmsDataKeyReusePeriodSeconds": "600",
+        "MaximumMessageSize": "262144",
+        "MessageRetentionPeriod": "345600",
+        "RedriveAllowPolicy": r#"{"redrivePermission":"allowAll"}"#,
+        "SqsManagedSseEnabled": "true",
+        "VisibilityTimeout": "30",
+    });
+    call(address, "CreateQueue", json!({"QueueName": "jobs", "Attributes": sent})).await;
+    let found = attributes(address, "jobs").await;
+    for (name, value) in sent.as_object().unwrap() {
+        assert_eq!(found[name], *value, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sources_of_a_dead_letter_queue_are_listed_in_pages() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 1).await;
+    let policy = json!({"RedrivePolicy": attributes(address, "jobs").await["RedrivePolicy"]});
+    call(address, "CreateQueue", json!({"QueueName": "mails", "Attributes": policy})).await;
+    let mut list = json!({"QueueUrl": url("dead"), "MaxResults": 1});
+    let first = call(address, "ListDeadLetterSourceQueues", list.clone()).await;
+    assert_eq!(first["queueUrls"], json!([url("jobs")]));
+    list["NextToken"] = first["NextToken"].clone();
+    let second = call(address, "ListDeadLetterSourceQueues", list).await;
+    assert_eq!(second, json!({"queueUrls": [url("mails")]}));
+}
+
+/// Makes a request to SNS, and returns its status.
+async fn sns(address: SocketAddr, form: String) -> u16 {
+    let header = HEADER.replace("/sqs/", "/sns/");
+    send(address, &request("POST", "/", &header, format!("Action={form}").as_bytes())).await.status
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_sns_topic_accepts_messages_up_to_its_maximum_size() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let publish = async |topic: &str, bytes: usize| {
+        sns(address, format!("Publish&TopicArn={topic}&Message={}", "x".repeat(bytes))).await
+    };
+    let large = "Attributes.entry.1.key=MaximumMessageSize&Attributes.entry.1.value=1048576";
+    assert_eq!(sns(address, format!("CreateTopic&Name=large&{large}")).await, 200);
+    assert_eq!(publish("large", 1 << 20).await, 200);
+    assert_eq!(sns(address, "CreateTopic&Name=news".to_owned()).await, 200);
+    assert_eq!(publish("news", (256 << 10) + 1).await, 400);
+    for bytes in [1_024, 1 << 20] {
+        let set = "SetTopicAttributes&TopicArn=news&AttributeName=MaximumMessageSize";
+        assert_eq!(sns(address, format!("{set}&AttributeValue={bytes}")).await, 200);
+        assert_eq!((publish("news", bytes).await, publish("news", bytes + 1).await), (200, 400));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_not_deleted_while_its_subscription_has_a_redrive_policy() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    call(address, "CreateQueue", json!({"QueueName": "jobs"})).await;
+    assert_eq!(sns(address, "CreateTopic&Name=news".to_owned()).await, 200);
+    for (policy, status) in [("soon", 400), (r#"{"deadLetterTargetArn":"arn:dead"}"#, 200)] {
+        let subscribe = format!(
+            "Subscribe&TopicArn=news&Protocol=sqs&Endpoint=arn:jobs&Attributes.entry.1.\
+             key=RedrivePolicy&Attributes.entry.1.value={policy}"
+        );
+        assert_eq!(sns(address, subscribe).await, status);
+    }
+    let jobs = json!({"QueueUrl": url("jobs")});
+    assert_eq!(fail(address, "DeleteQueue", jobs.clone()).await, "UnsupportedOperation");
+    assert_eq!(sns(address, "DeleteTopic&TopicArn=news".to_owned()).await, 200);
+    call(address, "DeleteQueue", jobs).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -38,6 +38,7 @@ mod producers;
 mod queues;
 mod quotas;
 mod random;
+mod sqs;
 mod standby;
 mod subscriptions;
 mod tasks;

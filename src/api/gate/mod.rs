@@ -135,6 +135,11 @@ impl Gate {
         self.context().limits()
     }
 
+    /// Returns true if all nodes run this version, and none can return to the previous one.
+    pub fn is_finalized(&self) -> bool {
+        self.context().level() >= quipu_protocol::types::Level::SECOND
+    }
+
     pub fn counters(&self) -> &Arc<Counters> {
         self.context().counters()
     }

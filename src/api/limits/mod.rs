@@ -107,6 +107,8 @@ pub struct Limits {
     pub webhook_requests_max: usize,
     /// Uploads to the bucket of the cluster.
     pub bucket: BucketConfig,
+    /// True if the operator vouches that the disks and the bucket are encrypted.
+    pub is_encrypted_at_rest: bool,
 }
 
 impl Limits {
@@ -124,6 +126,7 @@ impl Default for Limits {
             peer_connections_max: 4_096,
             handshake_timeout: Duration::from_secs(5),
             body_timeout: Duration::from_secs(10),
+            is_encrypted_at_rest: false,
             connection_age_max: None,
             processing_timeout: Duration::from_secs(5 * 60),
             streams_per_connection_max: 1_000,

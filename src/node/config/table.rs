@@ -35,6 +35,13 @@ pub static KEYS: &[Key] = &[
         "Data directory",
     ),
     key(
+        "encrypted_at_rest",
+        Text("false"),
+        Kind::Switch(|c, v| c.limits.is_encrypted_at_rest = v),
+        "Declare that the disks of all nodes and the bucket are encrypted, so that SQS clients may \
+         request `SqsManagedSseEnabled`. Quipu itself encrypts no stored data",
+    ),
+    key(
         "seeds",
         Required("1@127.0.0.1:7501"),
         Kind::Seeds(|c, v| c.seeds = v),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tonic::body::Body;
 use uuid::Uuid;
 
@@ -39,8 +39,10 @@ impl Envelope {
             return Ok(query::parse(self.service.collections, &head.uri, body));
         };
         let operation = target.to_str().ok().and_then(|target| target.rsplit('.').next());
-        let request = if body.is_empty() { json!({}) } else { serde_json::from_slice(body)? };
-        Ok((operation.unwrap_or_default().to_owned(), request))
+        let operation = operation.unwrap_or_default();
+        let mut fields = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
+        query::convert_numbered(self.service.collections, operation, &mut fields);
+        Ok((operation.to_owned(), fields.into()))
     }
 
     pub(super) fn respond(self, operation: &str, content: &Value) -> Response<Body> {

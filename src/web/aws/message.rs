@@ -156,6 +156,15 @@ pub(super) fn add_trace(record: &mut LogRecord, request: &http::HeaderMap) {
 }
 
 impl NewMessage {
+    /// Returns the size that `MaximumMessageSize` limits: that of the body, and of the names, types
+    /// and values of the attributes.
+    pub(super) fn bytes(&self) -> usize {
+        let of_attributes = self.message_attributes.iter().map(|(name, attribute)| {
+            name.len() + attribute.data_type.len() + attribute.value().map_or(0, |it| it.len())
+        });
+        self.message_body.len() + of_attributes.sum::<usize>()
+    }
+
     /// Returns the record to store. It is not delivered before `deliver_at_ms`, unless that is 0.
     ///
     /// # Errors
@@ -232,15 +241,20 @@ pub(super) struct Selection {
 impl Selection {
     fn has_system(&self, name: &str) -> bool {
         let mut names = self.attribute_names.iter().chain(&self.message_system_attribute_names);
-        names.any(|selected| selected == "All" || selected == name)
+        names.any(|selected| selects(selected, name))
     }
 
     fn has(&self, name: &str) -> bool {
         self.message_attribute_names.iter().any(|selected| match selected.strip_suffix(".*") {
             Some(prefix) => name.starts_with(prefix),
-            None => selected == "All" || selected == name,
+            None => selects(selected, name),
         })
     }
+}
+
+/// Amazon documents only `All`, but also treats `*` that way.
+fn selects(selected: &str, name: &str) -> bool {
+    matches!(selected, "All" | "*") || selected == name
 }
 
 impl Message {
@@ -415,6 +429,8 @@ mod tests {
         ] {
             assert_eq!(message.attributes[name], value);
         }
+        let star = Selection { message_attribute_names: vec!["*".to_owned()], ..all() };
+        assert_eq!(received(record.clone(), &star).message_attributes, attributes);
         let selected = vec!["co.*".to_owned(), "n".to_owned()];
         let selection = Selection { message_attribute_names: selected, ..Selection::default() };
         let message = received(record, &selection);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `envelope` | the two encodings of requests and responses: AWS JSON and AWS Query |
 //! | `query` | converts the AWS Query protocol from and to JSON |
+//! | `model` | refuses the operations, fields and attributes that Quipu would not honor |
 //! | `error` | errors, with their names in both protocols |
 //! | `batch` | requests with several entries |
 //! | `message`, `store` | messages as records, and their way into a topic |
@@ -18,6 +19,7 @@ mod batch;
 mod envelope;
 mod error;
 mod message;
+mod model;
 mod query;
 mod sns;
 mod sqs;
@@ -65,6 +67,7 @@ const POLICY: &str = "Policy";
 struct Service {
     /// The name in signatures and ARNs.
     name: &'static str,
+    operations: &'static model::Operations,
     collections: &'static [query::Collection],
     /// Returns the status of an error, and its code in the AWS Query protocol.
     error_code: fn(FaultKind) -> (StatusCode, String),
@@ -166,6 +169,10 @@ impl Aws {
         let address = format!("{scheme}://{host}/{ACCOUNT}/");
         let port = Mutex::new(port);
         let caller = Caller { port, head, user, sources: self.sqs, address, signature, envelope };
+        let fields = caller.signature.service.operations.fields_of(&operation)?;
+        if caller.is_strict() {
+            model::check_fields(fields, &request)?;
+        }
         let response = if caller.signature.service.name == sns::SERVICE.name {
             sns::execute(&caller, &operation, request).await?
         } else {
@@ -227,6 +234,12 @@ impl Caller {
     /// Returns the metadata, if the user may describe a queue.
     async fn metadata(&self, queue: &str) -> Result<Arc<State>, Status> {
         Ok(self.authorize::<to::DescribeGroup>(Method::DescribeGroup, queue).await?.state())
+    }
+
+    /// Returns false during an upgrade from version 0.1, whose nodes ignore much of what this
+    /// version enforces or refuses. All nodes must treat a request alike.
+    fn is_strict(&self) -> bool {
+        self.user.gate().is_finalized()
     }
 
     fn arn(&self, name: &str) -> String {

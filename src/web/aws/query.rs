@@ -44,6 +44,28 @@ pub(super) fn parse(collections: &[Collection], uri: &Uri, body: &[u8]) -> (Stri
     (operation, request)
 }
 
+/// Converts the parameters of this protocol that a JSON request contains. Some versions of Celery
+/// send `AttributeName.1` in both protocols.
+pub(super) fn convert_numbered(
+    collections: &[Collection],
+    operation: &str,
+    fields: &mut Map<String, Value>,
+) {
+    let mut parameters = Parameters::new();
+    fields.retain(|name, value| match value {
+        Value::String(text) if name.contains('.') => {
+            parameters.insert(name.clone(), std::mem::take(text));
+            false
+        }
+        _ => true,
+    });
+    if !parameters.is_empty()
+        && let Value::Object(converted) = object(collections, Some(operation), parameters)
+    {
+        fields.extend(converted);
+    }
+}
+
 /// Converts the parameters of a request, or those of an entry if there is no `operation`. Entries
 /// have no entries, so a client cannot choose the depth of the recursion.
 fn object(collections: &[Collection], operation: Option<&str>, parameters: Parameters) -> Value {
@@ -64,7 +86,14 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
         let item_name = item_name.split('.').next().unwrap_or_default();
         // An empty list is a parameter without a value.
         object.retain(|name, value| name != item_name || value != "");
-        let Some(items) = numbered.remove(item_name).map(BTreeMap::into_values) else { continue };
+        // Clients omit the number when they select a single attribute.
+        if name.ends_with("AttributeNames")
+            && let Some(item) = object.remove(item_name)
+        {
+            object.insert((*name).to_owned(), json!([item]));
+        }
+        let items = numbered.remove(item_name).or_else(|| numbered.remove(*name));
+        let Some(items) = items.map(BTreeMap::into_values) else { continue };
         let value = match shape {
             Shape::List => items.flat_map(Parameters::into_values).collect(),
             Shape::Entries if operation.is_none() => continue,
@@ -73,17 +102,20 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
         };
         object.insert((*name).to_owned(), value);
     }
+    // An unknown list must reach the check that refuses unknown fields.
+    object.extend(numbered.into_keys().map(|name| (format!("{name}.N"), true.into())));
     object.into()
 }
 
-/// Returns the key and the value of an item. The value is `Value`, or the fields `Value.*`.
+/// Returns the key and the value of an item. The value is `Value`, or else the other fields.
 fn map_entry(mut item: Parameters) -> (String, Value) {
     let key = item.remove("Name").or(item.remove("Key")).or(item.remove("key")).unwrap_or_default();
-    let field =
-        |(name, value): (String, String)| Some((name.strip_prefix("Value.")?.to_owned(), value));
+    let field = |(name, value): (String, String)| {
+        (name.strip_prefix("Value.").unwrap_or(&name).to_owned(), value)
+    };
     match item.remove("Value").or(item.remove("value")) {
-        Some(text) => (key, text.into()),
-        None => (key, item.into_iter().filter_map(field).collect()),
+        Some(text) if item.is_empty() => (key, text.into()),
+        _ => (key, item.into_iter().map(field).collect()),
     }
 }
 
@@ -181,6 +213,21 @@ mod tests {
         ("Entries", "{operation}Entry", Shape::Entries),
         ("Tags", "Tag", Shape::Map("Key")),
     ];
+
+    #[test]
+    fn no_parameter_is_lost() {
+        let collections = &[("AttributeNames", "AttributeName", Shape::List)];
+        for (form, expected) in [
+            ("AttributeName=All", json!({"AttributeNames": ["All"]})),
+            ("AttributeNames.1=All", json!({"AttributeNames": ["All"]})),
+            ("Color.1=red", json!({"Color.N": true})),
+        ] {
+            assert_eq!(parse(collections, &Uri::from_static("/"), form.as_bytes()).1, expected);
+        }
+        let mut fields = Map::from_iter([("AttributeName.1".to_owned(), json!("All"))]);
+        convert_numbered(collections, "Receive", &mut fields);
+        assert_eq!(Value::from(fields), json!({"AttributeNames": ["All"]}));
+    }
 
     proptest! {
         #[test]

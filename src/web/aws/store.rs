@@ -2,8 +2,10 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use prost::Message as _;
+use quipu_api::peer::CallError;
+use quipu_engine::partition::{MESSAGE_ID_MS, MESSAGE_IDS_MAX};
 use quipu_protocol::proto::error::detail_of;
-use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
 use tonic::Status;
@@ -81,7 +83,7 @@ pub(super) async fn store(
             attributes_md5: md5_of_attributes(&message.message_attributes),
             sequence_number: None,
         };
-        outcomes.push(prepare(message, rules).map(|mut record| {
+        outcomes.push(prepare(message, rules, caller.is_strict()).map(|mut record| {
             add_trace(&mut record, &caller.head.headers);
             records.push((id, record));
             sent
@@ -136,7 +138,7 @@ pub(super) async fn produce(
             Ok(response) => (response, None),
             Err(status) => match first_with_id(&status) {
                 Some(first) => (first, None),
-                None => (partly_stored(&status), Some(status.into())),
+                None => (partly_stored(&status), Some(explain(caller, name, status))),
             },
         };
         let topic = Uuid::try_parse(&response.topic_id).unwrap_or_default();
@@ -149,6 +151,29 @@ pub(super) async fn produce(
         }
     }
     (stored, None)
+}
+
+/// Converts the error of a Produce call. SDKs retry a message above the rate of a FIFO queue
+/// without a word, so `quipu doctor` reports that error.
+fn explain(caller: &Caller, topic: &str, status: Status) -> Fault {
+    let Some(detail) = above_rate(topic, &status) else { return status.into() };
+    let fault = Fault::new(FaultKind::ServiceUnavailable, detail.message.clone());
+    caller.user.for_method(Method::Produce.name()).note_refusal(&CallError::from(detail).into());
+    fault
+}
+
+/// Describes an error that says that a partition remembers no further deduplication ids.
+fn above_rate(topic: &str, status: &Status) -> Option<api::ErrorDetail> {
+    let detail = detail_of(status);
+    if detail.metadata.get("limit")? != "message ids" {
+        return None;
+    }
+    let rate = MESSAGE_IDS_MAX as i64 * 1_000 / MESSAGE_ID_MS;
+    let message = format!(
+        "{topic} accepts at most {MESSAGE_IDS_MAX} messages in five minutes, or {rate} a second, \
+         in each partition"
+    );
+    Some(api::ErrorDetail { message, ..detail })
 }
 
 /// Returns the position of the message that has used a deduplication id first. By Amazon's rule, a
@@ -173,11 +198,15 @@ fn partly_stored(status: &Status) -> api::ProduceResponse {
 }
 
 /// Returns the record of a message.
-fn prepare(message: NewMessage, rules: Rules) -> Result<api::LogRecord, Fault> {
-    let bytes = message.message_body.len() as u64;
+fn prepare(message: NewMessage, rules: Rules, is_strict: bool) -> Result<api::LogRecord, Fault> {
+    if message.message_body.is_empty() {
+        return Err(Fault::new(FaultKind::InvalidParameterValue, "the message has an empty body"));
+    }
+    let bytes = if is_strict { message.bytes() } else { message.message_body.len() };
     let bytes_max = rules.bytes_max;
-    if message.message_body.is_empty() || bytes > bytes_max {
-        let message = format!("the message has {bytes} bytes: use 1 to {bytes_max}");
+    if bytes as u64 > bytes_max {
+        let message =
+            format!("the message has {bytes} bytes with its attributes: use at most {bytes_max}");
         return Err(Fault::new(FaultKind::InvalidParameterValue, message));
     }
     let delay = message.delay_seconds.unwrap_or(rules.delay_seconds);
@@ -219,5 +248,23 @@ fn deduplication_id(message: &NewMessage, rules: Rules, is_fifo: bool) -> Result
         Ok(format!("{id}\0{}", group.unwrap_or_default()))
     } else {
         Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_api::Error;
+    use quipu_engine::partition::{Rejection, RequestError};
+
+    use super::*;
+
+    #[test]
+    fn the_error_of_a_busy_fifo_queue_names_the_queue_and_its_rate() {
+        let full = RequestError::Rejected(Rejection::TooManyMessageIds { max: MESSAGE_IDS_MAX });
+        let detail = above_rate("a.fifo", &Error::from(full).into()).unwrap();
+        let noted = Error::from(CallError::from(detail)).detail();
+        assert_eq!(noted.reason(), api::ErrorReason::Overloaded);
+        assert!(noted.message.starts_with("a.fifo") && noted.message.contains("333 a second"));
+        assert_eq!(above_rate("a.fifo", &Error::QueueTooLong.into()), None);
     }
 }

@@ -19,6 +19,7 @@ use quipu::kafka::messages::describe::{
 use quipu::kafka::messages::records::MetadataRequest;
 use quipu::proto::Method;
 use quipu::proto::v1::Permission::{Group, Manage, Read, Write};
+use quipu::proto::v1::{DeleteUserRequest, RouteAction};
 use quipu::tls::TlsConfig;
 use quipu_testing::amqp::{bind, durable, exchange};
 use quipu_testing::tls::{admin_token, files};
@@ -173,6 +174,31 @@ async fn a_dead_letter_queue_does_not_look_empty_without_access_to_its_sources()
     }
     for (token, status) in [(&operator, 403), (&admin, 200), (&operator, 200)] {
         assert_eq!(call(token, "PurgeQueue", json!({"QueueUrl": "/dlq"})).await.0, status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_user_needs_a_decision_about_its_redrive_policy() {
+    let site = Site::start().await;
+    let admin = admin_token(&site.tls);
+    let policy = json!({"deadLetterTargetArn": QUEUE_ARN, "maxReceiveCount": 1}).to_string();
+    let create = json!({"QueueName": "own", "Attributes": {"RedrivePolicy": policy}});
+    let grants = [(Manage, "own"), (Read, "own"), (Group, "own"), (Write, "t")];
+    for (name, action) in [("first", RouteAction::Keep), ("second", RouteAction::Unbind)] {
+        let user = create_user(&site.admin, name, &grants).await;
+        assert_eq!(call_aws(&site.channel, &user, "sqs", "CreateQueue", &create).await.0, 200);
+        let mut delete = DeleteUserRequest { name: name.to_owned(), routes: 0 };
+        let refused = site.admin.call(delete.clone()).await.unwrap_err();
+        assert!(refused.to_string().contains("RedrivePolicy of own to t"), "{refused}");
+        delete.set_routes(action);
+        site.admin.call(delete).await.unwrap();
+
+        let list = json!({"QueueUrl": "/t"});
+        let (_, sources) =
+            call_aws(&site.channel, &admin, "sqs", "ListDeadLetterSourceQueues", list).await;
+        let attempts = site.admin.describe_group("own").await.unwrap().max_attempts;
+        let is_kept = action == RouteAction::Keep;
+        assert_eq!((sources.contains("/own"), attempts), (is_kept, Some(is_kept.into())));
     }
 }
 
@@ -359,17 +385,10 @@ impl Site {
 
     async fn aws(&self, token: &Token) -> Vec<Row> {
         let receipt = &self.ids.receipt;
-        let entry = json!({
-            "Id": "a", "MessageBody": "x", "ReceiptHandle": receipt, "VisibilityTimeout": 1,
-        });
-        let mut fields = json!({
-            "QueueName": "t", "QueueUrl": "/t", "SourceArn": QUEUE_ARN, "Entries": [entry],
-            "Attributes": {"DelaySeconds": "1"}, "Tags": {"a": "b"}, "TagKeys": ["a"],
-        });
-        fields.as_object_mut().unwrap().extend(entry.as_object().unwrap().clone());
         let mut rows = Vec::new();
         for operation in operations_in(include_str!("../../../src/web/aws/sqs/mod.rs")) {
-            let outcome = call_aws(&self.channel, token, "sqs", operation, &fields).await;
+            let fields = sqs_request(operation, receipt);
+            let outcome = call_aws(&self.channel, token, "sqs", operation, fields).await;
             let mut row = Row::of_http(operation, !AWS_LISTS.contains(&operation), outcome);
             // This operation reports the error of each entry in its body.
             row.is_refused |= operation == "ChangeMessageVisibilityBatch"
@@ -387,11 +406,19 @@ impl Site {
                 }
                 _ => format!("TopicArn={TOPIC_ARN}"),
             };
-            let fields = format!(
-                "{named}&Name=news&Protocol=sqs&Endpoint={QUEUE_ARN}&Message=x&\
-                 AttributeName=RawMessageDelivery&AttributeValue=true&PublishBatchRequestEntries.\
-                 member.1.Id=a&PublishBatchRequestEntries.member.1.Message=x"
-            );
+            let fields = match operation {
+                "CreateTopic" => "Name=news".to_owned(),
+                "Subscribe" => format!("{named}&Protocol=sqs&Endpoint={QUEUE_ARN}"),
+                "Publish" => format!("{named}&Message=x"),
+                "PublishBatch" => format!(
+                    "{named}&PublishBatchRequestEntries.member.1.Id=a&PublishBatchRequestEntries.\
+                     member.1.Message=x"
+                ),
+                "SetSubscriptionAttributes" | "SetTopicAttributes" => {
+                    format!("{named}&AttributeName=RawMessageDelivery&AttributeValue=true")
+                }
+                _ => named,
+            };
             let outcome = call_aws(&self.channel, token, "sns", operation, fields).await;
             rows.push(Row::of_http(operation, !AWS_LISTS.contains(&operation), outcome));
         }
@@ -433,6 +460,28 @@ fn amqp_methods() -> Vec<codec::Method> {
     }
     assert!(methods.len() > 60, "only {} methods were found", methods.len());
     methods
+}
+
+/// Returns a valid request for the queue `t`.
+fn sqs_request(operation: &str, receipt: &str) -> serde_json::Value {
+    let mut fields = match operation.trim_end_matches("Batch") {
+        "ListQueues" => return json!({}),
+        "CreateQueue" | "GetQueueUrl" => return json!({"QueueName": "t"}),
+        "ListMessageMoveTasks" | "StartMessageMoveTask" => return json!({"SourceArn": QUEUE_ARN}),
+        "ChangeMessageVisibility" => json!({"ReceiptHandle": receipt, "VisibilityTimeout": 1}),
+        "DeleteMessage" => json!({"ReceiptHandle": receipt}),
+        "SendMessage" => json!({"MessageBody": "x"}),
+        "SetQueueAttributes" => json!({"Attributes": {"DelaySeconds": "1"}}),
+        "TagQueue" => json!({"Tags": {"a": "b"}}),
+        "UntagQueue" => json!({"TagKeys": ["a"]}),
+        _ => json!({}),
+    };
+    if operation.ends_with("Batch") {
+        fields["Id"] = "a".into();
+        fields = json!({"Entries": [fields]});
+    }
+    fields["QueueUrl"] = "/t".into();
+    fields
 }
 
 /// Returns the operations in the function `execute` of an AWS service.

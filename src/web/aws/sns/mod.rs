@@ -7,6 +7,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `model` | the operations, fields and attributes that are honored or refused |
 //! | `topics` | requests about topics and their tags |
 //! | `subscriptions` | requests about subscriptions |
 //! | `policy` | translates filter policies into filters |
@@ -16,6 +17,7 @@
 //! node, which every user may read. And `DeleteTopic` ends the subscriptions of other users'
 //! queues.
 
+pub(super) mod model;
 pub(super) mod notification;
 mod policy;
 mod subscriptions;
@@ -34,7 +36,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
+pub(super) use self::subscriptions::check_deletable;
 use super::error::{Fault, FaultKind};
+use super::model::unknown_operation;
 use super::query::Shape::{Entries, List, Map};
 use super::{Caller, Service, run};
 
@@ -43,6 +47,7 @@ const PAGE_SIZE: usize = 100;
 
 pub(super) static SERVICE: Service = Service {
     name: "sns",
+    operations: &model::OPERATIONS,
     error_code,
     collections: &[
         ("Attributes", "Attributes.entry", Map("key")),
@@ -109,7 +114,7 @@ pub(super) async fn execute(
         "Subscribe" => run(caller, request, subscriptions::subscribe).await,
         "TagResource" | "UntagResource" => run(caller, request, topics::change_tags).await,
         "Unsubscribe" => run(caller, request, subscriptions::unsubscribe).await,
-        _ => Err(invalid(format!("Quipu does not support {operation:?}"))),
+        _ => Err(unknown_operation(operation)),
     }
 }
 

@@ -21,8 +21,6 @@ use crate::aws::message::{
 use crate::aws::store::{Rules, Sent, store};
 use crate::aws::{Caller, FIFO};
 
-/// The limits of SNS.
-const MESSAGE_BYTES_MAX: u64 = 256 << 10;
 const SUBJECT_CHARACTERS_MAX: usize = 100;
 
 #[derive(Debug, Deserialize)]
@@ -132,7 +130,8 @@ async fn publish_all(
         topic.settings.get(&format!("{PREFIX}{name}")).is_some_and(|found| found == value)
     };
     let rules = Rules {
-        bytes_max: MESSAGE_BYTES_MAX,
+        bytes_max: topics::message_bytes_max(topic),
+        // Each queue adds its own delay.
         delay_seconds: 0,
         deduplicates_content: has("ContentBasedDeduplication", "true"),
         deduplicates_by_group: has("FifoThroughputScope", "MessageGroup"),

@@ -3,18 +3,22 @@
 
 use std::sync::Arc;
 
+use quipu_api::access::dead_letter_queue_in;
+use quipu_engine::cluster::State;
 use quipu_engine::group::{Group, Subscription};
 use quipu_protocol::proto::v1::{self as api, LogBoundary};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::model::SUBSCRIPTION;
 use super::topics::{self, topic_name};
 use super::{
     Attributes, ListRequest, Named, PREFIX, SetAttribute, below, catch_up, invalid, newest,
     newest_view, normalize, page, policy, prefixed,
 };
 use crate::aws::error::{Fault, FaultKind};
+use crate::aws::model::Attribute;
 use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, at, name_in_arn};
 
 /// The attribute that each subscription of an SNS client has.
@@ -193,20 +197,31 @@ async fn store(
 }
 
 /// Checks an attribute, and normalizes its value.
-fn check(name: &str, value: &mut str) -> Result<(), Fault> {
+fn check(name: &str, value: &mut String) -> Result<(), Fault> {
     normalize(name, value);
-    match (name, &*value) {
-        (RAW, "true" | "false")
-        | (SCOPE, "MessageAttributes" | "MessageBody" | "")
-        | (FILTER_POLICY, _) => Ok(()),
-        // These have no effect, because the way from a topic to a queue cannot fail.
-        ("DeliveryPolicy" | "RedrivePolicy" | "SubscriptionRoleArn", _) => Ok(()),
-        (RAW, _) => Err(Fault::attribute(name, value, "true or false")),
-        (SCOPE, _) => Err(Fault::attribute(name, value, "MessageAttributes or MessageBody")),
-        _ => {
-            Err(invalid(format!("Quipu does not support the attribute {name:?} of a subscription")))
+    // An empty value restores the default.
+    if value.is_empty() && matches!(SUBSCRIPTION.find(name)?, Attribute::Honored(_)) {
+        return Ok(());
+    }
+    SUBSCRIPTION.check(name, value)
+}
+
+/// Fails if a queue has a subscription with a `RedrivePolicy`.
+///
+/// DURABILITY: such a policy asks to keep the messages that cannot reach the queue. A queue reads
+/// its messages from the topic, so it misses one only after its deletion.
+pub(in crate::aws) fn check_deletable(state: &State, queue: &str) -> Result<(), Fault> {
+    for (_, subscription) in subscribers(state.groups().named(queue).into_iter()) {
+        if attribute(subscription, "RedrivePolicy").and_then(dead_letter_queue_in).is_some() {
+            let topic = attribute(subscription, TOPIC_ARN).unwrap_or_default();
+            let message = format!(
+                "the subscription of queue {queue} to {topic} has a RedrivePolicy, but later \
+                 messages would not reach its dead-letter queue: unsubscribe first"
+            );
+            return Err(Fault::new(FaultKind::UnsupportedOperation, message));
         }
     }
+    Ok(())
 }
 
 /// Returns the attributes of a subscription, including the defaults.

@@ -12,13 +12,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use super::model::TOPIC;
 use super::subscriptions::subscribers;
 use super::{
     Attributes, ListRequest, Named, PREFIX, SetAttribute, below, invalid, newest, newest_view,
     normalize, page, prefixed,
 };
 use crate::aws::error::{Fault, FaultKind};
-use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, POLICY, check_name, check_policy, name_in_arn};
+use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, POLICY, check_name, name_in_arn};
 
 /// The longest name of a topic, without [`PREFIX`].
 const NAME_BYTES_MAX: usize = 245;
@@ -29,6 +30,10 @@ const TAG_PREFIX: &str = "sns.tag.";
 /// deletion.
 pub(super) const SALT: &str = "sns.deduplication.salt";
 const TAGS_MAX: usize = 50;
+const MAXIMUM_SIZE: &str = "MaximumMessageSize";
+const MESSAGE_BYTES_DEFAULT: u64 = 256 << 10;
+/// The size limit for the records of a topic that has a `MaximumMessageSize`.
+const RECORD_BYTES_MIN: u32 = 2 << 20;
 /// Terraform fails for a topic without a policy.
 const DEFAULT_POLICY: &str = r#"{"Version":"2008-10-17","Statement":[]}"#;
 
@@ -87,15 +92,24 @@ pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Valu
     let allowed = may_describe(caller, &arn).await?;
     let name = topic_name(&arn);
     let mut config: HashMap<_, _> =
-        prefixed(PREFIX, attributes.clone()).chain(prefixed(TAG_PREFIX, tags)).collect();
+        prefixed(PREFIX, attributes.clone()).chain(prefixed(TAG_PREFIX, tags.clone())).collect();
+    if attributes.contains_key(MAXIMUM_SIZE) {
+        config.extend([room_for_large_messages()]);
+    }
     config.insert("retention".to_owned(), "subscribed".to_owned());
     loop {
         let state = newest(&allowed).await?;
         let created = match state.topic_named(&name) {
             Some(topic) if !topic.is_retired() => {
-                let known = shown(topic);
+                let mut known = shown(topic);
+                known.insert(MAXIMUM_SIZE.to_owned(), message_bytes_max(topic).to_string());
                 if attributes.iter().any(|(name, value)| known.get(name) != Some(value)) {
                     return Err(invalid("the topic exists with other attributes"));
+                }
+                let known = below(TAG_PREFIX, &topic.settings);
+                let has_tags = tags.iter().all(|(name, value)| known.get(name) == Some(value));
+                if !has_tags && caller.is_strict() {
+                    return Err(invalid("the topic exists with other tags"));
                 }
                 Ok(())
             }
@@ -223,43 +237,45 @@ pub(super) async fn set_attribute(
     let allowed = may_describe(caller, &arn).await?;
     // A deleted topic stays until its queues have finished its messages. `alter` would change such
     // a topic, but `find` refuses it.
-    find(&*newest(&allowed).await?, &arn)?;
+    let record_bytes_max = find(&*newest(&allowed).await?, &arn)?.config.record_bytes_max;
     check(&attribute_name, &mut attribute_value, arn.ends_with(FIFO))?;
     let key = format!("{PREFIX}{attribute_name}");
     if attribute_value.is_empty() {
-        alter(caller, &arn, HashMap::new(), vec![key]).await
-    } else {
-        alter(caller, &arn, [(key, attribute_value)].into(), Vec::new()).await
+        return alter(caller, &arn, HashMap::new(), vec![key]).await;
     }
+    let mut set = HashMap::from([(key, attribute_value)]);
+    if attribute_name == MAXIMUM_SIZE && record_bytes_max < Some(RECORD_BYTES_MIN) {
+        set.extend([room_for_large_messages()]);
+    }
+    alter(caller, &arn, set, Vec::new()).await
 }
 
 /// Checks an attribute, and normalizes its value.
-fn check(name: &str, value: &mut str, is_fifo: bool) -> Result<(), Fault> {
+fn check(name: &str, value: &mut String, is_fifo: bool) -> Result<(), Fault> {
     normalize(name, value);
-    let value = &*value;
-    let require = |is_valid: bool, expected| {
-        if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, expected)) }
+    TOPIC.check(name, value)?;
+    let expected = match name {
+        "FifoTopic" if *value != is_fifo.to_string() => {
+            "true if the name ends in .fifo, and otherwise false"
+        }
+        "ContentBasedDeduplication" | "FifoThroughputScope" if !is_fifo && value != "false" => {
+            "a topic whose name ends in .fifo"
+        }
+        _ => return Ok(()),
     };
-    match name {
-        POLICY => check_policy(value),
-        "FifoTopic" => require(
-            value == is_fifo.to_string(),
-            "true if the name ends in .fifo, and otherwise false",
-        ),
-        "ContentBasedDeduplication" => require(
-            value == "false" || (is_fifo && value == "true"),
-            "false, or true for a FIFO topic",
-        ),
-        "FifoThroughputScope" => require(
-            is_fifo && matches!(value, "Topic" | "MessageGroup"),
-            "Topic or MessageGroup, for a FIFO topic",
-        ),
-        "KmsMasterKeyId" => require(value.is_empty(), "encrypted disks on the nodes instead"),
-        // These have no effect.
-        "DeliveryPolicy" | "DisplayName" | "SignatureVersion" | "TracingConfig" => Ok(()),
-        _ if name.ends_with("FeedbackSampleRate") || name.ends_with("FeedbackRoleArn") => Ok(()),
-        _ => Err(invalid(format!("Quipu does not support the attribute {name:?} of a topic"))),
-    }
+    Err(Fault::attribute(name, value, expected))
+}
+
+/// Returns the size limit of a topic's messages, in bytes.
+pub(super) fn message_bytes_max(topic: &Topic) -> u64 {
+    let set = topic.settings.get(&format!("{PREFIX}{MAXIMUM_SIZE}"));
+    set.and_then(|bytes| bytes.parse().ok()).unwrap_or(MESSAGE_BYTES_DEFAULT)
+}
+
+/// Returns the setting with which a topic accepts the largest `MaximumMessageSize`. A record is
+/// larger than its message, so the default limit of 1 MiB is too low.
+fn room_for_large_messages() -> (String, String) {
+    ("max.record.bytes".to_owned(), RECORD_BYTES_MIN.to_string())
 }
 
 pub(super) async fn list_tags(caller: &Caller, request: Named) -> Result<Value, Fault> {

@@ -11,6 +11,7 @@ use quipu_api::tasks::join_limited;
 use quipu_api::topic_settings::LAST_MOVE_TASK;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::Method;
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{
     Delivery, DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
     RedriveRecordsRequest,
@@ -19,9 +20,9 @@ use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::queues::{OfQueue, describe};
+use super::queues::{LISTED_MAX, describe};
 use super::settings::Settings;
-use super::{Caller, name_in};
+use super::{Caller, name_in, number};
 use crate::aws::error::{Fault, FaultKind};
 use crate::aws::store::produce;
 use crate::aws::{name_in_arn, sns};
@@ -59,18 +60,40 @@ impl Sources {
     }
 }
 
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListSources {
+    queue_url: String,
+    #[serde(default, deserialize_with = "number")]
+    max_results: Option<u32>,
+    /// The name of the first queue of the page.
+    #[serde(default)]
+    next_token: String,
+}
+
 #[derive(Debug, Serialize)]
 pub(super) struct SourceQueues {
     #[serde(rename = "queueUrls")]
     queue_urls: Vec<String>,
+    #[serde(rename = "NextToken", skip_serializing_if = "Option::is_none")]
+    next_token: Option<String>,
 }
 
-pub(super) async fn list_sources(caller: &Caller, request: OfQueue) -> Result<SourceQueues, Fault> {
+pub(super) async fn list_sources(
+    caller: &Caller,
+    request: ListSources,
+) -> Result<SourceQueues, Fault> {
     let name = name_in(&request.queue_url)?;
+    let count = request.max_results.unwrap_or(LISTED_MAX);
+    if !(1..=LISTED_MAX).contains(&count) {
+        return Err(Fault::value("MaxResults", &count.to_string(), &format!("1 to {LISTED_MAX}")));
+    }
     describe(caller, name).await?;
-    let sources = caller.sources_of(&*caller.metadata(name).await?, name);
-    let queue_urls = sources.iter().map(|source| caller.url(source)).collect();
-    Ok(SourceQueues { queue_urls })
+    let mut sources = caller.sources_of(&*caller.metadata(name).await?, name);
+    sources.sort();
+    let mut sources = sources.into_iter().filter(|source| *source >= request.next_token);
+    let queue_urls = sources.by_ref().take(count as usize).map(|it| caller.url(&it)).collect();
+    Ok(SourceQueues { queue_urls, next_token: sources.next() })
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,12 +141,16 @@ pub(super) async fn move_messages(
             || queue.dead_letters_from(source).await.map_err(Status::from)? > 0
         {
             caller.check(&request).await?;
-            requests.push(request);
+            requests.push((source, request));
         }
     }
     let mut moved = 0;
     let mut expired = 0;
-    for request in requests {
+    for (source, request) in requests {
+        if needs_copies(caller, &worker.state(), source) {
+            moved += renew(caller, &worker.state(), source).await?;
+            continue;
+        }
         let redriven = caller.call(request).await?;
         moved += redriven.records;
         expired += redriven.expired;
@@ -142,6 +169,41 @@ pub(super) async fn move_messages(
     };
     note_task(&worker, name, &task).await;
     Ok(MoveTask { task_handle: format!("{name}-{started_timestamp}") })
+}
+
+/// Returns true if the dead letters of a queue should return to it as new messages, and can.
+///
+/// DURABILITY: in SQS, a moved message begins a new retention period. A redriven record keeps its
+/// age, so a queue with a time to live could drop it before a worker receives it.
+fn needs_copies(caller: &Caller, state: &State, name: &str) -> bool {
+    let Some(queue) = state.groups().named(name) else { return false };
+    if queue.settings().ttl_ms == 0 {
+        return false;
+    }
+    if state.own_topic(queue, name).is_none() || queue.is_selective(name) {
+        // The queue might not receive the copies.
+        return false;
+    }
+    if !state.other_readers(queue, &queue.name).is_empty() {
+        // Other groups would receive the messages a second time.
+        return false;
+    }
+    let filter = Some(FailedRecordFilter { group: name.to_owned(), ..Default::default() });
+    let list = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
+    caller.user.has(Permission::Write, name) && caller.user.may(&list)
+}
+
+/// Stores the dead letters of a queue as new messages of that queue. Returns their number.
+async fn renew(caller: &Caller, state: &State, name: &str) -> Result<u64, Fault> {
+    let mut filter = FailedRecordFilter { group: name.to_owned(), ..Default::default() };
+    let count = DropRecordsRequest {
+        filter: Some(filter.clone()),
+        validate_only: true,
+        ..Default::default()
+    };
+    // Without this limit, the task would also move the copies that fail meanwhile.
+    filter.failed_until_ms = Some(caller.call(count).await?.last_failed_ms);
+    transfer(caller, state, filter, name).await
 }
 
 /// The result of the last `StartMessageMoveTask` of a dead-letter queue.
@@ -213,8 +275,7 @@ fn check_keeps_messages(state: &State, name: &str) -> Result<(), Fault> {
 /// its policy is removed.
 ///
 /// DURABILITY: users know the dead letters as the messages of that other queue, so they must stay
-/// there. Each one is copied before it is dropped. If the request fails in between, its repetition
-/// copies some messages a second time.
+/// there.
 pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
     let state = caller.metadata(name).await?;
     let Some(target) = Settings(state.topic_named(name)).dead_letter_queue() else {
@@ -229,13 +290,35 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
             return Ok(());
         }
     }
-    let filter = Some(FailedRecordFilter { group: name.to_owned(), ..Default::default() });
-    let mut request = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
+    let filter = FailedRecordFilter { group: name.to_owned(), ..Default::default() };
+    transfer(caller, &state, filter, &target).await.map(drop)
+}
+
+/// Replaces the selected dead letters with new messages in the queue `target`. Returns their
+/// number.
+///
+/// DURABILITY: each letter is copied before it is dropped. If the request fails in between, its
+/// repetition copies some messages a second time.
+async fn transfer(
+    caller: &Caller,
+    state: &State,
+    filter: FailedRecordFilter,
+    target: &str,
+) -> Result<u64, Fault> {
+    let name = &filter.group.clone();
+    let mut request =
+        ListFailedRecordsRequest { filter: Some(filter), with_records: true, ..Default::default() };
+    let mut count = 0;
     loop {
-        let page = caller.call(request.clone()).await?;
-        if !page.records.is_empty() {
-            check_keeps_messages(&state, &target)?;
+        let mut page = caller.call(request.clone()).await?;
+        if name == target {
+            // DURABILITY: the queue remains, so it keeps the letters that cannot be read.
+            page.records.retain(|letter| letter.record.is_some());
         }
+        if !page.records.is_empty() {
+            check_keeps_messages(state, target)?;
+        }
+        count += page.records.len() as u64;
         let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
         let records = page.records.into_iter().filter_map(|letter| {
             // The copy is no longer in the topic of its subscription, so it needs its SNS envelope
@@ -249,7 +332,7 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
                 append_time_ms: first_failed_ms,
                 ..Delivery::default()
             };
-            sns::notification::wrap(&state, name, letter).record
+            sns::notification::wrap(state, name, letter).record
         });
         let without_ids = records.map(|mut record| {
             // DURABILITY: a dead letter does not expire, but its copy is an ordinary record.
@@ -257,7 +340,7 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
             (String::new(), record)
         });
         let without_ids = without_ids.collect();
-        if let (_, Some(fault)) = produce(caller, &target, without_ids).await {
+        if let (_, Some(fault)) = produce(caller, target, without_ids).await {
             return Err(fault);
         }
         let drops: Vec<_> = drops.into_iter().map(|request| caller.call(request)).collect();
@@ -265,7 +348,7 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
             dropped?;
         }
         if page.next_page_token.is_empty() {
-            return Ok(());
+            return Ok(count);
         }
         request.page_token = page.next_page_token;
     }

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Buf as _;
 use futures_util::future::join_all;
 use quipu_api::gate::{Authorized, to};
 use quipu_api::receipt::Receipt;
@@ -78,6 +80,7 @@ pub(super) struct ReceiveMessage {
     visibility_timeout: Option<u64>,
     #[serde(default, deserialize_with = "number")]
     wait_time_seconds: Option<u32>,
+    receive_request_attempt_id: Option<String>,
     #[serde(flatten)]
     selection: Selection,
 }
@@ -112,8 +115,11 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
             return Err(Fault::value(name, &value.to_string(), &expected));
         }
     }
-    let demand =
-        Demand { count, lease_ms: (lease * 1_000).max(LEASE_MS_MIN), wait_ms: wait * 1_000 };
+    let lease_ms = (lease * 1_000).max(LEASE_MS_MIN);
+    // Amazon defines the id only for FIFO queues.
+    let attempt_id = request.receive_request_attempt_id.as_deref();
+    let attempt_id = attempt_id.filter(|id| !id.is_empty() && name.ends_with(FIFO)).map(call_id_of);
+    let demand = Demand { count, lease_ms, wait_ms: wait * 1_000, attempt_id };
     let received = wait_for_messages(caller, &worker, name, demand).await?;
     if lease == 0 && !received.is_empty() {
         // A VisibilityTimeout of 0 leaves the messages visible. A lease has a minimum length, so
@@ -145,6 +151,12 @@ struct Demand {
     count: u32,
     lease_ms: u64,
     wait_ms: u32,
+    /// The hash of the `ReceiveRequestAttemptId`.
+    attempt_id: Option<u64>,
+}
+
+fn call_id_of(attempt_id: &str) -> u64 {
+    digest(&SHA256, attempt_id.as_bytes()).as_ref().get_u64_le()
 }
 
 /// Records, each with the queue whose dead letter it is.
@@ -212,9 +224,12 @@ async fn receive_own(
     caller: &Caller,
     worker: &Authorized<to::UseGroup>,
     name: &str,
-    Demand { count, lease_ms, wait_ms }: Demand,
+    Demand { count, lease_ms, wait_ms, attempt_id }: Demand,
 ) -> Result<Vec<api::Delivery>, Fault> {
-    let (call_id, repetition) = caller.attempt();
+    let (invocation_id, retries) = caller.attempt();
+    let call_id = attempt_id.or(invocation_id);
+    // Nothing shows whether a program uses its id for the first time, so each call is a repetition.
+    let mut repetition = retries.saturating_add(attempt_id.is_some().into());
     let has_subscriptions =
         worker.state().groups().named(name).is_some_and(|queue| !queue.subscriptions.is_empty());
     let mut deliveries: Vec<api::Delivery> = Vec::new();
@@ -232,6 +247,16 @@ async fn receive_own(
         };
         let found = match caller.call(receive).await {
             Ok(found) => found.deliveries,
+            // The SDK counts its retries anew for each call of the program. So an earlier call with
+            // this id can have had a higher number, and this call seems to be a late one.
+            Err(status)
+                if status.code() == Code::FailedPrecondition
+                    && attempt_id.is_some()
+                    && repetition < u32::MAX =>
+            {
+                repetition = u32::MAX;
+                continue;
+            }
             Err(status) if deliveries.is_empty() => return Err(missing(status, name)),
             Err(_) => break,
         };

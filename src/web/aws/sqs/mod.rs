@@ -5,6 +5,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `model` | the operations, fields and attributes that are honored or refused |
 //! | `queues` | requests about queues |
 //! | `messages` | requests about messages |
 //! | `dead_letters` | dead-letter queues |
@@ -15,6 +16,7 @@
 
 mod dead_letters;
 mod messages;
+pub(super) mod model;
 mod queues;
 mod settings;
 
@@ -24,12 +26,14 @@ use quipu_protocol::proto::Method;
 use serde_json::Value;
 
 pub(super) use self::dead_letters::Sources;
-use super::error::{Fault, FaultKind};
+use super::error::Fault;
+use super::model::unknown_operation;
 use super::query::Shape::{Entries, List, Map};
 use super::{Caller, Nothing, Service, number, run};
 
 pub(super) static SERVICE: Service = Service {
     name: "sqs",
+    operations: &model::OPERATIONS,
     error_code: |kind| (kind.status(), kind.names().1),
     collections: &[
         ("AttributeNames", "AttributeName", List),
@@ -113,9 +117,6 @@ pub(super) async fn execute(
         "StartMessageMoveTask" => run(caller, request, dead_letters::move_messages).await,
         "TagQueue" => run(caller, request, queues::tag).await,
         "UntagQueue" => run(caller, request, queues::untag).await,
-        _ => {
-            let message = format!("Quipu does not support {operation:?}");
-            Err(Fault::new(FaultKind::UnsupportedOperation, message))
-        }
+        _ => Err(unknown_operation(operation)),
     }
 }

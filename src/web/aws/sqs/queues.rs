@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::gate::{Spare, to};
 use quipu_api::peer::{CallSource, RequestContext};
+use quipu_engine::group::UNLIMITED_FAILURES;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::proto::{Method, v1 as api};
@@ -17,30 +18,20 @@ use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::settings::{self, CREATED, Changes, Settings, tag_key};
+use super::model::QUEUE;
+use super::settings::{self, CREATED, Changes, MODIFIED, Settings, tag_key};
 use super::{Caller, Nothing, name_in, number};
 use crate::aws::error::{Fault, FaultKind};
-use crate::aws::{FIFO, at, check_name};
+use crate::aws::{FIFO, at, check_name, sns};
 
 const NAME_BYTES_MAX: usize = 80;
 /// Number of queues that a response lists.
-const LISTED_MAX: u32 = 1_000;
+pub(super) const LISTED_MAX: u32 = 1_000;
 /// Attributes that count messages.
 const COUNTS: [&str; 3] = [
     "ApproximateNumberOfMessages",
     "ApproximateNumberOfMessagesDelayed",
     "ApproximateNumberOfMessagesNotVisible",
-];
-
-/// Names that clients can only read.
-const OTHERS: [&str; 7] = [
-    "All",
-    COUNTS[0],
-    COUNTS[1],
-    COUNTS[2],
-    "CreatedTimestamp",
-    "LastModifiedTimestamp",
-    "QueueArn",
 ];
 
 /// A request that only names its queue.
@@ -77,18 +68,27 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         );
         return Err(Fault::new(FaultKind::InvalidParameterValue, message));
     }
-    let changes = Changes::of(request.attributes, is_fifo)?;
+    let changes = Changes::of(caller, request.attributes, is_fifo)?;
+    let tags = settings::tags(request.tags, &BTreeMap::new())?;
     check_dead_letter_queue(caller, &changes, is_fifo).await?;
     let url = QueueUrl { queue_url: caller.url(&name) };
-    let max_attempts = changes.max_attempts_or_default();
+    let differs = || {
+        let message = format!("the queue {name:?} exists with other attributes or tags");
+        Fault::new(FaultKind::QueueNameExists, message)
+    };
     match describe(caller, &name).await {
         // Such a queue has no topic for its attributes.
-        Ok(queue) if !queue.topics.contains(&name) => return Ok(url),
+        Ok(queue) if !queue.topics.contains(&name) => {
+            if caller.is_strict() && !is_as_requested(caller, &name, &changes, &tags).await? {
+                return Err(differs());
+            }
+            return Ok(url);
+        }
         Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
         Err(fault) => return Err(fault),
     }
     let mut config = changes.set.clone();
-    config.extend(settings::tags(request.tags, &BTreeMap::new())?);
+    config.extend(tags.clone());
     config.insert(CREATED.to_owned(), (now_ms() / 1_000).to_string());
 
     let mode = if is_fifo { GroupMode::KeyedQueue } else { GroupMode::Queue };
@@ -96,7 +96,8 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         name: name.clone(),
         mode: mode.into(),
         own_topic: Some(api::OwnTopic { partition_count: 1, config }),
-        max_attempts,
+        max_attempts: changes.max_attempts.unwrap_or(UNLIMITED_FAILURES),
+        ttl_ms: changes.ttl_ms.unwrap_or(0),
         ..api::CreateGroupRequest::default()
     };
     let Err(status) = caller.call(group.clone()).await else { return Ok(url) };
@@ -104,12 +105,11 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
     if !matches!(reason, Some(ErrorReason::GroupExists | ErrorReason::TopicExists)) {
         return Err(status.into());
     }
-    if !Settings(caller.metadata(&name).await?.topic_named(&name)).include(&changes.set) {
+    if !is_as_requested(caller, &name, &changes, &tags).await? {
         if reason == Some(ErrorReason::GroupExists) {
-            let message = format!("the queue {name:?} exists with other attributes");
-            return Err(Fault::new(FaultKind::QueueNameExists, message));
+            return Err(differs());
         }
-        alter(caller, &name, changes.set, Vec::new()).await?;
+        alter(caller, &name, changes.set.into_iter().chain(tags).collect(), Vec::new()).await?;
     }
     if reason == Some(ErrorReason::GroupExists) {
         return Ok(url);
@@ -121,6 +121,19 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         Err(status) if reason_of(&status) != Some(ErrorReason::GroupExists) => Err(status.into()),
         _ => Ok(url),
     }
+}
+
+/// Returns true if an existing queue or topic has the attributes and tags of a `CreateQueue`.
+async fn is_as_requested(
+    caller: &Caller,
+    name: &str,
+    changes: &Changes,
+    tags: &HashMap<String, String>,
+) -> Result<bool, Fault> {
+    let state = caller.metadata(name).await?;
+    let settings = Settings(state.topic_named(name));
+    let has_tags = tags.iter().all(|(key, value)| settings.get(key) == Some(value.as_str()));
+    Ok(changes.are_applied(caller, &state, name) && (has_tags || !caller.is_strict()))
 }
 
 /// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be
@@ -244,7 +257,9 @@ pub(super) async fn attributes(
     request: GetAttributes,
 ) -> Result<QueueAttributes, Fault> {
     let name = name_in(&request.queue_url)?;
-    settings::check_names(&request.attribute_names, &OTHERS)?;
+    for selected in &request.attribute_names {
+        QUEUE.find(selected)?;
+    }
     let is_selected = |name: &str| {
         request.attribute_names.iter().any(|selected| selected == "All" || selected == name)
     };
@@ -255,12 +270,8 @@ pub(super) async fn attributes(
         describe(caller, name).await?;
         BTreeMap::new()
     };
-    attributes.extend(Settings(caller.metadata(name).await?.topic_named(name)).shown());
+    attributes.extend(settings::in_effect(caller, &*caller.metadata(name).await?, name));
     attributes.insert("QueueArn".to_owned(), caller.arn(name));
-    // The time of changes is not known.
-    if let Some(created) = attributes.get("CreatedTimestamp").cloned() {
-        attributes.insert("LastModifiedTimestamp".to_owned(), created);
-    }
     attributes.retain(|name, _| is_selected(name));
     Ok(QueueAttributes { attributes })
 }
@@ -325,7 +336,8 @@ pub(super) struct SetAttributes {
 }
 
 /// Serves `SetQueueAttributes`. The attributes are stored in the configuration of the topic. A
-/// `RedrivePolicy` also changes the maximum number of attempts of the group.
+/// `RedrivePolicy` also changes the maximum number of attempts of the group, and a
+/// `MessageRetentionPeriod` its time to live.
 ///
 /// These are separate calls, so the permissions for later calls are checked before the first
 /// change.
@@ -335,32 +347,42 @@ pub(super) async fn set_attributes(
 ) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
     let is_fifo = name.ends_with(FIFO);
-    let changes = Changes::of(request.attributes, is_fifo)?;
+    let changes = Changes::of(caller, request.attributes, is_fifo)?;
     check_dead_letter_queue(caller, &changes, is_fifo).await?;
-    let Changes { set, reset, max_attempts, dead_letter_queue } = changes;
-    let group = max_attempts.map(|_| api::AlterGroupRequest {
+    let Changes { mut set, reset, max_attempts, mut ttl_ms, dead_letter_queue } = changes;
+    set.insert(MODIFIED.to_owned(), (now_ms() / 1_000).to_string());
+    if ttl_ms.is_some() {
+        // Programs set the same period at each start, and need no permission for the group then.
+        let queue = caller.authorize::<to::DescribeGroup>(Method::DescribeGroup, name).await?;
+        let state = queue.newest_state().await.map_err(Status::from)?;
+        let current_ms = state.groups().named(name).map_or(0, |queue| queue.settings().ttl_ms);
+        ttl_ms = ttl_ms.filter(|ttl_ms| *ttl_ms != current_ms);
+    }
+    let group = (max_attempts.is_some() || ttl_ms.is_some()).then(|| api::AlterGroupRequest {
         group: name.to_owned(),
         max_attempts,
+        ttl_ms,
         ..api::AlterGroupRequest::default()
     });
     if let Some(group) = &group {
         caller.check(group).await?;
-
-        // `group` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is the
-        // target of the new policy, or `None` if the request removes the policy.
-        if dead_letter_queue
+        describe(caller, name).await.map_err(|fault| missing(fault, name))?;
+    }
+    // `max_attempts` is set only if the request has a `RedrivePolicy`, so `dead_letter_queue` is
+    // the target of the new policy, or `None` if the request removes the policy.
+    if max_attempts.is_some()
+        && dead_letter_queue
             != Settings(caller.metadata(name).await?.topic_named(name)).dead_letter_queue()
-        {
-            let topic = api::AlterTopicRequest {
-                name: name.to_owned(),
-                set: set.clone(),
-                reset: reset.clone(),
-            };
-            caller.check(&topic).await?;
-            // The existing dead letters must stay in the old dead-letter queue. `hand_over` finds
-            // that queue in the old policy, so it runs before the policy changes.
-            super::dead_letters::hand_over(caller, name).await?;
-        }
+    {
+        let topic = api::AlterTopicRequest {
+            name: name.to_owned(),
+            set: set.clone(),
+            reset: reset.clone(),
+        };
+        caller.check(&topic).await?;
+        // The existing dead letters must stay in the old dead-letter queue. `hand_over` finds that
+        // queue in the old policy, so it runs before the policy changes.
+        super::dead_letters::hand_over(caller, name).await?;
     }
     alter(caller, name, set, reset).await?;
     if let Some(group) = group {
@@ -397,7 +419,10 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
     describe(caller, name).await.map_err(|fault| missing(fault, name))?;
     let group =
         api::DeleteGroupRequest { group: name.to_owned(), force: true, with_shared_topics: false };
-    caller.check(&group).await?;
+    let allowed = caller.check(&group).await?;
+    if caller.is_strict() {
+        sns::check_deletable(&*allowed.newest_state().await.map_err(Status::from)?, name)?;
+    }
     super::dead_letters::hand_over(caller, name).await?;
     caller.call(group).await.map_err(|status| missing(status, name))?;
     Ok(Nothing {})

@@ -1,58 +1,55 @@
-//! The attributes and tags of a queue. Quipu lacks some of them. The configuration of the topic has
-//! these as `sqs.NAME`.
+//! The attributes and tags of a queue. The configuration of its topic has them as `sqs.NAME`.
+//!
+//! Two attributes take effect through settings of the queue: `MessageRetentionPeriod` through its
+//! time to live, and `maxReceiveCount` through its limit of attempts. An operator can change these
+//! settings directly, so responses report them, and not the stored text.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::RangeInclusive;
 
 use quipu_api::access::dead_letter_queue_in;
+use quipu_api::queue::sqs::{RETENTION_SECONDS_DEFAULT, ttl_ms_for};
 use quipu_api::topic_settings::{LAST_MOVE_TASK, SQS_PREFIX as PREFIX};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Topic;
+use quipu_engine::group::UNLIMITED_FAILURES;
+use quipu_engine::partition::FAILURES_MAX;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::model::QUEUE;
 use crate::aws::error::{Fault, FaultKind};
-use crate::aws::{POLICY, check_policy, name_in_arn};
+use crate::aws::model::unsupported;
+use crate::aws::{Caller, FIFO, name_in_arn};
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue.
 /// Its value is the time, in seconds since 1970.
 pub(super) const CREATED: &str = "sqs.CreatedTimestamp";
+/// The key with the time of the last `SetQueueAttributes`.
+pub(super) const MODIFIED: &str = "sqs.LastModifiedTimestamp";
 const TAG_PREFIX: &str = "sqs.tag.";
-/// Number of failures that make a message a dead letter, in a queue without a policy for them.
-const ATTEMPTS_DEFAULT: u32 = 1_000;
+const RECEIVE_COUNT_MAX: u32 = 1_000;
 const TAGS_MAX: usize = 50;
 const TAG_BYTES_MAX: usize = 256;
 
-/// An attribute that is a number.
-struct Number {
-    name: &'static str,
-    default: u64,
-    allowed: RangeInclusive<u64>,
-}
-
-const NUMBERS: [Number; 5] = [
-    Number { name: "DelaySeconds", default: 0, allowed: 0..=900 },
-    Number { name: "MaximumMessageSize", default: 1 << 20, allowed: 1_024..=1 << 20 },
-    // Has no effect: messages stay until they are finished.
-    Number { name: "MessageRetentionPeriod", default: 345_600, allowed: 60..=1_209_600 },
-    Number { name: "ReceiveMessageWaitTimeSeconds", default: 0, allowed: 0..=20 },
-    Number { name: "VisibilityTimeout", default: 30, allowed: 0..=43_200 },
-];
-/// The attributes of FIFO queues, with their values. The first one is the default.
-const FIFO: [(&str, &[&str]); 4] = [
-    ("FifoQueue", &["true"]),
-    ("ContentBasedDeduplication", &["false", "true"]),
-    ("DeduplicationScope", &["queue", "messageGroup"]),
-    ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
-];
+const RETENTION: &str = "MessageRetentionPeriod";
 const REDRIVE_POLICY: &str = "RedrivePolicy";
-/// Has no effect: Quipu leaves the encryption of its files to the disks. Amazon's default is
-/// `true`, so many templates have it.
 const ENCRYPTION: &str = "SqsManagedSseEnabled";
-/// Attributes for which Quipu has other means.
-const UNSUPPORTED: [(&str, &str); 2] = [
-    ("KmsMasterKeyId", "encrypt the disks of the nodes"),
-    ("RedriveAllowPolicy", "`quipu user grant`"),
+const FIFO_QUEUE: &str = "FifoQueue";
+/// The attributes that are numbers, with their defaults.
+const NUMBERS: [(&str, u64); 5] = [
+    ("DelaySeconds", 0),
+    ("MaximumMessageSize", 1 << 20),
+    (RETENTION, RETENTION_SECONDS_DEFAULT),
+    ("ReceiveMessageWaitTimeSeconds", 0),
+    ("VisibilityTimeout", 30),
+];
+/// The attributes that only FIFO queues have, with their defaults.
+const OF_FIFO: [(&str, &str); 4] = [
+    (FIFO_QUEUE, "true"),
+    ("ContentBasedDeduplication", "false"),
+    ("DeduplicationScope", "queue"),
+    ("FifoThroughputLimit", "perQueue"),
 ];
 
 /// A policy for dead letters.
@@ -84,7 +81,13 @@ impl RedrivePolicy {
             serde_json::Value::String(text) => text.parse().ok()?,
             other => other.as_u64()?,
         };
-        u32::try_from(count).ok().filter(|count| (1..=ATTEMPTS_DEFAULT).contains(count))
+        u32::try_from(count).ok().filter(|count| (1..=RECEIVE_COUNT_MAX).contains(count))
+    }
+
+    /// Returns the attribute with this `maxReceiveCount`.
+    fn to_text(&self, attempts: u32) -> String {
+        json!({"deadLetterTargetArn": self.dead_letter_target_arn, "maxReceiveCount": attempts})
+            .to_string()
     }
 
     /// Returns the name of the dead-letter queue.
@@ -102,6 +105,8 @@ pub(super) struct Changes {
     pub(super) reset: Vec<String>,
     /// The number of failures that make a message a dead letter, if it changes.
     pub(super) max_attempts: Option<u32>,
+    /// The time to live of the queue, if the request has a `MessageRetentionPeriod`.
+    pub(super) ttl_ms: Option<u64>,
     /// The queue that will show the dead letters, if it changes.
     pub(super) dead_letter_queue: Option<String>,
 }
@@ -109,28 +114,36 @@ pub(super) struct Changes {
 impl Changes {
     /// # Errors
     /// An attribute is unknown, not supported or has an invalid value.
-    pub(super) fn of(attributes: BTreeMap<String, String>, is_fifo: bool) -> Result<Self, Fault> {
+    pub(super) fn of(
+        caller: &Caller,
+        attributes: BTreeMap<String, String>,
+        is_fifo: bool,
+    ) -> Result<Self, Fault> {
         let mut changes = Self::default();
         for (name, mut value) in attributes {
-            if let Some((_, instead)) = UNSUPPORTED.iter().find(|(other, _)| *other == name) {
-                if value.is_empty() || value == "false" {
-                    continue;
+            QUEUE.check(&name, &mut value)?;
+            check_fifo(&name, &value, is_fifo)?;
+            match name.as_str() {
+                REDRIVE_POLICY => {
+                    let policy = RedrivePolicy::parse(&value)?;
+                    let attempts = policy.as_ref().and_then(RedrivePolicy::attempts);
+                    changes.max_attempts = Some(attempts.unwrap_or(UNLIMITED_FAILURES));
+                    if let (Some(policy), Some(attempts)) = (policy, attempts) {
+                        changes.dead_letter_queue = Some(policy.target().to_owned());
+                        value = policy.to_text(attempts);
+                    }
                 }
-                let message = format!("the attribute {name} is not supported: {instead}");
-                return Err(Fault::new(FaultKind::UnsupportedOperation, message));
-            }
-            if name == REDRIVE_POLICY {
-                let policy = RedrivePolicy::parse(&value)?;
-                let attempts = policy.as_ref().and_then(RedrivePolicy::attempts);
-                changes.max_attempts = Some(attempts.unwrap_or(ATTEMPTS_DEFAULT));
-                if let (Some(policy), Some(attempts)) = (policy, attempts) {
-                    changes.dead_letter_queue = Some(policy.target().to_owned());
-                    let arn = policy.dead_letter_target_arn;
-                    value = json!({"deadLetterTargetArn": arn, "maxReceiveCount": attempts})
-                        .to_string();
+                // DURABILITY: a node of version 0.1 would raise the period without raising the time
+                // to live. So the period is only stored while the cluster can have such a node.
+                RETENTION if caller.is_strict() => {
+                    changes.ttl_ms = value.parse().ok().map(ttl_ms_for);
                 }
-            } else {
-                check(&name, &value, is_fifo)?;
+                ENCRYPTION if value == "true" && caller.is_strict() && !is_encrypted(caller) => {
+                    let reason = "the nodes do not encrypt their files; encrypt the disks and the \
+                                  bucket, and then set the server setting encrypted_at_rest=true";
+                    return Err(unsupported("SqsManagedSseEnabled=true", reason));
+                }
+                _ => {}
             }
             let key = format!("{PREFIX}{name}");
             if value.is_empty() {
@@ -142,55 +155,76 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Returns the number of failures that make a message a dead letter in a new queue.
-    pub(super) fn max_attempts_or_default(&self) -> u32 {
-        self.max_attempts.unwrap_or(ATTEMPTS_DEFAULT)
+    /// Returns true if an existing queue or topic has all these values already.
+    ///
+    /// A stored value counts even if it is not in effect, because many programs repeat their
+    /// `CreateQueue` at each start.
+    pub(super) fn are_applied(&self, caller: &Caller, state: &State, queue: &str) -> bool {
+        let settings = Settings(state.topic_named(queue));
+        let reported = in_effect(caller, state, queue);
+        self.set.iter().all(|(key, value)| {
+            let name = &key[PREFIX.len()..];
+            let stored = settings.get(key);
+            let is_off = value == "false" && stored.is_none();
+            is_off || stored == Some(value.as_str()) || reported.get(name) == Some(value)
+        })
     }
 }
 
-/// Checks the name and the value of an attribute that a client sets, other than `RedrivePolicy`.
-fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
-    if let Some(number) = NUMBERS.iter().find(|number| number.name == name) {
-        let allowed = &number.allowed;
-        if value.parse::<u64>().is_ok_and(|value| allowed.contains(&value)) {
-            return Ok(());
-        }
-        let expected = format!("{} to {}", allowed.start(), allowed.end());
-        return Err(Fault::attribute(name, value, &expected));
+/// Checks that an attribute fits the kind of its queue.
+fn check_fifo(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
+    if is_fifo && name == FIFO_QUEUE && value != "true" {
+        return Err(Fault::attribute(name, value, "true"));
     }
-    if name == POLICY {
-        return check_policy(value);
-    }
-    if name == ENCRYPTION {
-        let is_valid = matches!(value, "true" | "false");
-        return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, "true or false")) };
-    }
-    match FIFO.iter().find(|(other, _)| *other == name) {
-        Some((_, allowed)) if is_fifo && allowed.contains(&value) => Ok(()),
-        Some((_, allowed)) if is_fifo => Err(Fault::attribute(name, value, &allowed.join(" or "))),
-        // A standard queue accepts an attribute of FIFO queues if the attribute is switched off.
-        Some(_) if value == "false" => Ok(()),
-        Some(_) => Err(Fault::attribute(name, value, "a queue whose name ends in .fifo")),
-        None => Err(unknown(name)),
-    }
-}
-
-fn unknown(name: &str) -> Fault {
-    let message = format!("the attribute {name:?} does not exist");
-    Fault::new(FaultKind::InvalidAttributeName, message)
-}
-
-/// Checks the names of attributes that a client reads. It cannot set the attributes in `others`.
-pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault> {
-    let numbers = NUMBERS.iter().map(|number| number.name);
-    let lists = FIFO.iter().map(|(name, _)| *name).chain(UNSUPPORTED.iter().map(|(name, _)| *name));
-    let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY, ENCRYPTION, POLICY]).collect();
-    for name in names {
-        if !known.contains(&name.as_str()) && !others.contains(&name.as_str()) {
-            return Err(unknown(name));
-        }
+    // A standard queue accepts an attribute of FIFO queues if the attribute is switched off.
+    if !is_fifo && value != "false" && OF_FIFO.iter().any(|(other, _)| *other == name) {
+        return Err(Fault::attribute(name, value, "a queue whose name ends in .fifo"));
     }
     Ok(())
+}
+
+fn is_encrypted(caller: &Caller) -> bool {
+    caller.user.gate().limits().is_encrypted_at_rest
+}
+
+/// Returns the attributes of a queue that are in effect, without its ARN and its counts.
+pub(super) fn in_effect(caller: &Caller, state: &State, name: &str) -> BTreeMap<String, String> {
+    let settings = Settings(state.topic_named(name));
+    let queue = state.groups().named(name).map(|queue| queue.settings());
+    let mut attributes = BTreeMap::new();
+    let mut set = |name: &str, value: String| attributes.insert(name.to_owned(), value);
+    for (name, default) in NUMBERS {
+        set(name, default.to_string());
+    }
+    if name.ends_with(FIFO) && queue.is_some_and(|queue| queue.is_keyed) {
+        for (name, default) in OF_FIFO {
+            set(name, default.to_owned());
+        }
+    }
+    set(ENCRYPTION, is_encrypted(caller).to_string());
+    if let Some(created) = settings.get(CREATED) {
+        set(&MODIFIED[PREFIX.len()..], created.to_owned());
+    }
+    for (name, value) in settings.stored() {
+        set(name, value.to_owned());
+    }
+    if let Some(queue) = queue
+        && let Some(Ok(Some(policy))) = settings.get(REDRIVE_POLICY_KEY).map(RedrivePolicy::parse)
+    {
+        let attempts = if queue.failures_max == 0 { FAILURES_MAX } else { queue.failures_max };
+        set(REDRIVE_POLICY, policy.to_text(attempts));
+    }
+    if caller.is_strict() {
+        let seconds = match queue.map_or(0, |queue| queue.ttl_ms) {
+            0 => RETENTION_SECONDS_DEFAULT,
+            ttl_ms => ttl_ms.div_ceil(1_000),
+        };
+        set(RETENTION, seconds.to_string());
+        if !is_encrypted(caller) {
+            set(ENCRYPTION, false.to_string());
+        }
+    }
+    attributes
 }
 
 /// Returns the keys and values of tags. `before` has the current tags of the queue.
@@ -231,8 +265,8 @@ impl Settings<'_> {
     /// # Panics
     /// If there is no such attribute.
     pub(super) fn number(&self, name: &str) -> u64 {
-        let number = NUMBERS.iter().find(|number| number.name == name);
-        let default = number.expect("the attribute exists").default;
+        let number = NUMBERS.into_iter().find(|(other, _)| *other == name);
+        let (_, default) = number.expect("the attribute exists");
         let set = self.get(&format!("{PREFIX}{name}")).and_then(|value| value.parse().ok());
         set.unwrap_or(default)
     }
@@ -245,29 +279,12 @@ impl Settings<'_> {
         self.get(&format!("{PREFIX}{name}")) == Some(value)
     }
 
-    /// Returns true if all values are set already, or are the defaults.
-    pub(super) fn include(&self, set: &HashMap<String, String>) -> bool {
-        let shown = self.shown();
-        let is_set =
-            |(key, value): (&String, &String)| shown.get(&key[PREFIX.len()..]) == Some(value);
-        set.iter().all(is_set)
-    }
-
-    /// Returns the attributes that clients can set.
-    pub(super) fn shown(&self) -> BTreeMap<String, String> {
-        let numbers = NUMBERS.iter().map(|number| (number.name, number.default.to_string()));
-        let defaults = numbers.chain([(ENCRYPTION, false.to_string())]);
-        let mut shown: BTreeMap<String, String> =
-            defaults.map(|(name, value)| (name.to_owned(), value)).collect();
+    /// Returns the names and values of the stored attributes.
+    fn stored(&self) -> impl Iterator<Item = (&str, &str)> {
         let config = self.0.into_iter().flat_map(|topic| &topic.settings);
-        for (key, value) in
-            config.filter(|(key, _)| !key.starts_with(TAG_PREFIX) && *key != LAST_MOVE_TASK)
-        {
-            if let Some(name) = key.strip_prefix(PREFIX) {
-                shown.insert(name.to_owned(), value.clone());
-            }
-        }
-        shown
+        config
+            .filter(|(key, _)| !key.starts_with(TAG_PREFIX) && *key != LAST_MOVE_TASK)
+            .filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.as_str())))
     }
 
     pub(super) fn tags(&self) -> BTreeMap<String, String> {
