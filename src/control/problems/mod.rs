@@ -11,6 +11,7 @@ mod partitions;
 mod queues;
 mod settings;
 mod silence;
+mod sqs;
 mod subscriptions;
 mod summary;
 mod transactions;
@@ -340,6 +341,7 @@ async fn of_offsets(
                 "create the topics, or stop the members",
             ));
         }
+        findings.extend(sqs::check(state, group));
         findings.extend(subscriptions::check(group, &lag(group)));
         findings.extend(queues::of_conflicts(state, group));
         findings.extend(queues::of_bindings(state, group));

@@ -230,8 +230,13 @@ fn of_refused(call: &RefusedCall) -> Finding {
             }
         }
         ErrorReason::UnknownTopic => (error.message.as_str(), MISSING_TOPIC_REMEDY),
-        ErrorReason::Overloaded => {
+        ErrorReason::Overloaded
+            if error.metadata.get("limit").is_some_and(|it| it != "message ids") =>
+        {
             (error.message.as_str(), "end unused transactions: see `quipu transaction list`")
+        }
+        ErrorReason::Overloaded => {
+            (error.message.as_str(), "spread the message groups over several queues or topics")
         }
         ErrorReason::TlsRequired => {
             ("it does not use TLS", "give it ca.crt and a token: see `quipu user create --help`")
