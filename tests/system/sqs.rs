@@ -106,6 +106,16 @@ async fn workers_with_boto3_process_each_message_although_the_leader_is_killed()
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{errors}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn everything_in_the_models_of_botocore_is_classified() {
+    let tls = optional();
+    let nodes = Cluster::start_with(1, |node| node.set_tls(&tls)).await;
+    let script = r#"python "$SOURCES/models.py""#;
+    let output =
+        programs::shell("sqs-models", script, TIMEOUT, |shell| prepare(shell, &nodes, &tls)).await;
+    expect_success("the comparison with the models", &output);
+}
+
 /// A program that sends messages, and then processes them with two workers. It prints what it does
 /// with each.
 struct Program {
