@@ -90,9 +90,9 @@ enum Subcommand {
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct RouteArgs {
-    /// Also remove the bindings, alternate exchanges and dead-letter routes that depend on the
-    /// revoked permissions. Without this option or --keep-routes, the command lists them and
-    /// changes nothing
+    /// Also remove the bindings, alternate exchanges, dead-letter routes and SQS redrive policies
+    /// that depend on the revoked permissions. Without this option or --keep-routes, the command
+    /// lists them and changes nothing
     #[arg(long)]
     unbind: bool,
     /// Let these routes keep delivering records
