@@ -10,8 +10,9 @@ use quipu_api::exchange::publish::KEY_BYTES_MAX;
 use quipu_api::group::admin::SESSION_TIMEOUT_MS;
 use quipu_api::names::stored_name;
 use quipu_engine::group::{
-    DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, PRIORITY_ARGUMENT, QueueSettings,
-    Start, StartOffset, UNLIMITED_FAILURES, priority_level, priority_topic,
+    DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, PRIORITY_ARGUMENT,
+    ProcessingTimeout, QueueSettings, Start, StartOffset, UNLIMITED_FAILURES, priority_level,
+    priority_topic,
 };
 use quipu_engine::partition::FAILURES_MAX;
 use uuid::Uuid;
@@ -19,6 +20,7 @@ use uuid::Uuid;
 use super::codec::methods::QueueDeclare;
 use super::codec::{Table, Value};
 use super::exception::{Code, Exception};
+use super::timeout;
 
 /// The longest time to live: ten years, as in RabbitMQ.
 pub(super) const TTL_MS_MAX: u64 = 315_360_000_000;
@@ -67,6 +69,9 @@ pub(super) fn queue_of(
             failures_max,
             max_length: arguments.max_length()?,
             dead_letter_route: arguments.dead_letter_route(virtual_host)?,
+            // A later declaration may change this argument, so it is not among those to repeat.
+            processing_timeout: timeout::given_ms(&declare.arguments)
+                .map(ProcessingTimeout::declared),
             declaration: Some(Declaration {
                 virtual_host: virtual_host.to_owned(),
                 name: name.to_owned(),

@@ -136,6 +136,7 @@ impl Channel {
                 },
                 result = self.publishes.confirm_next() => result,
                 ended = self.consumers.next_ended() => self.consumers.handle_end(ended).await,
+                exception = self.deliveries.timed_out() => Err(exception),
             };
             if let Err(exception) = result {
                 return Ending::Exception(exception);

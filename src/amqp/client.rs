@@ -13,7 +13,7 @@ use quipu_engine::group::{Group, Member, QueueRole};
 use quipu_engine::wait;
 use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::stream;
-use quipu_protocol::types::{Id, now_ms};
+use quipu_protocol::types::{Id, Level, now_ms};
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -75,6 +75,12 @@ impl Client {
 
     pub(super) fn gate(&self) -> &Gate {
         &self.server.gate
+    }
+
+    /// Returns false while the cluster can still return to version 0.1. Until then, it accepts what
+    /// that version accepts, and stores nothing that it would misread.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.gate().topology().level() >= Level::SECOND
     }
 
     pub(super) fn caller(&self) -> Caller {

@@ -27,11 +27,11 @@ use super::codec::methods::{
     BasicCancel, BasicCancelOk, BasicConsume, BasicConsumeOk, BasicGet, BasicGetEmpty, BasicGetOk,
     BasicQos, BasicQosOk, QueueDeclare,
 };
-use super::deliveries::{Deliveries, Envelope, LEASE};
+use super::deliveries::{Deliveries, Envelope, LEASE, Terms};
 use super::dispatcher::{Consumer, Registration};
 use super::exception::{Code, Exception};
 use super::prefetch::Prefetch;
-use super::{call, count, queues};
+use super::{call, count, queues, timeout};
 
 /// The name with which a client consumes the replies to its requests, without declaring a queue.
 pub(super) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -188,6 +188,7 @@ impl Consumers {
             deliveries: self.deliveries.clone(),
             tag,
             priority,
+            timeout_ms: timeout::given_ms(&consume.arguments),
             prefetch: if consume.no_ack { None } else { Some(limits) },
             is_active: AtomicBool::new(!queue.has_single_active_consumer()),
             last_turn: AtomicU64::new(0),
@@ -343,7 +344,8 @@ impl Consumers {
                 }
                 continue;
             };
-            self.deliveries.deliver(found.queue(), delivery, get.no_ack, None, |envelope| {
+            let terms = Terms { no_ack: get.no_ack, credits: None, timeout_ms: None };
+            self.deliveries.deliver(found.queue(), delivery, terms, |envelope| {
                 let Envelope { delivery_tag, redelivered, exchange, routing_key } = envelope;
                 BasicGetOk {
                     delivery_tag,

@@ -3,6 +3,7 @@
 //! In AMQP, a consumer keeps a message for as long as its channel is open. In a queue, a worker
 //! keeps a record until its lease ends. So the node extends the lease of each delivery, and returns
 //! the records when the channel closes. If the node itself fails, the leases end after [`LEASE`].
+//! A client that holds a message beyond its [processing timeout](super::timeout) loses its channel.
 //!
 //! If a lease ends although the channel is open, for example during a network partition, another
 //! consumer can get the message, too. The late acknowledgement then has no effect.
@@ -13,8 +14,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_api::Error;
+use quipu_api::counters::add;
 use quipu_api::exchange::message::{Message, REJECTED};
-use quipu_api::gate::{HeldReceipt, Leased};
+use quipu_api::gate::{Caller, HeldReceipt, Leased};
 use quipu_api::names::name_of;
 use quipu_api::queue::settle::RECEIPTS_MAX;
 use quipu_engine::group::{Group, UNLIMITED_FAILURES};
@@ -23,12 +25,12 @@ use quipu_protocol::proto::v1::{AckRequest, Delivery, ExtendRequest, NackRequest
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::call;
 use super::client::Client;
 use super::codec::Method;
 use super::exception::{Code, Exception};
 use super::prefetch::Credit;
 use super::user_id::checked_message;
+use super::{call, timeout};
 
 /// The length of each lease, and so the time after which the messages of a failed node come again.
 pub(super) const LEASE: Duration = Duration::from_secs(15);
@@ -56,6 +58,16 @@ pub(super) struct Envelope {
     pub(super) routing_key: String,
 }
 
+/// The terms on which a client receives a message.
+pub(super) struct Terms {
+    /// True if the message is finished as soon as it is sent.
+    pub(super) no_ack: bool,
+    /// The credits of the consumer and of the channel. `None` if the delivery does not count.
+    pub(super) credits: Option<[Credit; 2]>,
+    /// The processing timeout that the consumer has chosen, in milliseconds.
+    pub(super) timeout_ms: Option<u64>,
+}
+
 /// The deliveries of a channel.
 #[derive(Debug)]
 pub(super) struct Deliveries {
@@ -66,6 +78,8 @@ pub(super) struct Deliveries {
     has_outcomes: Notify,
     /// Wakes [`Self::keep_leases`] when there are leases to extend.
     has_leases: Notify,
+    /// Wakes [`Self::timed_out`].
+    has_overdue: Notify,
     /// Locked while outcomes are stored.
     storing: tokio::sync::Mutex<()>,
 }
@@ -88,8 +102,9 @@ struct Lease {
     queue: Arc<Group>,
     receipt: HeldReceipt,
     leased_at: Instant,
-    /// The credits of the consumer and of the channel. `None` if the delivery does not count.
+    /// See [`Terms`].
     credits: Option<[Credit; 2]>,
+    timeout_ms: Option<u64>,
     /// The outcome that the open transaction has for the delivery.
     in_transaction: Option<Outcome>,
 }
@@ -125,6 +140,7 @@ impl Deliveries {
             ledger: Mutex::new(ledger),
             has_outcomes: Notify::new(),
             has_leases: Notify::new(),
+            has_overdue: Notify::new(),
             storing: tokio::sync::Mutex::default(),
         }
     }
@@ -133,14 +149,12 @@ impl Deliveries {
         self.channel
     }
 
-    /// Sends a leased record to the client, with the method that `method_of` returns. With
-    /// `no_ack`, the record is finished at once.
+    /// Sends a leased record to the client, with the method that `method_of` returns.
     pub(super) fn deliver(
         &self,
         queue: &Arc<Group>,
         Leased { delivery, receipt }: Leased,
-        no_ack: bool,
-        credits: Option<[Credit; 2]>,
+        Terms { no_ack, credits, timeout_ms }: Terms,
         method_of: impl FnOnce(Envelope) -> Method,
     ) {
         let Delivery { record, attempt, redelivered, .. } = delivery;
@@ -155,6 +169,7 @@ impl Deliveries {
             receipt,
             leased_at: Instant::now(),
             credits,
+            timeout_ms,
             in_transaction: None,
         };
         // The lock is held until the frames are sent, so that the tags arrive in their order.
@@ -287,6 +302,31 @@ impl Deliveries {
         tokio::join!(storing, extending);
     }
 
+    /// Waits until the client has exceeded a processing timeout. Returns the exception for its
+    /// channel.
+    ///
+    /// Cancel safe: [`Self::keep_leases`] repeats its notification.
+    pub(super) async fn timed_out(&self) -> Exception {
+        loop {
+            self.has_overdue.notified().await;
+            let caller = self.client.caller();
+            let check = |lease: &Lease| self.check_timeout(&caller, lease).err();
+            // The client may have acknowledged the message since the notification.
+            let overdue = self.lock().unacknowledged.values().find_map(check);
+            if let Some(exception) = overdue {
+                add(&self.client.gate().counters().amqp_timeouts, 1);
+                return exception;
+            }
+        }
+    }
+
+    /// Fails if a delivery is overdue. A changed timeout also applies to earlier deliveries.
+    fn check_timeout(&self, caller: &Caller, lease: &Lease) -> Result<(), Exception> {
+        // A deleted queue has nothing to redeliver.
+        let Some(queue) = caller.queue_of(&lease.receipt) else { return Ok(()) };
+        timeout::check(&queue, lease.timeout_ms, lease.leased_at.elapsed(), self.channel)
+    }
+
     /// Waits until the queues have all outcomes that the client has sent so far.
     pub(super) async fn store(&self) {
         let _storing = self.storing.lock().await;
@@ -338,15 +378,19 @@ impl Deliveries {
 
     async fn extend(&self) {
         let mut receipts = Vec::new();
+        let caller = self.client.caller();
         for lease in self.lock().unacknowledged.values() {
-            if lease.leased_at.elapsed() >= EXTEND_INTERVAL {
+            if self.check_timeout(&caller, lease).is_err() {
+                // The lease ends even if the channel is stuck, waiting for its client to read.
+                self.has_overdue.notify_one();
+            } else if lease.leased_at.elapsed() >= EXTEND_INTERVAL {
                 receipts.push(lease.receipt.clone());
             }
         }
         let calls = receipts.chunks(RECEIPTS_MAX).map(async |chunk| {
             let lease_ms = LEASE.as_millis() as u64;
             let request = |receipts| ExtendRequest { receipts, lease_ms, may_shorten: false };
-            self.client.caller().settle(chunk, request, call()).await
+            caller.settle(chunk, request, call()).await
         });
         self.report(join_all(calls).await);
     }

@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::Server;
 use super::client::Client;
 use super::codec::methods::BasicDeliver;
-use super::deliveries::{Deliveries, Envelope, LEASE};
+use super::deliveries::{Deliveries, Envelope, LEASE, Terms};
 use super::prefetch::{Credit, Prefetch};
 
 /// The number of records that a lease asks for while the queue is nearly empty. Under load, the
@@ -52,6 +52,8 @@ pub(super) struct Consumer {
     pub(super) tag: String,
     /// A consumer gets messages only while those with a higher priority have no room.
     pub(super) priority: i64,
+    /// The processing timeout that the consumer has chosen, in milliseconds.
+    pub(super) timeout_ms: Option<u64>,
     /// The limits of the consumer and of its channel. `None` if it sends no acknowledgements.
     pub(super) prefetch: Option<[Arc<Prefetch>; 2]>,
     /// False while the consumer waits for the end of a single active consumer.
@@ -333,8 +335,9 @@ impl Task {
         for (delivery, (consumer, credits)) in leased.into_iter().zip(slots) {
             self.last_turn += 1;
             consumer.last_turn.store(self.last_turn, Ordering::Relaxed);
-            let no_ack = credits.is_none();
-            consumer.deliveries.deliver(found.queue(), delivery, no_ack, credits, |envelope| {
+            let terms =
+                Terms { no_ack: credits.is_none(), credits, timeout_ms: consumer.timeout_ms };
+            consumer.deliveries.deliver(found.queue(), delivery, terms, |envelope| {
                 let Envelope { delivery_tag, redelivered, exchange, routing_key } = envelope;
                 let consumer_tag = consumer.tag.clone();
                 BasicDeliver { consumer_tag, delivery_tag, redelivered, exchange, routing_key }

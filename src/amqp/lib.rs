@@ -9,7 +9,7 @@
 //! | exchange, binding | metadata, by which the publisher's node routes each message |
 //! | message | a record in the topic of each queue that the message reaches |
 //! | consumer | a member of the queue's group |
-//! | unacknowledged delivery | a lease, which the node extends while the channel is open |
+//! | unacknowledged delivery | a lease, which the node extends until the processing timeout |
 //!
 //! A connection has one task that reads and writes, and each channel has a task of its own. So a
 //! channel that waits for the cluster delays no other channel.
@@ -26,6 +26,7 @@
 //! | `publish`, `transaction` | routes and stores messages, and confirms them |
 //! | `consumers`, `dispatcher`, `prefetch` | leases messages for consumers |
 //! | `deliveries` | the unacknowledged deliveries of a channel |
+//! | `timeout` | limits the time for which a client may hold a message |
 //! | `user_id` | signs and checks the name of a publisher |
 //! | `exception` | RabbitMQ's codes for errors |
 //!
@@ -58,6 +59,7 @@ mod output;
 mod prefetch;
 mod publish;
 mod queues;
+mod timeout;
 mod transaction;
 mod user_id;
 
@@ -87,6 +89,7 @@ pub struct Server {
 
     log: LogLimit,
     user_id_log: LogLimit,
+    arguments_log: LogLimit,
 }
 
 impl Server {
@@ -99,6 +102,7 @@ impl Server {
 
             log: LogLimit::default(),
             user_id_log: LogLimit::default(),
+            arguments_log: LogLimit::default(),
         })
     }
 

@@ -20,7 +20,7 @@ use super::codec::methods::{
 };
 use super::consumers::{DIRECT_REPLY_TO, readable_queue};
 use super::exception::{Code, Exception};
-use super::{call, count};
+use super::{call, count, timeout};
 
 /// Serves `queue.declare`.
 pub(super) async fn declare(
@@ -57,6 +57,7 @@ pub(super) async fn declare(
     };
     if !declare.passive {
         check_same(client, &queue, &name, declare)?;
+        adopt_timeout(client, caller, &queue, declare).await?;
     }
     allowed.renew(&queue).await?;
     let messages = if declare.no_wait { 0 } else { allowed.measure(&queue, call()).await?.waiting };
@@ -90,6 +91,29 @@ fn check_same(
     Err(Code::PreconditionFailed.because(format!(
         "inequivalent arg '{setting}' for {described}: received {new} but current is {present}"
     )))
+}
+
+/// Applies the processing timeout of a declaration, unless the queue was last declared with the
+/// same one. An application thus raises its timeout without deleting the queue.
+async fn adopt_timeout(
+    client: &Client,
+    caller: &Caller,
+    queue: &Group,
+    declare: &QueueDeclare,
+) -> Result<(), Exception> {
+    let Some(new_ms) = timeout::given_ms(&declare.arguments) else { return Ok(()) };
+    let declared_ms = queue.settings().processing_timeout.and_then(|timeout| timeout.declared_ms);
+    if declared_ms == Some(new_ms) || !client.is_upgraded() {
+        return Ok(());
+    }
+    if let Some(allowed) = caller.try_authorize::<to::UseGroup>(&queue.name) {
+        allowed.declare_timeout(queue, new_ms).await?;
+    } else if let Some(count) = client.server.arguments_log.count() {
+        // Publishers often share their declarations with the consumers, and must still start.
+        let queue = &queue.name;
+        tracing::warn!(queue, count, "a new x-consumer-timeout is ignored: its user lacks --group");
+    }
+    Ok(())
 }
 
 /// Creates the queue `name` with the flags and the arguments of `declare`.

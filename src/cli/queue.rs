@@ -7,6 +7,7 @@ mod dead_letters;
 mod settings;
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use quipu_client::{Client, ErrorReason, GroupStart};
@@ -108,6 +109,10 @@ struct Alter {
     name: String,
     #[command(flatten)]
     settings: QueueSettings,
+    /// Close the channel of an AMQP client that leaves a message unacknowledged for this long; 0 or
+    /// off for never. Other workers have their own option [default of a new queue: 30m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    processing_timeout: Option<Duration>,
     /// Pause delivery until --resume. Workers can finish the records they already hold
     #[arg(long)]
     pause: bool,
@@ -265,8 +270,13 @@ impl Create {
 
 impl Alter {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { name, settings, pause, resume, confirmation } = self;
-        if *settings == QueueSettings::default() && !pause && !resume {
+        let Self { name, settings, processing_timeout, pause, resume, confirmation } = self;
+        let processing_timeout_ms = processing_timeout.map(milliseconds);
+        if *settings == QueueSettings::default()
+            && processing_timeout.is_none()
+            && !pause
+            && !resume
+        {
             usage_error("name at least one change: see `quipu queue alter --help`");
         }
         let known = find(client, name).await?;
@@ -282,10 +292,18 @@ impl Alter {
             returned_first: settings.returned_first,
             max_length: settings.max_length(Some(&known)),
             dead_letter_route: settings.dead_letter_route(),
+            processing_timeout_ms,
         };
         confirmation.request(async || loss_of_change(client, &known, &request).await).await?;
         confirmation.request(async || Ok(loss_of_route(&known, &request))).await?;
         let altered = client.alter_group(request).await?;
+        // A node ignores the fields that it does not know.
+        let has_field = known.processing_timeout_ms.or(altered.processing_timeout_ms).is_some();
+        ensure!(
+            processing_timeout.is_none() || has_field,
+            "the processing timeout was not set, because the node runs an earlier version; finish \
+             the upgrade first"
+        );
         let verb = match (pause, resume) {
             (true, _) => "paused",
             (_, true) => "resumed",
@@ -293,6 +311,10 @@ impl Alter {
         };
         print::changed(&altered, secret, &format!("{verb} queue {name}"), output)
     }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationError> {
+    if text == "off" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
 }
 
 /// Describes the waiting records that stricter limits can drop.

@@ -27,8 +27,9 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 56] = [
+const ZERO_WHEN_HEALTHY: [&str; 57] = [
     "quipu_task_failures",
+    "quipu_amqp_processing_timeouts",
     // `tests/simulation/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",
     "quipu_bucket_errors",

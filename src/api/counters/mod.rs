@@ -163,6 +163,8 @@ pub struct Counters {
     pub offsets_rejected: AtomicU64,
     /// Records that workers of queues got.
     pub queue_deliveries: AtomicU64,
+    /// Channels that were closed because an AMQP client exceeded its processing timeout.
+    pub amqp_timeouts: AtomicU64,
     /// Records that workers have finished.
     pub queue_finished: AtomicU64,
     /// Records that workers could not process.

@@ -12,7 +12,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, topic_of};
 use quipu_engine::group::{
     self, AlterGroup, CreateGroup, Group, GroupKind, JoinGroup, LeaveGroups, LeavingMember,
-    QueueSettings, ReleaseAssignments, SetClassicMembers, Start, StartOffset,
+    QueueSettings, ReleaseAssignments, SetClassicMembers, Start, StartOffset, StoredGroup,
 };
 use quipu_engine::partition::{Command, HoldOffset, OffsetCommit};
 use quipu_protocol::proto::error::Effect;
@@ -208,7 +208,8 @@ impl Authorized<to::UseGroup> {
         let logged = api::CreateGroupRequest { name, mode, max_attempts, ..Default::default() };
         self.caller.check(&logged).await?;
         let change = self.caller.begin_change(&logged);
-        let create = CommandKind::CreateGroup(CreateGroup { group: group.into() });
+        let group = StoredGroup::of_new(&group, self.context().level());
+        let create = CommandKind::CreateGroup(CreateGroup { group });
         Change::end(change, self.context().propose(create).await).map(drop)
     }
 

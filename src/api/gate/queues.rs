@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::group::{Group, LINK_GROUP_PREFIX, Member, REPLY_PREFIX};
+use quipu_engine::cluster::command::CommandKind;
+use quipu_engine::group::{
+    AlterGroup, Group, LINK_GROUP_PREFIX, Member, ProcessingTimeout, REPLY_PREFIX,
+};
 use quipu_engine::wait;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::v1 as api;
@@ -155,6 +158,20 @@ impl Authorized<to::UseGroup> {
         self.caller.check(&worker).await?;
         declared::renew(self.context(), queue).await?;
         Ok(worker)
+    }
+
+    /// Sets the processing timeout to that of a declaration, in milliseconds.
+    pub async fn declare_timeout(&self, queue: &Group, ms: u64) -> Result<(), Error> {
+        let logged = api::AlterGroupRequest {
+            group: queue.name.clone(),
+            processing_timeout_ms: Some(ms),
+            ..api::AlterGroupRequest::default()
+        };
+        let change = self.caller.begin_queue_change(queue, &logged);
+        let processing_timeout = Some(ProcessingTimeout::declared(ms));
+        let alter = AlterGroup { id: queue.id, processing_timeout, ..AlterGroup::default() };
+        let altering = self.context().propose(CommandKind::AlterGroup(alter));
+        Change::end(change, unless_deleted(self.context(), queue, altering).await.map(drop))
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use quipu_engine::cluster::command::{self, Partition};
 use quipu_engine::cluster::{Leader, Liveness, PartitionHealth};
 use quipu_engine::raft::ReplicaStats;
-use quipu_protocol::types::{ClusterId, Id, LogId, NodeId};
+use quipu_protocol::types::{ClusterId, Id, Level, LogId, NodeId};
 
 use crate::{Context, Error, Route, topic};
 
@@ -21,6 +21,11 @@ impl<'a> Topology<'a> {
 
     pub fn cluster(self) -> ClusterId {
         self.0.node().cluster()
+    }
+
+    /// Returns the level that the cluster uses.
+    pub fn level(self) -> Level {
+        self.0.level()
     }
 
     pub fn liveness(self) -> &'a Liveness {

@@ -11,8 +11,8 @@ use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
     AlterGroup, Assignment, CreateGroup, DeadLetterRoute, Declaration, Group, GroupKind, MaxLength,
-    Mode, QueueSettings, Start, StartOffset, Subscription, TOPICS_MAX, UNLIMITED_FAILURES, Webhook,
-    subscription,
+    Mode, ProcessingTimeout, QueueSettings, Start, StartOffset, StoredGroup, Subscription,
+    TOPICS_MAX, UNLIMITED_FAILURES, Webhook, subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
@@ -91,7 +91,8 @@ pub async fn create(
                 .await?;
     }
     if request.own_topic.is_none() && !request.validate_only {
-        let create = CommandKind::CreateGroup(CreateGroup { group: group.clone().into() });
+        let stored = StoredGroup::of_new(&group, context.level());
+        let create = CommandKind::CreateGroup(CreateGroup { group: stored });
         let exists = |state: &State| state.groups().get(group.id).is_some();
         context.propose_until(call.deadline, create, exists).await?;
         // The closure selects all topics of the group.
@@ -416,6 +417,7 @@ pub async fn alter(
     // A webhook, or a TTL with a dead-letter route, would divert the owner's records.
     check_not_exclusive(&group)?;
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
+    let processing_timeout = timeout_of(&group, request.processing_timeout_ms)?;
     let webhook = match request.webhook {
         // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
@@ -446,10 +448,24 @@ pub async fn alter(
         returns_first: request.returned_first,
         max_length: max_length_of(request.max_length)?,
         dead_letter_route,
+        processing_timeout,
         ..AlterGroup::default()
     };
     context.propose(CommandKind::AlterGroup(alter)).await?;
     Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Returns the processing timeout that a request sets. Fails if it would have no effect.
+fn timeout_of(queue: &Group, given_ms: Option<u64>) -> Result<Option<ProcessingTimeout>, Error> {
+    if given_ms.is_some() && !queue.serves_amqp() {
+        return Err(Error::Precondition(format!(
+            "the processing timeout of a queue applies only to AMQP consumers, and {:?} has none; \
+             start one first, or declare the queue with x-consumer-timeout. For other workers, set \
+             the processing timeout in the library or in `quipu consume`",
+            queue.name
+        )));
+    }
+    Ok(given_ms.map(|ms| ProcessingTimeout { ms, declared_ms: None }))
 }
 
 /// Describes a group without its partitions.
@@ -569,6 +585,9 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
             .map(|max| api::MaxLength { records: max.records, reject_new: max.rejects_new }),
         dead_letter_route: group.settings().dead_letter_route.as_ref().map(shown_route),
         declaration: group.settings().declaration.clone().map(shown_declaration),
+        processing_timeout_ms: group
+            .serves_amqp()
+            .then(|| group.settings().processing_timeout.map_or(0, |timeout| timeout.ms)),
     };
     let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
     described.partitions = partitions;

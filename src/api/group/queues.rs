@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, TopicConfig};
 use quipu_engine::cluster::{Rejection, State, placement};
-use quipu_engine::group::{CreateGroup, DeleteGroup, Group, Member};
+use quipu_engine::group::{CreateGroup, DeleteGroup, Group, Member, StoredGroup};
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::v1::{DeleteGroupRequest, OwnTopic, ResetOffsetsRequest};
 use quipu_protocol::types::now_ms;
@@ -51,7 +51,7 @@ pub(crate) async fn create(
     let topics = loop {
         let topics = place_topics(context, queue, own)?;
         let create = CreateQueue {
-            queue: CreateGroup { group: queue.clone().into() },
+            queue: CreateGroup { group: StoredGroup::of_new(queue, context.level()) },
             topics: topics.clone(),
             owner: owner.clone(),
         };

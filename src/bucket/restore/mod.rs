@@ -423,7 +423,8 @@ impl Job {
         for loss in &report.losses {
             tracing::warn!(loss, "the restore is partial");
         }
-        let groups = outcome.final_groups();
+        let mut groups = outcome.final_groups();
+        groups.iter_mut().for_each(|group| group.limit_to(self.context.level()));
         let mut topology = outcome.topology();
         topology.limit_to(self.context.level());
         let topology = topology.unless_empty();

@@ -121,6 +121,10 @@ pub(super) fn described(
     settings.extend(delivery_settings(group));
     settings.extend(limits_and_routes(group));
     settings.extend(group.declaration.as_ref().map(declared));
+    if let Some(timeout_ms) = group.processing_timeout_ms {
+        let timeout = if timeout_ms == 0 { "off".to_owned() } else { duration(timeout_ms) };
+        settings.push(format!("processing timeout of AMQP consumers = {timeout}"));
+    }
     if group.idle_expiry_ms > 0 {
         settings.push(format!("idle expiry = {}", duration(group.idle_expiry_ms)));
     }

@@ -522,6 +522,7 @@ type Addition = fn(&CommandKind) -> bool;
 const ADDITIONS: &[(Level, Addition)] = &[
     (Level::SECOND, has_default_replicas),
     (Level::SECOND, has_virtual_host),
+    (Level::SECOND, has_processing_timeout),
     (Level::SECOND, has_used_name),
     (Level::SECOND, changes_offset_lifetime),
     (Level::SECOND, removes_redrive_policy),
@@ -543,6 +544,22 @@ fn has_default_replicas(command: &CommandKind) -> bool {
         CommandKind::CreateQueue(create) => create.topics.iter().any(|it| it.has_default_replicas),
         CommandKind::Synchronize(sync) => sync.changes.iter().any(|change| match &change.kind {
             Some(ChangeKind::PutTopic(put)) => put.topic.has_default_replicas,
+            _ => false,
+        }),
+        _ => false,
+    }
+}
+
+fn has_processing_timeout(command: &CommandKind) -> bool {
+    match command {
+        CommandKind::CreateGroup(create) => create.group.has_processing_timeout(),
+        CommandKind::CreateQueue(create) => create.queue.group.has_processing_timeout(),
+        CommandKind::AlterGroup(alter) => alter.processing_timeout.is_some(),
+        CommandKind::FinishRestore(finish) => {
+            finish.outcome.groups.iter().any(StoredGroup::has_processing_timeout)
+        }
+        CommandKind::Synchronize(sync) => sync.changes.iter().any(|change| match &change.kind {
+            Some(ChangeKind::PutGroup(group)) => group.has_processing_timeout(),
             _ => false,
         }),
         _ => false,

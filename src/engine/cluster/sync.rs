@@ -225,6 +225,7 @@ impl Definitions {
     pub fn limit_to(&mut self, level: Level) {
         if level < Level::SECOND {
             self.topics.iter_mut().for_each(|topic| topic.has_default_replicas = false);
+            self.groups.iter_mut().for_each(|group| group.limit_to(level));
             self.topology.limit_to(level);
             self.used_names.clear();
         }

@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::StoredGroup;
 use super::classic::ClassicMember;
-use super::declaration::{DeadLetterRoute, MaxLength, QueueRole};
+use super::declaration::{DeadLetterRoute, MaxLength, ProcessingTimeout, QueueRole};
 use super::subscription::matches;
 use crate::cluster::command::Id;
 
@@ -270,6 +270,9 @@ pub struct AlterGroup {
     /// joining it.
     #[prost(int64, optional, tag = "12")]
     pub idle_since_ms: Option<i64>,
+    /// Replaces the timeout. If it has no declared value, the queue keeps its own.
+    #[prost(message, optional, tag = "13")]
+    pub processing_timeout: Option<ProcessingTimeout>,
     /// Raises [`super::Group::expire_after_idle_ms`] of a consumer group that expires, because a
     /// commit has asked to be kept for this long. The other fields are then ignored.
     #[prost(uint64, optional, tag = "16")]

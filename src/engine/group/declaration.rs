@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use prost::{Enumeration, Message};
 
-use super::Group;
 use super::command::Member;
+use super::{Group, QueueSettings};
 use crate::cluster::Rejection;
 
 /// The value of `failures_max` with which no record ever becomes a dead letter.
@@ -44,6 +44,19 @@ pub struct DeadLetterRoute {
     /// The virtual host to which these names belong. Empty for names in the cluster.
     #[prost(string, tag = "3")]
     pub virtual_host: String,
+}
+
+/// The time for which an AMQP client may leave a message unacknowledged. From level 4. The workers
+/// of other protocols extend their leases themselves, and have their own timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ProcessingTimeout {
+    /// The timeout in milliseconds. 0 for none.
+    #[prost(uint64, tag = "1")]
+    pub ms: u64,
+    /// The last `x-consumer-timeout` with which the queue was declared. A declaration that repeats
+    /// this value leaves `ms` as an operator has set it.
+    #[prost(uint64, optional, tag = "2")]
+    pub declared_ms: Option<u64>,
 }
 
 /// The way in which an AMQP client has declared a queue. Such a queue has topics of its own.
@@ -87,7 +100,25 @@ pub enum QueueRole {
     Owner = 3,
 }
 
+impl ProcessingTimeout {
+    /// The timeout of a new queue: 30 minutes, as in RabbitMQ.
+    pub const DEFAULT: Self = Self { ms: 30 * 60 * 1_000, declared_ms: None };
+
+    /// Creates the timeout that a declaration asks for.
+    pub fn declared(ms: u64) -> Self {
+        Self { ms, declared_ms: Some(ms) }
+    }
+}
+
 impl Group {
+    /// Returns true if AMQP clients are known to use the queue, so that its [`ProcessingTimeout`]
+    /// has an effect.
+    pub fn serves_amqp(&self) -> bool {
+        let QueueSettings { declaration, processing_timeout, .. } = self.settings();
+        let was_set = processing_timeout.is_some_and(|it| it != ProcessingTimeout::DEFAULT);
+        self.mode().is_queue() && (declaration.is_some() || self.has_consumers() || was_set)
+    }
+
     /// Returns the members, apart from the owner of an exclusive queue.
     pub fn consumers(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.queue_role() != QueueRole::Owner)

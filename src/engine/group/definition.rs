@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::{
-    Assignment, ClassicProtocol, DeadLetterRoute, Declaration, MaxLength, Member, Mode, Start,
-    Subscription, TopicPartitions, TopicStartOffsets, Webhook,
+    Assignment, ClassicProtocol, DeadLetterRoute, Declaration, MaxLength, Member, Mode,
+    ProcessingTimeout, Start, Subscription, TopicPartitions, TopicStartOffsets, Webhook,
 };
 use crate::cluster::command::Id;
 use crate::partition::NO_START;
@@ -95,6 +95,8 @@ pub struct QueueSettings {
     pub dead_letter_route: Option<DeadLetterRoute>,
     /// Present if an AMQP client has created the queue.
     pub declaration: Option<Declaration>,
+    /// Missing in a queue that was created before level 4, until the timeout is set.
+    pub processing_timeout: Option<ProcessingTimeout>,
 }
 
 impl QueueSettings {

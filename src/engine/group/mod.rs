@@ -46,7 +46,8 @@ pub use self::command::{
 };
 pub use self::declaration::{
     DeadLetterRoute, Declaration, GENERATED_PREFIX, MaxLength, PRIORITY_ARGUMENT, PRIORITY_INFIX,
-    QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_level, priority_topic, user_of_generated,
+    ProcessingTimeout, QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_level, priority_topic,
+    user_of_generated,
 };
 pub use self::definition::{Group, GroupKind, QueueSettings};
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};

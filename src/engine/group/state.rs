@@ -134,6 +134,11 @@ impl Groups {
             let is_removed = *route == DeadLetterRoute::default();
             queue.dead_letter_route = if is_removed { None } else { Some(route.clone()) };
         }
+        if let Some(new) = alter.processing_timeout {
+            let timeout = queue.processing_timeout.get_or_insert_default();
+            timeout.ms = new.ms;
+            timeout.declared_ms = new.declared_ms.or(timeout.declared_ms);
+        }
         if let Some(idle_since_ms) = alter.idle_since_ms {
             group.idle_since_ms = group.idle_since_ms.max(idle_since_ms);
             // DURABILITY: the new generation rejects a deletion that was decided before.

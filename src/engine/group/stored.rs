@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use quipu_protocol::types::Level;
 
 use super::{
     Assignment, ClassicProtocol, DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, Member,
-    Mode, QueueSettings, Start, Subscription, TopicPartitions, TopicStartOffsets, Webhook,
+    Mode, ProcessingTimeout, QueueSettings, Start, Subscription, TopicPartitions,
+    TopicStartOffsets, Webhook,
 };
 use crate::cluster::command::Id;
 
@@ -71,9 +73,33 @@ pub struct StoredGroup {
     declaration: Option<Declaration>,
     #[prost(bool, tag = "35")]
     is_standby: bool,
+    #[prost(message, optional, tag = "36")]
+    processing_timeout: Option<ProcessingTimeout>,
 }
 
 impl StoredGroup {
+    /// Encodes a group that a cluster at `level` is about to create. A queue without a processing
+    /// timeout receives the default.
+    pub fn of_new(group: &Group, level: Level) -> Self {
+        let mut stored = Self::from(group.clone());
+        if group.mode().is_queue() {
+            stored.processing_timeout.get_or_insert(ProcessingTimeout::DEFAULT);
+        }
+        stored.limit_to(level);
+        stored
+    }
+
+    /// Removes what a cluster at `level` cannot store.
+    pub fn limit_to(&mut self, level: Level) {
+        if level < Level::SECOND {
+            self.processing_timeout = None;
+        }
+    }
+
+    pub(crate) fn has_processing_timeout(&self) -> bool {
+        self.processing_timeout.is_some()
+    }
+
     pub fn to_group(&self) -> Group {
         let stored = self.clone();
         let kind = match stored.mode() {
@@ -96,6 +122,7 @@ impl StoredGroup {
                 max_length: stored.max_length,
                 dead_letter_route: stored.dead_letter_route,
                 declaration: stored.declaration,
+                processing_timeout: stored.processing_timeout,
                 is_share_group: stored.is_share_group,
             }),
         };
@@ -155,6 +182,7 @@ impl From<Group> for StoredGroup {
                 max_length: queue.max_length,
                 dead_letter_route: queue.dead_letter_route,
                 declaration: queue.declaration,
+                processing_timeout: queue.processing_timeout,
                 is_share_group: queue.is_share_group,
                 ..common
             },

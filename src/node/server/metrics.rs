@@ -630,6 +630,12 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Counters(&["outcome"], Snapshot::routed_dead_letters),
     ),
     CollectedMetric::new(
+        "quipu_amqp_processing_timeouts",
+        "AMQP channels that this node has closed because a message stayed unacknowledged for \
+         longer than the processing timeout",
+        Read::Counter(|s| load(&s.counters().amqp_timeouts)),
+    ),
+    CollectedMetric::new(
         "quipu_published_copies",
         "Copies of published records that this node has stored in queues, or could not store. A \
          record that reaches no queue counts once, as unroutable",

@@ -27,11 +27,14 @@ export function subscriptions(group, isQueue) {
 
 const settingsOf = ({
   max_attempts, ttl_ms, breaker_failures, webhook, max_length, dead_letter_route: route, members,
+  processing_timeout_ms: timeout,
 }) => [
   max_attempts > 0 ? some(max_attempts, 'attempt') : 'any number of attempts',
   max_length && `at most ${some(Number(max_length.records), 'waiting record')}`,
   route && `dead letters go to ${route.exchange || route.routing_key || 'the queue of their key'}`,
   members.length > 0 && some(members.length, 'AMQP consumer'),
+  timeout !== undefined &&
+    `processing timeout of AMQP consumers: ${timeout > 0 ? duration(Number(timeout)) : 'off'}`,
   ttl_ms > 0 && `records expire after ${duration(Number(ttl_ms))}`,
   breaker_failures > 0 && `circuit breaker after ${some(breaker_failures, 'failed record')}`,
   webhook && `webhook at ${webhook.host || 'a URL that this cluster lacks'}`,

@@ -298,6 +298,8 @@ async fn expect_queues(cluster: &Cluster) {
     assert_eq!(message["MessageAttributes"]["lang"]["StringValue"], "en");
 
     let mut client = connect_amqp(cluster).await;
+    let arguments = Table::default().with("x-max-priority", 2).with("x-consumer-timeout", 60_000);
+    client.declare(amqp::durable("urgent", arguments)).await.unwrap();
     assert_eq!(client.publish("amq.topic", "alarm.water", "new").await.unwrap(), Confirm::Stored);
     assert_eq!(client.drain("urgent").await.unwrap(), ["high", "low", "new"]);
 

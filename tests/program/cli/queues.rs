@@ -362,6 +362,19 @@ async fn a_new_maximum_length_follows_the_declared_overflow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_processing_timeout_is_changed_and_shown() {
+    let cluster = Cluster::start(1).await;
+    let mut client = amqp::Client::connect(cluster.servers()[0].parse().unwrap()).await.unwrap();
+    client.declare(durable("jobs", Table::default())).await.unwrap();
+    for timeout in ["2h", "off"] {
+        attempt(&cluster, &format!("queue alter jobs --processing-timeout {timeout}")).unwrap();
+        let output = cluster.try_run(&["queue", "describe", "jobs"]);
+        let described = String::from_utf8(output.stdout).unwrap();
+        assert!(described.contains(&format!("AMQP consumers = {timeout}\n")), "{described}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn removing_the_route_of_a_declared_queue_needs_a_confirmation() {
     let cluster = Cluster::start(1).await;
     let mut client = amqp::Client::connect(cluster.servers()[0].parse().unwrap()).await.unwrap();

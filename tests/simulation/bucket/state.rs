@@ -430,6 +430,8 @@ async fn a_restore_has_the_exchanges_and_bindings_of_its_time() {
 
     let copy = restore_as_drill(time_ms).await;
     amqp::expect_events(&mut amqp::connect(&copy, 1).await).await;
+    let queue = copy.client().describe_group("mails").await.unwrap();
+    assert_eq!(queue.processing_timeout_ms, Some(1_800_000));
     assert_eq!(copy.client().list_topics("amq.").await.unwrap(), []);
 }
 

@@ -100,6 +100,8 @@ async fn exchanges_and_bindings_follow_but_exclusive_queues_do_not() {
     pair.switch_over().await;
     assert!(owner.publish("events", "order.paid", "late").await.is_err());
     amqp::expect_events(&mut amqp::connect(pair.primary(), 2).await).await;
+    let queue = pair.primary().client().describe_group("mails").await.unwrap();
+    assert_eq!(queue.processing_timeout_ms, Some(1_800_000));
     pair.settle().await;
     for cluster in &pair.clusters {
         assert_eq!(impatient_client(cluster).list_topics("").await.unwrap().len(), 2);
