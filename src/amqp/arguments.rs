@@ -1,7 +1,6 @@
 //! The arguments of `queue.declare`, and the queue that they describe. No I/O.
 //!
-//! An argument either has its effect or is refused. The exception are arguments that only tune
-//! RabbitMQ's storage, such as `x-queue-mode`, and unknown arguments, which RabbitMQ ignores, too.
+//! [`super::support`] has already refused the arguments that would have no effect.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,13 +9,14 @@ use quipu_api::exchange::publish::KEY_BYTES_MAX;
 use quipu_api::group::admin::SESSION_TIMEOUT_MS;
 use quipu_api::names::stored_name;
 use quipu_engine::group::{
-    DeadLetterRoute, Declaration, Group, GroupKind, MaxLength, PRIORITY_ARGUMENT,
-    ProcessingTimeout, QueueSettings, Start, StartOffset, UNLIMITED_FAILURES, priority_level,
-    priority_topic,
+    DeadLetterRoute, Declaration, EXACT_PRIORITY_MAX, Group, GroupKind, MaxLength,
+    PRIORITY_ARGUMENT, ProcessingTimeout, QueueSettings, Start, StartOffset, UNLIMITED_FAILURES,
+    priority_level, priority_topic,
 };
 use quipu_engine::partition::FAILURES_MAX;
 use uuid::Uuid;
 
+use super::client::Client;
 use super::codec::methods::QueueDeclare;
 use super::codec::{Table, Value};
 use super::exception::{Code, Exception};
@@ -28,6 +28,7 @@ pub(super) const TTL_MS_MAX: u64 = 315_360_000_000;
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 /// The highest delivery limit, which stands for none.
 const UNREACHABLE_LIMIT: u64 = i32::MAX as u64;
+const DELIVERY_LIMIT: &str = "x-delivery-limit";
 const EXCHANGE: &str = "x-dead-letter-exchange";
 const ROUTING_KEY: &str = "x-dead-letter-routing-key";
 
@@ -37,20 +38,22 @@ struct Arguments<'a> {
     read: BTreeMap<String, String>,
 }
 
-/// Returns the queue that a declaration asks for. `name` is its name in `virtual_host`.
+/// Returns the queue that a declaration asks for. `name` is its name in the client's virtual host.
 pub(super) fn queue_of(
-    virtual_host: &str,
+    client: &Client,
     name: &str,
     declare: &QueueDeclare,
 ) -> Result<Group, Exception> {
-    refuse_unsupported(&declare.arguments)?;
+    let virtual_host = &*client.agreement.virtual_host;
+    // Nodes of version 0.1 would publish to the wrong levels.
+    let exact_max = if client.is_upgraded() { EXACT_PRIORITY_MAX } else { 0 };
     let mut arguments = Arguments { given: &declare.arguments, read: BTreeMap::new() };
     let stored = stored_name(virtual_host, name).into_owned();
     let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=255)?.unwrap_or(0) as u8;
     let failures_max = arguments.failures_max()?;
     Ok(Group {
         id: Uuid::new_v4().into(),
-        topics: (0..=priority_level(priority_max, priority_max))
+        topics: (0..=priority_level(priority_max, priority_max, exact_max))
             .rev()
             .map(|priority| priority_topic(&stored, priority))
             .collect(),
@@ -119,6 +122,35 @@ pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, 
     Some((name.clone(), shown(new.get(name)), shown(present.get(name))))
 }
 
+/// Like [`difference`], if the new `arguments` ask for no delivery limit, but the queue has a
+/// default one. Neither appears in a [`Declaration`].
+pub(super) fn unwanted_limit(
+    present: &Group,
+    arguments: &Table,
+) -> Option<(String, String, String)> {
+    let new = negative_limit(arguments)?;
+    let queue = present.settings();
+    let limit = attempts_of(present) - 1;
+    // Any other limit of a declared queue is an operator's, which leaves the declaration valid.
+    let is_quorum_default = u64::from(limit) == QUORUM_DELIVERY_LIMIT && queue.returns_first;
+    if queue.declaration.is_some() && !is_quorum_default {
+        return None;
+    }
+    Some((DELIVERY_LIMIT.to_owned(), format!("'{new}'"), format!("'{limit}'")))
+}
+
+/// Returns the delivery limit in `arguments` if it is negative, which stands for none.
+fn negative_limit(arguments: &Table) -> Option<i64> {
+    arguments.get(DELIVERY_LIMIT)?.as_integer().filter(|limit| limit.is_negative())
+}
+
+fn attempts_of(queue: &Group) -> u32 {
+    match queue.settings().failures_max {
+        0 => FAILURES_MAX,
+        max => max,
+    }
+}
+
 /// Returns the settings of a queue as arguments, with names spelled as in the declaration `new`.
 fn arguments_of(queue: &Group, new: &Declaration) -> BTreeMap<String, String> {
     let spelled = |argument: &str, stored: &String| match new.arguments.get(argument) {
@@ -132,36 +164,18 @@ fn arguments_of(queue: &Group, new: &Declaration) -> BTreeMap<String, String> {
         Some(if route.exchange.is_empty() { spelled(ROUTING_KEY, key) } else { key.clone() })
     });
     let rejects_new = queue.settings().max_length.is_some_and(|max| max.rejects_new);
-    let attempts = match queue.settings().failures_max {
-        0 => FAILURES_MAX,
-        max => max,
-    };
     let all = [
         (
             "x-message-ttl",
             (queue.settings().ttl_ms > 0).then(|| queue.settings().ttl_ms.to_string()),
         ),
-        ("x-delivery-limit", Some((attempts - 1).to_string())),
+        (DELIVERY_LIMIT, Some((attempts_of(queue) - 1).to_string())),
         ("x-max-length", queue.settings().max_length.map(|max| max.records.to_string())),
         ("x-overflow", Some(if rejects_new { "reject-publish" } else { "drop-head" }.to_owned())),
         (EXCHANGE, route.map(|route| spelled(EXCHANGE, &route.exchange))),
         (ROUTING_KEY, key),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
-}
-
-fn refuse_unsupported(arguments: &Table) -> Result<(), Exception> {
-    if arguments.get("x-max-length-bytes").is_some() {
-        return Err(invalid("x-max-length-bytes", "it is not supported; use x-max-length"));
-    }
-    match arguments.get("x-queue-type").map(Value::as_text) {
-        None | Some(Some("classic" | "quorum")) => Ok(()),
-        Some(Some("stream")) => Err(invalid(
-            "x-queue-type",
-            "streams are not supported; read a topic with a Kafka client or a gRPC client",
-        )),
-        Some(_) => Err(invalid("x-queue-type", "use classic or quorum")),
-    }
 }
 
 impl Arguments<'_> {
@@ -201,16 +215,14 @@ impl Arguments<'_> {
     }
 
     fn failures_max(&mut self) -> Result<u32, Exception> {
-        let name = "x-delivery-limit";
         let is_quorum = self.given.get("x-queue-type").and_then(Value::as_text) == Some("quorum");
-        let limit =
-            if self.given.get(name).and_then(Value::as_integer).is_some_and(i64::is_negative) {
-                // A quorum queue still counts the deliveries, for the header `x-delivery-count`.
-                is_quorum.then_some(UNREACHABLE_LIMIT)
-            } else {
-                self.number(name, 0..=UNREACHABLE_LIMIT)?
-                    .or(is_quorum.then_some(QUORUM_DELIVERY_LIMIT))
-            };
+        let limit = if negative_limit(self.given).is_some() {
+            // A quorum queue still counts the deliveries, for the header `x-delivery-count`.
+            is_quorum.then_some(UNREACHABLE_LIMIT)
+        } else {
+            self.number(DELIVERY_LIMIT, 0..=UNREACHABLE_LIMIT)?
+                .or(is_quorum.then_some(QUORUM_DELIVERY_LIMIT))
+        };
         // The limit counts the deliveries after the first one.
         Ok(limit.map_or(UNLIMITED_FAILURES, |limit| limit as u32 + 1))
     }
@@ -244,6 +256,6 @@ impl Arguments<'_> {
     }
 }
 
-fn invalid(name: &str, remedy: &str) -> Exception {
+pub(super) fn invalid(name: &str, remedy: &str) -> Exception {
     Code::PreconditionFailed.because(format!("invalid arg '{name}': {remedy}"))
 }

@@ -26,7 +26,7 @@ use super::deliveries::{Deliveries, Outcome};
 use super::exception::{Code, Exception};
 use super::publish::{Publishes, route};
 use super::transaction::Transaction;
-use super::{METHOD_TIME_MAX, exchanges, queues};
+use super::{METHOD_TIME_MAX, exchanges, queues, support};
 
 /// The memory of an idle channel with its tasks.
 const CHANNEL_BYTES: usize = 24 << 10;
@@ -158,6 +158,7 @@ impl Channel {
 
     async fn execute(&mut self, command: Command) -> Result<(), Exception> {
         let Command { method, content, received_at, held } = command;
+        support::check(&self.client, &method)?;
         if let Method::BasicPublish(publish) = method {
             if self.publishes.refuse_abandoned(received_at) {
                 return Ok(());
@@ -268,7 +269,7 @@ impl Channel {
             Method::QueueDeclare(declare) => queues::declare(client, caller, declare).await?.into(),
             Method::QueuePurge(purge) => queues::purge(client, caller, purge).await?.into(),
             Method::QueueDelete(delete) => queues::delete(client, caller, delete).await?.into(),
-            Method::BasicQos(qos) => self.consumers.set_prefetch(qos)?.into(),
+            Method::BasicQos(qos) => self.consumers.set_prefetch(qos).into(),
             Method::BasicConsume(consume) => {
                 return self.consumers.start(caller, consume).await.map(|()| None);
             }
@@ -276,21 +277,17 @@ impl Channel {
             Method::BasicGet(get) => return self.consumers.get(caller, get).await,
             // Some libraries answer the `basic.cancel` of the server.
             Method::BasicCancelOk(_) => return Ok(None),
-            Method::BasicRecover(recover) => {
-                self.recover(recover.requeue).await?;
+            Method::BasicRecover(_) => {
+                self.recover().await;
                 BasicRecoverOk {}.into()
             }
-            Method::BasicRecoverAsync(recover) => {
-                return self.recover(recover.requeue).await.map(|()| None);
+            Method::BasicRecoverAsync(_) => {
+                self.recover().await;
+                return Ok(None);
             }
             Method::ConfirmSelect(_) | Method::TxSelect(_) => self.select_mode(method)?,
             Method::TxCommit(_) | Method::TxRollback(_) => self.end_transaction(method).await?,
-            Method::ChannelFlow(flow) if flow.active => ChannelFlowOk { active: true }.into(),
-            Method::ChannelFlow(_) => {
-                return Err(
-                    Code::NotImplemented.because("active=false; use basic.qos or basic.cancel")
-                );
-            }
+            Method::ChannelFlow(_) => ChannelFlowOk { active: true }.into(),
             Method::AccessRequest(_) => AccessRequestOk { ticket: 1 }.into(),
             _ => {
                 return Err(
@@ -302,13 +299,9 @@ impl Channel {
     }
 
     /// Returns all unacknowledged deliveries to their queues.
-    async fn recover(&mut self, requeue: bool) -> Result<(), Exception> {
-        if !requeue {
-            return Err(Code::NotImplemented.because("requeue=false; use requeue=true"));
-        }
+    async fn recover(&mut self) {
         self.deliveries.requeue_unsettled();
         self.deliveries.store().await;
-        Ok(())
     }
 
     /// Serves `confirm.select` and `tx.select`. A channel can have only one of the two modes.

@@ -105,10 +105,7 @@ impl Consumers {
     ///
     /// If none starts, the count was meant for the running consumers, as AMQP specifies. Celery
     /// raises it that way to make room for tasks that wait for their time.
-    pub(super) fn set_prefetch(&mut self, qos: &BasicQos) -> Result<BasicQosOk, Exception> {
-        if qos.prefetch_size != 0 {
-            return Err(Code::NotImplemented.because("prefetch_size!=0; use prefetch_count"));
-        }
+    pub(super) fn set_prefetch(&mut self, qos: &BasicQos) -> BasicQosOk {
         let count = usize::from(qos.prefetch_count);
         if qos.global {
             self.channel_prefetch.set_max(if count == 0 { usize::MAX } else { count });
@@ -116,7 +113,7 @@ impl Consumers {
             self.consumer_prefetch = if count == 0 { PREFETCH_DEFAULT } else { count };
             self.pass_prefetch_on();
         }
-        Ok(BasicQosOk {})
+        BasicQosOk {}
     }
 
     fn pass_prefetch_on(&mut self) {
@@ -414,11 +411,6 @@ impl Watch {
 }
 
 fn priority_of(consume: &BasicConsume) -> Result<i64, Exception> {
-    if consume.arguments.get("x-stream-offset").is_some() {
-        let text =
-            "invalid arg 'x-stream-offset': to replay a topic, use a Kafka client or a gRPC client";
-        return Err(Code::PreconditionFailed.because(text));
-    }
     let Some(value) = consume.arguments.get("x-priority") else { return Ok(0) };
     value
         .as_integer()

@@ -22,6 +22,7 @@
 //! | `assembler` | joins the frames of a message |
 //! | `client` | the state that the channels of a connection share |
 //! | `channel` | executes the methods of a channel in their order |
+//! | `support` | refuses the fields and arguments that would have no effect |
 //! | `exchanges`, `queues`, `arguments` | declares, binds and deletes |
 //! | `publish`, `transaction` | routes and stores messages, and confirms them |
 //! | `consumers`, `dispatcher`, `prefetch` | leases messages for consumers |
@@ -59,6 +60,7 @@ mod output;
 mod prefetch;
 mod publish;
 mod queues;
+mod support;
 mod timeout;
 mod transaction;
 mod user_id;

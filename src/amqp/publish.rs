@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
-use quipu_api::exchange::message::{BCC, CC, Message, bcc_header};
+use quipu_api::exchange::message::{BCC, CC, DELIVERY_TIME, Message, bcc_header};
 use quipu_api::exchange::publish::{Address, delivery_time};
 use quipu_api::exchange::publisher::Storing;
 use quipu_api::gate::{Destinations, WriteTurn};
@@ -22,16 +22,16 @@ use quipu_protocol::proto::v1::{Header, LogRecord};
 use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use tokio::time::Instant;
 
-use super::METHOD_TIME_MAX;
 use super::arguments::TTL_MS_MAX;
 use super::assembler::{BODY_BYTES_MAX, Content};
 use super::channel::Held;
 use super::client::Client;
-use super::codec::Short;
 use super::codec::methods::{BasicAck, BasicNack, BasicPublish, BasicReturn};
+use super::codec::{Short, Value};
 use super::consumers::DIRECT_REPLY_TO;
 use super::exception::{Code, Exception};
 use super::user_id::sign;
+use super::{METHOD_TIME_MAX, support};
 
 const METHOD: &str = "AMQP/basic.publish";
 /// The reply code of `basic.return`.
@@ -39,8 +39,8 @@ const NO_ROUTE: u16 = 312;
 
 /// A valid message, and the place where it goes.
 pub(super) enum Routed {
-    /// Each of these partitions gets a copy of the record.
-    Copies(Timed, Destinations, WriteTurn),
+    /// The records to store, each with the partitions that get a copy of it.
+    Copies(Vec<(Timed, Destinations)>, WriteTurn),
     /// No queue gets the message, and the publisher wants it back.
     Returned(Box<Message>),
     /// No queue gets the message.
@@ -53,6 +53,8 @@ pub(super) struct Timed {
     pub(super) record: LogRecord,
 
     delay_ms: u64,
+    /// The earliest time of delivery, in milliseconds since 1970.
+    not_before_ms: Option<i64>,
     ttl_ms: Option<u64>,
 }
 
@@ -90,27 +92,41 @@ pub(super) async fn route(
     if !message.exchange.is_empty() {
         check_exchange(client, &message.exchange, entrance.exchange().as_deref())?;
     }
-    let Some(destinations) = entrance.route(&message)? else {
+    let destinations = entrance.route(&message, bcc.is_some())?;
+    support::check_delay(client, &message, destinations.iter().any(|to| to.is_delayed))?;
+    if destinations.is_empty() {
         caller.wait_to_write(message.body.len(), Duration::MAX).await?;
         return Ok(if is_mandatory {
             Routed::Returned(Box::new(message))
         } else {
             Routed::Dropped
         });
-    };
-    let delay_ms = if destinations.is_delayed { message.delay_ms() } else { 0 };
+    }
+    let delay_ms = message.delay_ms();
+    let not_before_ms = message.header(DELIVERY_TIME).and_then(Value::as_integer);
     let signature = sign(client, &message);
     let mut record = message.into_record();
     record.headers.extend(signature);
-    record.headers.extend(bcc.map(bcc_header));
-    let turn = caller.wait_to_write(destinations.bytes_of(&record), Duration::MAX).await?;
-    Ok(Routed::Copies(Timed { record, delay_ms, ttl_ms }, destinations, turn))
+    let mut copies = Vec::with_capacity(destinations.len());
+    let mut bytes = 0;
+    for (mut record, to) in std::iter::repeat_n(record, destinations.len()).zip(destinations) {
+        if to.needs_bcc {
+            record.headers.extend(bcc.clone().map(bcc_header));
+        }
+        bytes += to.bytes_of(&record);
+        let delay_ms = if to.is_delayed { delay_ms } else { 0 };
+        copies.push((Timed { record, delay_ms, not_before_ms, ttl_ms }, to));
+    }
+    Ok(Routed::Copies(copies, caller.wait_to_write(bytes, Duration::MAX).await?))
 }
 
 impl Timed {
     /// Returns the record to store now, with the headers for its times.
     pub(super) fn start(self) -> LogRecord {
-        let Self { mut record, delay_ms, ttl_ms } = self;
+        let Self { mut record, mut delay_ms, not_before_ms, ttl_ms } = self;
+        if let Some(at_ms) = not_before_ms {
+            delay_ms = delay_ms.max(at_ms.saturating_sub(now_ms()).try_into().unwrap_or(0));
+        }
         if delay_ms > 0 {
             record.headers.push(delivery_time(delay_ms));
         }
@@ -123,7 +139,7 @@ impl Timed {
     }
 }
 
-/// Returns the message of a publish, if its flags and properties are valid.
+/// Returns the message of a publish, if its properties are valid.
 fn checked(
     client: &Client,
     publish: BasicPublish,
@@ -131,9 +147,6 @@ fn checked(
     reply_queue: Option<&str>,
 ) -> Result<Message, Exception> {
     let refuse = |text: String| Err(Code::PreconditionFailed.because(text));
-    if publish.immediate {
-        return Err(Code::NotImplemented.because("immediate=true; use an expiration of 0"));
-    }
     let Content { properties, body_bytes, body } = content;
     if body_bytes > BODY_BYTES_MAX {
         return refuse(format!(
@@ -263,8 +276,11 @@ impl Publishes {
         let client = &self.client;
         let awaited_since = self.has_confirms().then_some(received_at);
         let storing = match routed {
-            Routed::Copies(timed, destinations, turn) => {
-                Some(client.gate().publish(turn, timed.start(), &destinations, awaited_since))
+            Routed::Copies(copies, turn) => {
+                let copies = copies.into_iter();
+                let parts = copies
+                    .map(|(it, to)| client.gate().publish(turn, it.start(), &to, awaited_since));
+                Some(parts.collect::<Storing>())
             }
             Routed::Returned(message) => {
                 send_back(client, self.channel, *message);

@@ -13,7 +13,7 @@ use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX};
 
-use super::arguments::{difference, queue_of};
+use super::arguments::{difference, queue_of, unwanted_limit};
 use super::client::{Client, ExclusiveQueue};
 use super::codec::methods::{
     QueueDeclare, QueueDeclareOk, QueueDelete, QueueDeleteOk, QueuePurge, QueuePurgeOk,
@@ -82,12 +82,12 @@ fn check_same(
              its first declaration"
         )));
     }
-    let new = queue_of(&client.agreement.virtual_host, name, declare)?;
-    let Some((setting, new, present)) =
-        difference(queue, &new.settings().declaration.clone().unwrap_or_default())
-    else {
-        return Ok(());
-    };
+    let new = queue_of(client, name, declare)?;
+    let mut found = difference(queue, &new.settings().declaration.clone().unwrap_or_default());
+    if found.is_none() && client.is_upgraded() {
+        found = unwanted_limit(queue, &declare.arguments);
+    }
+    let Some((setting, new, present)) = found else { return Ok(()) };
     Err(Code::PreconditionFailed.because(format!(
         "inequivalent arg '{setting}' for {described}: received {new} but current is {present}"
     )))
@@ -123,7 +123,7 @@ pub(super) async fn create(
     name: &str,
     declare: &QueueDeclare,
 ) -> Result<(), Exception> {
-    let queue = queue_of(&client.agreement.virtual_host, name, declare)?;
+    let queue = queue_of(client, name, declare)?;
 
     let owner = declare.exclusive.then(|| client.member(client.id, QueueRole::Owner, ""));
     let membership = match caller.create_queue(&queue, owner, call()).await {
@@ -211,7 +211,8 @@ pub(super) async fn delete(
     }
     allowed.wait_for_dead_letters(&queue, call()).await;
     let length = allowed.measure(&queue, call()).await?;
-    if delete.if_empty && length.waiting + length.delayed + length.dead > 0 {
+    let messages = length.waiting + length.delayed + length.dead;
+    if delete.if_empty && messages > 0 {
         return Err(Code::PreconditionFailed.because(format!("{described} not empty")));
     }
     let set_deleted = |is_deleted| {
@@ -221,7 +222,7 @@ pub(super) async fn delete(
     };
     set_deleted(true);
     match allowed.delete(&queue, !delete.if_unused, call()).await {
-        Ok(()) => Ok(QueueDeleteOk { messages: count(length.waiting) }),
+        Ok(()) => Ok(QueueDeleteOk { messages: count(messages) }),
         Err(Error::Metadata(Rejection::GroupNotEmpty { .. })) => {
             set_deleted(false);
             Err(Code::PreconditionFailed.because(format!("{described} in use")))

@@ -30,11 +30,13 @@ pub(super) struct Transaction {
 impl Transaction {
     pub(super) fn add(&mut self, routed: Routed, mut share: Share) {
         match routed {
-            Routed::Copies(timed, destinations, turn) => {
-                let copies_bytes = destinations.bytes_of(&timed.record);
-                let names_bytes = self.outbox.add(turn, destinations);
-                share.set(share.bytes() + copies_bytes + names_bytes);
-                self.records.push(timed);
+            Routed::Copies(copies, turn) => {
+                for (timed, destinations) in copies {
+                    let copies_bytes = destinations.bytes_of(&timed.record);
+                    let names_bytes = self.outbox.add(turn, destinations);
+                    share.set(share.bytes() + copies_bytes + names_bytes);
+                    self.records.push(timed);
+                }
             }
             Routed::Returned(message) => self.returned.push(*message),
             Routed::Dropped => return,

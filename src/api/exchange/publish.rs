@@ -4,6 +4,7 @@
 //!
 //! So a caller must route with metadata that it has read after the record arrived.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
@@ -11,13 +12,13 @@ use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::cluster::{HeaderLookup, Rejection, State};
-use quipu_engine::group::{Group, priority_level, priority_topic};
+use quipu_engine::group::{EXACT_PRIORITY_MAX, Group, priority_level, priority_topic};
 use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{DELIVER_AT, now_ms};
+use quipu_protocol::types::{DELIVER_AT, Id, now_ms};
 use tokio::time::{Instant, timeout_at};
 
-use super::publisher::{Publisher, Target};
+use super::publisher::{Publisher, Storing, Target};
 use crate::counters::add;
 use crate::limits::quota::Throttle;
 use crate::names::{name_of, stored_name};
@@ -36,6 +37,9 @@ const RECORDS_MAX: usize = 1_000;
 /// Number of copies of one request that wait for their partitions at a time.
 const WAITING_COPIES_MAX: u32 = 32_000;
 
+/// A record to store, and its partitions.
+type Variant = (api::LogRecord, Vec<Target>);
+
 /// The place to which a client publishes a record.
 pub struct Address<'a> {
     /// Empty for `/`, and for clients that do not use AMQP.
@@ -50,7 +54,9 @@ pub struct Address<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Routed<'a> {
     pub queues: Vec<&'a Arc<Group>>,
-    /// True if the header [`DELAY`] has its effect.
+    /// The queues in which the header [`DELAY`] has its effect.
+    pub delayed: BTreeSet<Id>,
+    /// True if there is such a queue.
     pub is_delayed: bool,
 }
 
@@ -83,9 +89,14 @@ pub(crate) fn route<'a>(
     }
     let exchange = stored_name(address.virtual_host, address.exchange);
     let route = state.exchanges().route(&exchange, address.keys, header);
-    routed.queues.extend(route.queues.iter().filter_map(|name| state.groups().named(name)));
-    routed.is_delayed = route.is_delayed;
-
+    for (name, is_delayed) in route.queues {
+        let Some(queue) = state.groups().named(name) else { continue };
+        routed.queues.push(queue);
+        if is_delayed {
+            routed.delayed.insert(queue.id);
+            routed.is_delayed = true;
+        }
+    }
     routed
 }
 
@@ -121,8 +132,13 @@ pub(crate) fn target(
     priority: u8,
 ) -> Result<Target, Error> {
     let mut topic = inbox_of(state, queue)?;
-    for level in (1..=priority_level(priority, queue.priority_max())).rev() {
-        if let Some(found) = state.own_topic(queue, &priority_topic(&queue.name, level)) {
+    let topic_of = |level| state.own_topic(queue, &priority_topic(&queue.name, level));
+    let max = queue.priority_max();
+    // A queue that was created before level 4 has only ten levels.
+    let has_few_levels = max > EXACT_PRIORITY_MAX && topic_of(EXACT_PRIORITY_MAX + 1).is_none();
+    let exact_max = if has_few_levels { 0 } else { EXACT_PRIORITY_MAX };
+    for level in (1..=priority_level(priority, max, exact_max)).rev() {
+        if let Some(found) = topic_of(level) {
             topic = found;
             break;
         }
@@ -171,9 +187,11 @@ pub async fn publish(
     let mut queue_counts = Vec::new();
     let mut bytes = 0;
     for record in &request.records {
-        let (record, targets) = route(record.clone())?;
-        queue_counts.push(targets.len() as u32);
-        bytes += record.encoded_len() * targets.len().max(1);
+        let variants = route(record.clone())?;
+        queue_counts.push(variants.iter().map(|(_, targets)| targets.len() as u32).sum::<u32>());
+        for (record, targets) in variants {
+            bytes += record.encoded_len() * targets.len().max(1);
+        }
     }
     throttle.write(bytes, call.time_left() / 2).await?;
     let is_large = queue_counts.iter().sum::<u32>() as usize > 2 * RECORDS_MAX;
@@ -184,8 +202,8 @@ pub async fn publish(
     add(&context.counters().unroutable, unroutable as u64);
     let records_at_once = WAITING_COPIES_MAX / queue_counts.iter().fold(1, |a, b| a.max(*b));
     let store = |record| {
-        let storing =
-            route(record).map(|(it, targets)| publisher.send(context, it, &targets, Some(read_at)));
+        let send = |(it, targets): Variant| publisher.send(context, it, &targets, Some(read_at));
+        let storing = route(record).map(|all| all.into_iter().map(send).collect::<Storing>());
         async { storing?.outcome().await }
     };
     // A return at the first error would cancel waiting copies, so one user's full queue would keep
@@ -203,13 +221,14 @@ pub async fn publish(
     }
 }
 
-/// Routes a record of a Publish request. Returns the record to store, and its partitions.
+/// Routes a record of a Publish request. Returns the record for the queues that delay it, and the
+/// one for the other queues.
 fn copies_of(
     context: &Context,
     state: &State,
     exchange: &str,
     mut record: api::LogRecord,
-) -> Result<(api::LogRecord, Vec<Target>), Error> {
+) -> Result<Vec<Variant>, Error> {
     let key = record.key.clone().unwrap_or_default();
     let key = str::from_utf8(&key).ok().filter(|key| key.len() <= KEY_BYTES_MAX);
     let Some(key) = key else {
@@ -223,21 +242,27 @@ fn copies_of(
     let routed = route(state, &address, &header);
     // DURABILITY: a standby routes nothing, and an unroutable record is no error.
     context.check_primary(state)?;
-    if routed.is_delayed
-        && let Some(delay) = header(DELAY)
-    {
-        let delay_ms =
-            delay.parse().map_err(|_| Error::field(DELAY, "a number of milliseconds"))?;
-        // Queues obey the first such header, which may be that of an earlier delivery.
-        record.headers.retain(|header| header.name != DELIVER_AT);
-        record.headers.push(delivery_time(delay_ms));
-    }
+    let delay_ms = header(DELAY).filter(|_| routed.is_delayed).map(|delay| delay.parse::<u64>());
+    let delay_ms =
+        delay_ms.transpose().map_err(|_| Error::field(DELAY, "a number of milliseconds"))?;
     let value = Some(exchange.to_owned().into());
     record.headers.retain(|header| header.name != EXCHANGE);
     record.headers.push(api::Header { name: EXCHANGE.to_owned(), value });
-    let mut targets = Vec::new();
+    let mut immediate = Vec::new();
+    let mut delayed = Vec::new();
     for queue in routed.queues {
+        let is_delayed = delay_ms.is_some() && routed.delayed.contains(&queue.id);
+        let targets = if is_delayed { &mut delayed } else { &mut immediate };
         targets.push(target(state, queue, key, 0)?);
     }
-    Ok((record, targets))
+    let Some(delay_ms) = delay_ms else { return Ok(vec![(record, immediate)]) };
+    let mut variants = Vec::new();
+    if !immediate.is_empty() {
+        variants.push((record.clone(), immediate));
+    }
+    // Queues obey the first such header, which may be that of an earlier delivery.
+    record.headers.retain(|header| header.name != DELIVER_AT);
+    record.headers.push(delivery_time(delay_ms));
+    variants.push((record, delayed));
+    Ok(variants)
 }

@@ -192,6 +192,12 @@ impl Storing {
     }
 }
 
+impl FromIterator<Self> for Storing {
+    fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
+        Self(parts.into_iter().flat_map(|part| part.0).collect())
+    }
+}
+
 impl Copy {
     /// Returns true if the client may have sent the record to another node.
     ///

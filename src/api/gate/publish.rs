@@ -31,13 +31,16 @@ pub struct Entrance<'a> {
     checked: Vec<String>,
 }
 
-/// The partitions that receive a copy of a message.
+/// The partitions that receive equal copies of a message.
 #[derive(Debug)]
 pub struct Destinations {
     targets: Vec<Target>,
     checked: Vec<String>,
-    /// True if the message has passed a delayed exchange.
+    /// True if the message has passed a delayed exchange on its way to these queues.
     pub is_delayed: bool,
+    /// True if these queues would route the message by its `BCC` keys if it became a dead letter.
+    /// No other queue stores the keys, because the readers of a topic see all headers.
+    pub needs_bcc: bool,
 }
 
 /// The destinations of the messages in an open transaction.
@@ -74,9 +77,9 @@ impl Entrance<'_> {
         self.state.exchanges().get(&stored_name(self.address.virtual_host, self.address.exchange))
     }
 
-    /// Finds the partitions for a message. Returns `None` if no queue receives it.
-    pub fn route(self, message: &Message) -> Result<Option<Destinations>, Error> {
-        let Self { caller, address, state, checked } = self;
+    /// Finds the partitions for a message. Returns nothing if no queue receives it.
+    pub fn route(self, message: &Message, has_bcc: bool) -> Result<Vec<Destinations>, Error> {
+        let Self { caller, address, state, mut checked } = self;
         let header = |name: &str| message.header(name).map(comparable);
         let routed = publish::route(&state, address, &header);
         // DURABILITY: a standby routes nothing, and an unroutable message is confirmed.
@@ -84,14 +87,31 @@ impl Entrance<'_> {
         if routed.queues.is_empty() {
             publish::check_unprefixed(&state, address)?;
             add(&caller.context().counters().unroutable, 1);
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let priority = message.properties.priority.unwrap_or(0);
-        let mut targets = Vec::with_capacity(routed.queues.len());
+        let mut all: Vec<Destinations> = Vec::new();
         for queue in routed.queues {
-            targets.push(publish::target(&state, queue, &message.routing_key, priority)?);
+            let target = publish::target(&state, queue, &message.routing_key, priority)?;
+            let is_delayed = routed.delayed.contains(&queue.id);
+            let route = queue.settings().dead_letter_route.as_ref();
+            let needs_bcc = has_bcc && route.is_some_and(|route| route.routing_key.is_none());
+            match all.iter_mut().find(|it| it.is_delayed == is_delayed && it.needs_bcc == needs_bcc)
+            {
+                Some(equal) => equal.targets.push(target),
+                None => {
+                    // A transaction collects the names of all destinations, so the first has them.
+                    let checked = std::mem::take(&mut checked);
+                    all.push(Destinations {
+                        targets: vec![target],
+                        checked,
+                        is_delayed,
+                        needs_bcc,
+                    });
+                }
+            }
         }
-        Ok(Some(Destinations { targets, checked, is_delayed: routed.is_delayed }))
+        Ok(all)
     }
 }
 

@@ -161,9 +161,8 @@ pub struct Routes {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Route<'a> {
     /// The names of the queues. A record reaches a queue once, even if several bindings lead there.
-    pub queues: BTreeSet<&'a str>,
-    /// True if the record has passed an exchange with [`Exchange::is_delayed`].
-    pub is_delayed: bool,
+    /// The value is true if every way there passes an exchange with [`Exchange::is_delayed`].
+    pub queues: BTreeMap<&'a str, bool>,
 }
 
 /// All exchanges and bindings. Clones share them.
@@ -277,22 +276,22 @@ impl<'a> Route<'a> {
     ) -> Self {
         let mut route = Self::default();
         let mut visited = BTreeSet::new();
-        let mut pending = vec![exchange];
-        while let Some(name) = pending.pop() {
-            if !visited.insert(name) {
+        let mut pending = vec![(exchange, false)];
+        while let Some((name, was_delayed)) = pending.pop() {
+            if !visited.insert((name, was_delayed)) {
                 continue;
             }
             // An alternate exchange need not exist.
             let Some((exchange, matching)) = visit(name) else { continue };
-            route.is_delayed |= exchange.is_delayed;
+            let is_delayed = was_delayed || exchange.is_delayed;
             if matching.is_empty() {
-                pending.push(&exchange.alternate);
+                pending.push((&exchange.alternate, is_delayed));
             }
             for binding in matching {
                 if binding.is_to_exchange {
-                    pending.push(&binding.destination);
+                    pending.push((&binding.destination, is_delayed));
                 } else {
-                    route.queues.insert(&binding.destination);
+                    *route.queues.entry(&binding.destination).or_insert(true) &= is_delayed;
                 }
             }
         }
@@ -394,7 +393,8 @@ impl Exchanges {
     /// Returns the queues that get a record which is published to `exchange`. A binding matches if
     /// it matches one of the routing `keys`.
     ///
-    /// Each exchange sees the record once, so bindings may form a cycle.
+    /// Each exchange sees the record at most once with a delay and once without, so bindings may
+    /// form a cycle.
     pub fn route(&self, exchange: &str, keys: &[&str], header: &HeaderLookup<'_>) -> Route<'_> {
         Route::walk(exchange, |name| {
             let exchange = self.by_name.get(name)?;
@@ -700,7 +700,7 @@ mod tests {
     }
 
     fn queues<'a>(all: &'a Exchanges, exchange: &str, key: &str) -> Vec<&'a str> {
-        all.route(exchange, &[key], &|_| None).queues.into_iter().collect()
+        all.route(exchange, &[key], &|_| None).queues.into_keys().collect()
     }
 
     /// Follows the definition of a pattern, in exponential time.

@@ -17,6 +17,8 @@ pub const GENERATED_PREFIX: &str = "amq.gen-";
 pub const REPLY_PREFIX: &str = "amq.rabbitmq.reply-to.";
 /// The argument of a declaration with the highest priority of its queue.
 pub const PRIORITY_ARGUMENT: &str = "x-max-priority";
+/// The highest priority that has a [level](priority_level) of its own, whatever the maximum.
+pub const EXACT_PRIORITY_MAX: u8 = 10;
 /// The text between the name of a queue and a priority, in the name of a topic.
 pub const PRIORITY_INFIX: &str = ".priority-";
 
@@ -213,14 +215,58 @@ pub fn user_of_generated(name: &str) -> Option<&str> {
 }
 
 /// Returns the level of a priority, in a queue whose highest priority is `max`. Each level needs
-/// a topic, so more than ten priorities share the levels 1 to 10 evenly.
-pub fn priority_level(priority: u8, max: u8) -> u8 {
-    const LEVEL_MAX: u32 = 10;
-    let priority = u32::from(priority.min(max));
-    (priority * LEVEL_MAX).div_ceil(LEVEL_MAX.max(max.into())) as u8
+/// a topic, so the priorities above `exact_max` share at most ten further levels evenly.
+///
+/// `exact_max` is [`EXACT_PRIORITY_MAX`], or 0 in a queue that was created before level 4.
+pub fn priority_level(priority: u8, max: u8, exact_max: u8) -> u8 {
+    const SHARED_LEVELS: u32 = 10;
+    let priority = priority.min(max);
+    if priority <= exact_max {
+        return priority;
+    }
+    let sharing = u32::from(max - exact_max).max(SHARED_LEVELS);
+    exact_max + (u32::from(priority - exact_max) * SHARED_LEVELS).div_ceil(sharing) as u8
 }
 
 /// Returns the topic in which a declared queue keeps the records of a [level](priority_level).
 pub fn priority_topic(queue: &str, priority: u8) -> String {
     if priority == 0 { queue.to_owned() } else { format!("{queue}{PRIORITY_INFIX}{priority}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_protocol::types::Level;
+
+    use super::*;
+    use crate::cluster::command::{Command, CommandKind};
+    use crate::group::{AlterGroup, CreateGroup, StoredGroup};
+
+    #[test]
+    fn a_processing_timeout_is_stored_only_after_the_upgrade() {
+        let queue = Group { kind: QueueSettings::default().into(), ..Group::default() };
+        for (level, expected) in
+            [(Level::FIRST, None), (Level::SECOND, Some(ProcessingTimeout::DEFAULT))]
+        {
+            let group = StoredGroup::of_new(&queue, level);
+            assert_eq!(group.to_group().settings().processing_timeout, expected);
+            let create = CommandKind::CreateGroup(CreateGroup { group });
+            assert_eq!(Command::from(create).level(), level);
+            let alter = AlterGroup { processing_timeout: expected, ..AlterGroup::default() };
+            assert_eq!(Command::from(CommandKind::AlterGroup(alter)).level(), level);
+        }
+    }
+
+    #[test]
+    fn the_levels_of_priorities_have_no_gaps_and_fit_their_queue() {
+        for exact_max in [0, EXACT_PRIORITY_MAX] {
+            for max in 0..=u8::MAX {
+                let level = |priority| priority_level(priority, max, exact_max);
+                assert!((0..u8::MAX).all(|it| level(it + 1) - level(it) <= 1), "{max}");
+                assert!((0..=max.min(exact_max)).all(|it| level(it) == it), "{max}");
+                assert_eq!(level(u8::MAX), max.min(exact_max + 10));
+            }
+        }
+        // The stored queues of version 0.1 depend on these values.
+        assert_eq!([1, 25, 26].map(|it| priority_level(it, 255, 0)), [1, 1, 2]);
+    }
 }

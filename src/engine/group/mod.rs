@@ -45,9 +45,9 @@ pub use self::command::{
     TargetAssignment, TopicPartitions, TopicStartOffsets, Webhook,
 };
 pub use self::declaration::{
-    DeadLetterRoute, Declaration, GENERATED_PREFIX, MaxLength, PRIORITY_ARGUMENT, PRIORITY_INFIX,
-    ProcessingTimeout, QueueRole, REPLY_PREFIX, UNLIMITED_FAILURES, priority_level, priority_topic,
-    user_of_generated,
+    DeadLetterRoute, Declaration, EXACT_PRIORITY_MAX, GENERATED_PREFIX, MaxLength,
+    PRIORITY_ARGUMENT, PRIORITY_INFIX, ProcessingTimeout, QueueRole, REPLY_PREFIX,
+    UNLIMITED_FAILURES, priority_level, priority_topic, user_of_generated,
 };
 pub use self::definition::{Group, GroupKind, QueueSettings};
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};

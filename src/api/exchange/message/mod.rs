@@ -33,6 +33,8 @@ use crate::exchange::publish::{DELAY, EXCHANGE, KEY_BYTES_MAX};
 /// The headers with further routing keys. Consumers get the first one, but not the second one.
 pub const CC: &str = "CC";
 pub const BCC: &str = "BCC";
+/// The header with the time before which no queue delivers a message, in milliseconds since 1970.
+pub const DELIVERY_TIME: &str = "x-opt-delivery-time";
 /// The header of a record with the queues that have passed the message on as a dead letter since a
 /// client has last published or rejected it. Commas separate their names in the cluster. The list
 /// begins with the topic of the record, and has no effect in another topic.
@@ -163,13 +165,20 @@ impl Message {
         self.properties.headers.as_mut()?.remove(name)
     }
 
-    /// Returns the delay in milliseconds. As in RabbitMQ's plugin, a header that is not a positive
-    /// number means no delay.
+    /// Returns the delay in milliseconds, or 0 if its header is not a number.
     pub fn delay_ms(&self) -> u64 {
-        let Some(value) = self.header(DELAY) else { return 0 };
+        self.requested_delay_ms().unwrap_or(0)
+    }
+
+    /// Returns the delay in milliseconds, unless its header is not a number. As in RabbitMQ's
+    /// plugin, a negative number means no delay.
+    pub fn requested_delay_ms(&self) -> Option<u64> {
+        let Some(value) = self.header(DELAY).filter(|value| **value != Value::VOID) else {
+            return Some(0);
+        };
         let fraction = || value.as_fraction().or_else(|| value.as_text()?.parse().ok());
-        let delay_ms = value.as_integer().or_else(|| Some(fraction()? as i64));
-        delay_ms.and_then(|delay_ms| u64::try_from(delay_ms).ok()).unwrap_or(0)
+        let delay_ms = value.as_integer().or_else(|| Some(fraction()? as i64))?;
+        Some(u64::try_from(delay_ms).unwrap_or(0))
     }
 
     /// Returns the routing key, and the strings in the headers [`CC`] and [`BCC`].
