@@ -292,6 +292,7 @@ fn dispatch(call: Call) -> Answering {
             produce_stream::produce_stream(state, requests, stream, logged_out).await
         }),
         Method::Fetch => call.unary(async |call, mut request: FetchRequest| {
+            gate::check_fetch(&call.state, &call.caller, &request).await?;
             let throttle = call.caller.throttle();
             request.max_bytes = fetch::bytes_max(request.max_bytes).min(throttle.read_bytes_max());
             let context = call.context.waiting(fetch::wait_of(&request));

@@ -153,7 +153,9 @@ impl Wanted {
             for partition in &topic.partitions {
                 let reader = match &allowed {
                     Ok(topic) => match topic.target(partition_of(partition.partition)).await {
-                        Ok(target) => Ok(topic.reader(turn, target)),
+                        Ok(target) => {
+                            topic.reader(turn, target).map_err(|it| error::code(gate, &it))
+                        }
                         Err(error) => Err(error::code(gate, &error)),
                     },
                     Err(code) => Err(*code),

@@ -243,8 +243,8 @@ async fn split(client: &Client, turn: ReadTurn, request: &FetchRequest) -> Vec<P
             let mut leader = None;
             if let Some(allowed) = &allowed
                 && let Ok(target) = allowed.find_target(partition_of(partition.partition))
+                && let Ok(reader) = allowed.reader(turn, target)
             {
-                let reader = allowed.reader(turn, target);
                 let offset = partition.fetch_offset;
                 leader = remote_leader(client, &reader, &request.rack_id, offset, deadline).await;
             }

@@ -224,9 +224,10 @@ fn cluster_operations(client: &Client, are_wanted: bool) -> i32 {
     if are_wanted { acls::cluster_operations(client) } else { i32::MIN }
 }
 
-/// Leaves out the internal topics, for a client that asks for all topics.
+/// Leaves out the internal topics and those of exclusive queues, for a client that asks for all
+/// topics. A consumer with a pattern would fail on them.
 fn listed<'a>(topics: impl Iterator<Item = &'a Topic>) -> impl Iterator<Item = &'a Topic> {
-    topics.filter(|topic| !convert::is_internal(&topic.name))
+    topics.filter(|topic| !convert::is_internal(&topic.name) && !topic.config.is_temporary)
 }
 
 /// Serves a DescribeTopicPartitions request: the content of Metadata, in pages.

@@ -9,6 +9,7 @@ use super::multi_fetch::Position;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{OffsetSpec, parse_offset_spec};
 use crate::peer::{CallSource, RequestContext};
+use crate::queue::declared::check_topic_not_exclusive;
 use crate::read::offsets::{look_up, resolve_start_offsets};
 use crate::read::position;
 use crate::{Context, Error, Freshness};
@@ -39,6 +40,9 @@ pub(super) async fn assign(
         position::check_history(context, &request.topic, from).await?;
     }
     let wanted = wanted(context, request).await?;
+    if let Some(first) = wanted.first() {
+        check_topic_not_exclusive(&request.topic, &first.target.config)?;
+    }
     let starts = wanted.iter().map(|wanted| (wanted.start, wanted.target)).collect();
     let starts = resolve_start_offsets(context, &request.topic, starts, call).await;
     let starts = match exact_position(request) {

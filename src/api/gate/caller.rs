@@ -188,6 +188,10 @@ impl Caller {
         self.gate().access().is_some() && !matches!(self.login.origin, Origin::Node)
     }
 
+    pub(crate) fn is_node(&self) -> bool {
+        matches!(self.login.origin, Origin::Node)
+    }
+
     pub(crate) fn is_amqp(&self) -> bool {
         matches!(self.login.origin, Origin::Amqp)
     }

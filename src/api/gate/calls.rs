@@ -13,6 +13,7 @@ use crate::clients::audit::Change;
 use crate::group::{admin, offsets, subscribe};
 use crate::peer::RequestContext;
 use crate::progress::{lag, partitions};
+use crate::queue::declared::check_topic_not_exclusive;
 use crate::queue::settle;
 use crate::topic_settings::LAST_MOVE_TASK;
 use crate::transaction::coordinator::own_call;
@@ -166,6 +167,19 @@ pub async fn unbind(
         }
     }
     exchange::unbind(context, request, call).await
+}
+
+/// Fails if a client fetches from an exclusive queue. Other nodes fetch for the queue's owner.
+pub async fn check_fetch(
+    context: &Context,
+    caller: &Caller,
+    request: &api::FetchRequest,
+) -> Result<(), Error> {
+    if caller.is_node() {
+        return Ok(());
+    }
+    let found = context.lookup(&request.topic, &request.topic_id).await?;
+    check_topic_not_exclusive(&request.topic, &found.topic().config)
 }
 
 /// Serves a Produce request with a condition, which also needs the permission to read: a conflict

@@ -207,7 +207,8 @@ impl Authorized<to::Work> {
     ) -> Result<(), Error> {
         let request = queues::purge_request(queue, spare);
         let change = self.caller.begin_queue_change(queue, &request);
-        Change::end(change, Box::pin(queues::purge(self.context(), request, call)).await)
+        let purging = queues::purge(self.context(), request, self.caller.is_amqp(), call);
+        Change::end(change, Box::pin(purging).await)
     }
 }
 

@@ -21,6 +21,7 @@ use crate::context::lookup::PartitionRef;
 use crate::convert::OffsetSpec;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
+use crate::queue::declared::check_topic_not_exclusive;
 use crate::read::fetch;
 use crate::read::offsets::look_up;
 use crate::read::time_search::Search;
@@ -198,9 +199,10 @@ impl Authorized<to::Write> {
 }
 
 impl Authorized<to::Read> {
-    /// Opens a partition of the topic for reading.
-    pub fn reader(&self, _: ReadTurn, target: PartitionRef) -> PartitionReader {
-        PartitionReader { context: self.context().clone(), target }
+    /// Opens a partition of the topic for reading. Fails for the topic of an exclusive queue.
+    pub fn reader(&self, _: ReadTurn, target: PartitionRef) -> Result<PartitionReader, Error> {
+        check_topic_not_exclusive(self.name(), &target.config)?;
+        Ok(PartitionReader { context: self.context().clone(), target })
     }
 }
 

@@ -33,7 +33,7 @@ use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::{lag, partitions};
 use crate::queue::declared;
-use crate::queue::declared::check_not_exclusive;
+use crate::queue::declared::{check_not_exclusive, check_topic_not_exclusive};
 use crate::{Context, Error, Freshness, convert};
 
 pub const SESSION_TIMEOUT_MS: u32 = 30_000;
@@ -298,8 +298,10 @@ pub(super) fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
         if convert::check_name(&topic.replace('*', "x")).is_err() {
             return Err(Error::InvalidName(topic.clone()));
         }
-        if !subscription::is_pattern(topic) && state.topic_named(topic).is_none() {
-            return Err(Error::UnknownTopic(topic.clone()));
+        if !subscription::is_pattern(topic) {
+            let found =
+                state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+            check_topic_not_exclusive(topic, &found.config)?;
         }
     }
     match state.conflicts_of(group).pop() {

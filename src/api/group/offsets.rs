@@ -23,6 +23,7 @@ use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::lag;
 use crate::progress::partitions::{self, GroupPartition};
+use crate::queue::declared::check_not_exclusive;
 use crate::queue::open::keeps_any;
 use crate::queue::upcoming::count_delayed;
 use crate::{Context, Error};
@@ -420,6 +421,17 @@ pub async fn reset(
     request: api::ResetOffsetsRequest,
     call: RequestContext,
 ) -> Result<api::ResetOffsetsResponse, Error> {
+    reset_as(context, request, false, call).await
+}
+
+/// Like [`reset`]. `is_owner` is true for an AMQP client, which reaches only its own exclusive
+/// queues.
+pub(super) async fn reset_as(
+    context: &Context,
+    request: api::ResetOffsetsRequest,
+    is_owner: bool,
+    call: RequestContext,
+) -> Result<api::ResetOffsetsResponse, Error> {
     let to = partitions::parse_start_offset(request.target.clone(), "to")?;
     let latest = Some(api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into()));
     if request.keep_dead_letters
@@ -434,6 +446,9 @@ pub async fn reset(
         return Err(Error::field("keep_leased", "false, unless `keep_dead_letters` is true"));
     }
     let (state, group) = find_group(context, &request.group).await?;
+    if !is_owner {
+        check_not_exclusive(&group)?;
+    }
     let partitions = partitions::named(&state, &group, &request.topics)?;
     let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
     let starts = partitions::starts(&group, &partitions);

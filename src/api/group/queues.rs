@@ -125,17 +125,19 @@ pub(crate) fn purge_request(queue: &Group, spare: Spare) -> ResetOffsetsRequest 
     }
 }
 
-/// Executes a [`purge_request`] in all partitions of its queue.
+/// Executes a [`purge_request`] in all partitions of its queue. For `is_owner`, see
+/// [`offsets::reset_as`].
 ///
 /// # Errors
 /// The first error of a partition. Other partitions may have been purged.
 pub(crate) async fn purge(
     context: &Context,
     mut request: ResetOffsetsRequest,
+    is_owner: bool,
     call: RequestContext,
 ) -> Result<(), Error> {
     loop {
-        let page = offsets::reset(context, request.clone(), call).await?;
+        let page = offsets::reset_as(context, request.clone(), is_owner, call).await?;
         if let Some(error) = page.resets.into_iter().find_map(|reset| reset.error) {
             return Err(CallError::from(error).into());
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{CommandKind, Id};
+use quipu_engine::cluster::command::{CommandKind, Id, TopicConfig};
 use quipu_engine::group::{
     AlterGroup, Group, JoinGroup, LeaveGroups, LeavingMember, Member, Session,
 };
@@ -201,12 +201,20 @@ pub(crate) async fn applied(
 /// [`Error::Precondition`] for an exclusive queue, whose owner would miss the records that other
 /// clients take.
 pub fn check_not_exclusive(queue: &Group) -> Result<(), Error> {
-    if queue.is_temporary() {
-        return Err(Error::Precondition(format!(
-            "queue {:?} is exclusive to the AMQP connection that declared it; to share it, declare \
-             it without `exclusive`",
-            queue.name
-        )));
-    }
-    Ok(())
+    if queue.is_temporary() { Err(exclusive(&queue.name)) } else { Ok(()) }
+}
+
+/// Like [`check_not_exclusive`], for a client that reads, empties or changes the topic `name`.
+///
+/// # Errors
+/// [`Error::Precondition`] if the topic belongs to an exclusive queue.
+pub fn check_topic_not_exclusive(name: &str, config: &TopicConfig) -> Result<(), Error> {
+    if config.is_temporary { Err(exclusive(name)) } else { Ok(()) }
+}
+
+fn exclusive(name: &str) -> Error {
+    Error::Precondition(format!(
+        "queue {name:?} is exclusive to the AMQP connection that declared it; to share it, declare \
+         it without `exclusive`"
+    ))
 }

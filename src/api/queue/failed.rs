@@ -10,6 +10,7 @@ use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use super::declared::check_not_exclusive;
 use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
@@ -52,6 +53,7 @@ impl Selection {
     ) -> Result<Self, Error> {
         let filter = filter.ok_or_else(|| Error::field("filter", "given"))?;
         let queue = queue_named(context, &filter.group).await?;
+        check_not_exclusive(&queue)?;
         let state = context.local_state()?;
         let partitions = if filter.topic.is_empty() {
             let mut all = partitions::all(&state, &queue);

@@ -13,6 +13,7 @@ use tokio::time::{Duration, Instant, timeout_at};
 use super::BEFORE_OFFSET;
 use crate::context::Route;
 use crate::peer::{self, ReplicaStatus, RequestContext};
+use crate::queue::declared::check_topic_not_exclusive;
 use crate::queue::open::discard_kept;
 use crate::read::offsets::wait_for_transactions;
 use crate::tasks::join_limited;
@@ -164,6 +165,7 @@ pub async fn delete_records(
     call: RequestContext,
 ) -> Result<api::DeleteRecordsResponse, Error> {
     let target = context.target(&request.name, &request.topic_id, request.partition).await?;
+    check_topic_not_exclusive(&request.name, &target.config)?;
     // The leader may already know a newer topic of this name.
     request.topic_id = target.topic_id.to_string();
     if !target.accepts_records {

@@ -29,6 +29,7 @@ use crate::context::measurements::{self, Size};
 use crate::page::page_size;
 use crate::peer::RequestContext;
 use crate::progress::partitions;
+use crate::queue::declared::check_topic_not_exclusive;
 use crate::read::offsets::look_up;
 use crate::topic::flush::flush_all;
 use crate::topic_settings::{Settings, fewest_replicas};
@@ -325,6 +326,8 @@ pub async fn alter(
 async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<AlterTopic, Error> {
     let found = context.lookup(&request.name, "").await?;
     let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
+    // A retention would delete the owner's messages.
+    check_topic_not_exclusive(&request.name, previous)?;
     let defaults = &Settings::defaults_for(found.topic(), context.limits().topic_defaults);
     let settings = Settings::of(found.topic())
         .without(&request.reset, defaults)?

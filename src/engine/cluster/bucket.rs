@@ -13,7 +13,7 @@ use super::command::{CreateTopic, Pair, PartitionAddition, Topology, User};
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
-use crate::group::subscription::reads;
+use crate::group::subscription::selects;
 use crate::group::{GROUPS_MAX, Group, StoredGroup, to_groups};
 use crate::partition::DueSkips;
 use crate::partition::archive::Cut;
@@ -289,7 +289,7 @@ impl State {
             return GroupPlace::Survived;
         }
         let Some(present) = self.groups.named(&former.name) else { return GroupPlace::Free };
-        if self.topics().any(|topic| topic.restore.is_none() && reads(present, topic)) {
+        if self.topics().any(|topic| topic.restore.is_none() && selects(present, topic)) {
             GroupPlace::Taken
         } else {
             GroupPlace::Unused(present.id)

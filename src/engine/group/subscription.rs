@@ -292,7 +292,7 @@ pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
     }
     for group in state.groups().iter() {
         // The group of a link stands for another cluster, and does not count.
-        if group.mode() != Mode::Link && reads(group, topic) {
+        if group.mode() != Mode::Link && selects(group, topic) {
             return false;
         }
     }
@@ -349,9 +349,16 @@ pub fn reads_name(group: &Group, topic: &str) -> bool {
     }
 }
 
-/// Returns true if the group reads the topic. Another cluster only counts if the topic keeps
-/// records for it, and does not begin to copy copies.
+/// Returns true if the group reads the topic. The topics of an exclusive queue have no other
+/// reader, even if a pattern matches them.
 pub fn reads(group: &Group, topic: &Topic) -> bool {
+    selects(group, topic) && (!topic.config.is_temporary || group.is_temporary())
+}
+
+/// Like [`reads`], but also for the topics of exclusive queues, as the commands of all versions
+/// decide. Another cluster only counts if the topic keeps records for it, and does not begin to
+/// copy copies.
+pub(crate) fn selects(group: &Group, topic: &Topic) -> bool {
     match group.mode() {
         Mode::Ordered | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
             reads_name(group, &topic.name)
