@@ -22,6 +22,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 
+mod requests;
+mod timeouts;
+
 const JOBS: &str = "jobs";
 
 pub async fn connect(cluster: &Cluster, node: usize) -> Client {
@@ -920,14 +923,15 @@ async fn a_restarted_node_unlocks_its_exclusive_queues_immediately() {
 }
 
 #[apply(simulated)]
-async fn many_priorities_share_ten_levels() {
+async fn low_priorities_are_exact_and_high_ones_share_ten_levels() {
     let (_cluster, mut client) = start(1, Table::default().with("x-max-priority", 255)).await;
-    for priority in [0, 1, 25, 26, 255] {
+    for priority in [0, 1, 5, 9, 2, 11, 34, 35, 100, 200, 255] {
         let properties = Properties { priority: Some(priority), ..Properties::default() };
         client.send(&message("", JOBS, properties, &priority.to_string())).await.unwrap();
         assert_eq!(client.confirm().await, Ok(Confirm::Stored));
     }
-    assert_eq!(client.drain(JOBS).await.unwrap(), ["255", "26", "1", "25", "0"]);
+    let expected = ["255", "200", "100", "35", "11", "34", "9", "5", "2", "1", "0"];
+    assert_eq!(client.drain(JOBS).await.unwrap(), expected);
 }
 
 #[apply(simulated)]
