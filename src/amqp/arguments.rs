@@ -31,6 +31,7 @@ const UNREACHABLE_LIMIT: u64 = i32::MAX as u64;
 const DELIVERY_LIMIT: &str = "x-delivery-limit";
 const EXCHANGE: &str = "x-dead-letter-exchange";
 const ROUTING_KEY: &str = "x-dead-letter-routing-key";
+const STRATEGY: &str = "x-dead-letter-strategy";
 
 /// Reads arguments, and remembers those that it has read.
 struct Arguments<'a> {
@@ -51,6 +52,10 @@ pub(super) fn queue_of(
     let stored = stored_name(virtual_host, name).into_owned();
     let priority_max = arguments.number(PRIORITY_ARGUMENT, 0..=255)?.unwrap_or(0) as u8;
     let failures_max = arguments.failures_max()?;
+    // Nodes of version 0.1 would refuse the next declaration of a queue with a stored strategy.
+    if client.is_upgraded() {
+        arguments.dead_letter_strategy()?;
+    }
     Ok(Group {
         id: Uuid::new_v4().into(),
         topics: (0..=priority_level(priority_max, priority_max, exact_max))
@@ -114,7 +119,12 @@ pub(super) fn difference(present: &Group, new: &Declaration) -> Option<(String, 
         // An operator has removed the route. The application must not rely on it.
         present.retain(|name, _| name != EXCHANGE && name != ROUTING_KEY);
     }
-    let new = settings(new);
+    let mut new = settings(new);
+    if !present.contains_key(STRATEGY) || !new.contains_key(STRATEGY) {
+        // Version 0.1 has not stored this argument.
+        present.remove(STRATEGY);
+        new.remove(STRATEGY);
+    }
     let name =
         present.keys().chain(new.keys()).find(|name| present.get(*name) != new.get(*name))?;
     let shown =
@@ -235,6 +245,19 @@ impl Arguments<'_> {
         };
         let records = self.number("x-max-length", 0..=i64::MAX as u64)?;
         Ok(records.map(|records| MaxLength { records, rejects_new }))
+    }
+
+    /// Reads the argument for [`QueueSettings::discards_unroutable`].
+    fn dead_letter_strategy(&mut self) -> Result<(), Exception> {
+        let overflow = self.given.get("x-overflow").and_then(Value::as_text);
+        match self.text(STRATEGY)?.as_deref() {
+            None if overflow == Some("reject-publish") && self.given.get(EXCHANGE).is_some() => {
+                self.read.insert(STRATEGY.to_owned(), "at-most-once".to_owned());
+            }
+            None | Some("at-most-once" | "at-least-once") => {}
+            Some(_) => return Err(invalid(STRATEGY, "use at-most-once or at-least-once")),
+        }
+        Ok(())
     }
 
     fn dead_letter_route(

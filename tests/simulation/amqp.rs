@@ -539,6 +539,24 @@ async fn a_node_that_was_frozen_stores_no_message_that_its_publisher_may_have_ab
 }
 
 #[apply(simulated)]
+async fn the_strategy_decides_whether_an_unroutable_dead_letter_stays() {
+    let (_cluster, mut client) = start(1, Table::default()).await;
+    let route = || dead_letters_to("parked").with("x-overflow", "reject-publish");
+    let keeping = route().with("x-dead-letter-strategy", "at-least-once");
+    for (queue, arguments) in [("keeping", keeping.clone()), ("default", route())] {
+        client.declare(durable(queue, arguments)).await.unwrap();
+        client.publish("", queue, queue).await.unwrap();
+        let held = client.get(queue).await.unwrap().unwrap();
+        client.reject(&held, false).await.unwrap();
+    }
+    sleep(Duration::from_secs(5)).await;
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(client.drain("parked").await.unwrap(), ["keeping"]);
+    assert!(client.declare(durable("default", keeping)).await.is_err());
+}
+
+#[apply(simulated)]
 async fn a_new_dead_letter_route_applies_to_unacknowledged_messages() {
     let (cluster, mut client) = start(1, Table::default()).await;
     client.declare(durable("parked", Table::default())).await.unwrap();

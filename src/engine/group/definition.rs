@@ -109,9 +109,14 @@ impl QueueSettings {
             return false;
         };
         let argument = |name: &str| declared.arguments.get(name).map(String::as_str);
-        argument("x-dead-letter-exchange") == Some(&route.exchange)
-            && argument("x-dead-letter-routing-key") == route.routing_key.as_deref()
-            && argument("x-dead-letter-strategy") != Some("at-least-once")
+        let is_declared = argument("x-dead-letter-exchange") == Some(&route.exchange)
+            && argument("x-dead-letter-routing-key") == route.routing_key.as_deref();
+        let is_at_most_once = match argument("x-dead-letter-strategy") {
+            Some(strategy) => strategy == "at-most-once",
+            // Version 0.1 has not stored the strategy. In RabbitMQ, the other one needs this.
+            None => argument("x-overflow") != Some("reject-publish"),
+        };
+        is_declared && is_at_most_once
     }
 }
 
