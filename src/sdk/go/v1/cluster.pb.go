@@ -920,8 +920,11 @@ type DescribeNodeResponse struct {
 	CertificateIsForOtherHost bool `protobuf:"varint,28,opt,name=certificate_is_for_other_host,json=certificateIsForOtherHost,proto3" json:"certificate_is_for_other_host,omitempty"`
 	// The peer addresses of processes trying to join with the id of a running node, keyed by that id.
 	DuplicateNodes map[uint64]string `protobuf:"bytes,29,rep,name=duplicate_nodes,json=duplicateNodes,proto3" json:"duplicate_nodes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The time at which the node started after a crash or a power failure, in milliseconds since the
+	// Unix epoch. 0 after a clean stop.
+	CrashRecoveredMs int64 `protobuf:"varint,30,opt,name=crash_recovered_ms,json=crashRecoveredMs,proto3" json:"crash_recovered_ms,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DescribeNodeResponse) Reset() {
@@ -1141,6 +1144,13 @@ func (x *DescribeNodeResponse) GetDuplicateNodes() map[uint64]string {
 		return x.DuplicateNodes
 	}
 	return nil
+}
+
+func (x *DescribeNodeResponse) GetCrashRecoveredMs() int64 {
+	if x != nil {
+		return x.CrashRecoveredMs
+	}
+	return 0
 }
 
 // A failure of a background task. The node keeps retrying.
@@ -3306,7 +3316,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12>\n" +
-	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xdf\v\n" +
+	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\x8d\f\n" +
 	"\x14DescribeNodeResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x19\n" +
@@ -3339,7 +3349,8 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"full_users\x18\x1b \x03(\tR\tfullUsers\x12@\n" +
 	"\x1dcertificate_is_for_other_host\x18\x1c \x01(\bR\x19certificateIsForOtherHost\x12[\n" +
-	"\x0fduplicate_nodes\x18\x1d \x03(\v22.quipu.v1.DescribeNodeResponse.DuplicateNodesEntryR\x0eduplicateNodes\x1aQ\n" +
+	"\x0fduplicate_nodes\x18\x1d \x03(\v22.quipu.v1.DescribeNodeResponse.DuplicateNodesEntryR\x0eduplicateNodes\x12,\n" +
+	"\x12crash_recovered_ms\x18\x1e \x01(\x03R\x10crashRecoveredMs\x1aQ\n" +
 	"\x10SilentNodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01\x1aA\n" +

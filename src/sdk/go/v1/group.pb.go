@@ -341,7 +341,7 @@ type CreateGroupRequest struct {
 	// Validates the request without creating anything.
 	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// The number of failed deliveries after which a queue record becomes a dead letter, at most
-	// 1,000. 0 means 20.
+	// 1,000. 0 means 20. 4,294,967,295 means no limit, and no backoff after an expired lease.
 	MaxAttempts uint32 `protobuf:"varint,8,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	// The group receives only the records that match this filter, for example `region = 'eu'`. At
 	// most 4,096 bytes. Empty means all records.
@@ -1082,9 +1082,11 @@ type Group struct {
 	// The declaration, if an AMQP client created the queue.
 	Declaration *Declaration `protobuf:"bytes,20,opt,name=declaration,proto3" json:"declaration,omitempty"`
 	// The topics that the queue owns, which are deleted with it.
-	OwnTopics     []string `protobuf:"bytes,21,rep,name=own_topics,json=ownTopics,proto3" json:"own_topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OwnTopics []string `protobuf:"bytes,21,rep,name=own_topics,json=ownTopics,proto3" json:"own_topics,omitempty"`
+	// See AlterGroupRequest. Only for queues that AMQP clients use.
+	ProcessingTimeoutMs *uint64 `protobuf:"varint,22,opt,name=processing_timeout_ms,json=processingTimeoutMs,proto3,oneof" json:"processing_timeout_ms,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Group) Reset() {
@@ -1262,6 +1264,13 @@ func (x *Group) GetOwnTopics() []string {
 		return x.OwnTopics
 	}
 	return nil
+}
+
+func (x *Group) GetProcessingTimeoutMs() uint64 {
+	if x != nil && x.ProcessingTimeoutMs != nil {
+		return *x.ProcessingTimeoutMs
+	}
+	return 0
 }
 
 // A member of a group.
@@ -1827,8 +1836,13 @@ type AlterGroupRequest struct {
 	MaxLength *MaxLength `protobuf:"bytes,8,opt,name=max_length,json=maxLength,proto3" json:"max_length,omitempty"`
 	// Adds, changes or removes the route. It also applies to existing dead letters.
 	DeadLetterRoute *DeadLetterRoute `protobuf:"bytes,9,opt,name=dead_letter_route,json=deadLetterRoute,proto3" json:"dead_letter_route,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The time for which an AMQP client may leave a message unacknowledged, in milliseconds. The
+	// server then closes the client's channel, and redelivers its messages. 0 means no limit, and a
+	// new queue has 30 minutes. Other workers have their own timeout, so the field is refused unless
+	// the queue was declared with AMQP or has an AMQP consumer.
+	ProcessingTimeoutMs *uint64 `protobuf:"varint,10,opt,name=processing_timeout_ms,json=processingTimeoutMs,proto3,oneof" json:"processing_timeout_ms,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *AlterGroupRequest) Reset() {
@@ -1922,6 +1936,13 @@ func (x *AlterGroupRequest) GetDeadLetterRoute() *DeadLetterRoute {
 		return x.DeadLetterRoute
 	}
 	return nil
+}
+
+func (x *AlterGroupRequest) GetProcessingTimeoutMs() uint64 {
+	if x != nil && x.ProcessingTimeoutMs != nil {
+		return *x.ProcessingTimeoutMs
+	}
+	return 0
 }
 
 // Response of AlterGroup.
@@ -3631,7 +3652,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
 	"\x13CreateGroupResponse\x12%\n" +
-	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xc8\a\n" +
+	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\x9b\b\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3660,12 +3681,14 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x11dead_letter_route\x18\x13 \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRoute\x127\n" +
 	"\vdeclaration\x18\x14 \x01(\v2\x15.quipu.v1.DeclarationR\vdeclaration\x12\x1d\n" +
 	"\n" +
-	"own_topics\x18\x15 \x03(\tR\townTopicsB\x0f\n" +
+	"own_topics\x18\x15 \x03(\tR\townTopics\x127\n" +
+	"\x15processing_timeout_ms\x18\x16 \x01(\x04H\x05R\x13processingTimeoutMs\x88\x01\x01B\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
 	"\x11_breaker_failuresB\x11\n" +
-	"\x0f_returned_first\"\xa1\x02\n" +
+	"\x0f_returned_firstB\x18\n" +
+	"\x16_processing_timeout_ms\"\xa1\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1f\n" +
 	"\vinstance_id\x18\x02 \x01(\tR\n" +
@@ -3711,7 +3734,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\a_lag_ms\"l\n" +
 	"\x12ListGroupsResponse\x12.\n" +
 	"\x06groups\x18\x01 \x03(\v2\x16.quipu.v1.GroupSummaryR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x03\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb0\x04\n" +
 	"\x11AlterGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12&\n" +
 	"\fmax_attempts\x18\x02 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x12\x1b\n" +
@@ -3722,12 +3745,15 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x0ereturned_first\x18\a \x01(\bH\x04R\rreturnedFirst\x88\x01\x01\x122\n" +
 	"\n" +
 	"max_length\x18\b \x01(\v2\x13.quipu.v1.MaxLengthR\tmaxLength\x12E\n" +
-	"\x11dead_letter_route\x18\t \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRouteB\x0f\n" +
+	"\x11dead_letter_route\x18\t \x01(\v2\x19.quipu.v1.DeadLetterRouteR\x0fdeadLetterRoute\x127\n" +
+	"\x15processing_timeout_ms\x18\n" +
+	" \x01(\x04H\x05R\x13processingTimeoutMs\x88\x01\x01B\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
 	"\x11_breaker_failuresB\x11\n" +
-	"\x0f_returned_first\";\n" +
+	"\x0f_returned_firstB\x18\n" +
+	"\x16_processing_timeout_ms\";\n" +
 	"\x12AlterGroupResponse\x12%\n" +
 	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xfd\x01\n" +
 	"\x10SubscribeRequest\x12\x14\n" +

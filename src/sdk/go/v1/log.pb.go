@@ -3575,8 +3575,10 @@ type PartitionOffset struct {
 	// After a look-up by time, an upper limit of the milliseconds by which a record's event time is
 	// later than its append time.
 	EventTimeLeadMs uint64 `protobuf:"varint,9,opt,name=event_time_lead_ms,json=eventTimeLeadMs,proto3" json:"event_time_lead_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The first offset on the leader's disk. Earlier records are deleted, or only in the bucket.
+	LocalStartOffset uint64 `protobuf:"varint,10,opt,name=local_start_offset,json=localStartOffset,proto3" json:"local_start_offset,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PartitionOffset) Reset() {
@@ -3668,6 +3670,13 @@ func (x *PartitionOffset) GetTombstonesDeletedBefore() uint64 {
 func (x *PartitionOffset) GetEventTimeLeadMs() uint64 {
 	if x != nil {
 		return x.EventTimeLeadMs
+	}
+	return 0
+}
+
+func (x *PartitionOffset) GetLocalStartOffset() uint64 {
+	if x != nil {
+		return x.LocalStartOffset
 	}
 	return 0
 }
@@ -4168,7 +4177,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x03(\rR\n" +
 	"partitions\x12(\n" +
-	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\xfc\x02\n" +
+	"\x04spec\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x04spec\"\xaa\x03\n" +
 	"\x0fPartitionOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12(\n" +
@@ -4178,7 +4187,9 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x10acknowledged_end\x18\x06 \x01(\x04R\x0facknowledgedEnd\x12+\n" +
 	"\x05skips\x18\a \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips\x12:\n" +
 	"\x19tombstones_deleted_before\x18\b \x01(\x04R\x17tombstonesDeletedBefore\x12+\n" +
-	"\x12event_time_lead_ms\x18\t \x01(\x04R\x0feventTimeLeadMs\"e\n" +
+	"\x12event_time_lead_ms\x18\t \x01(\x04R\x0feventTimeLeadMs\x12,\n" +
+	"\x12local_start_offset\x18\n" +
+	" \x01(\x04R\x10localStartOffset\"e\n" +
 	"\x13ListOffsetsResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x123\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x19.quipu.v1.PartitionOffsetR\aoffsets\"\x85\x01\n" +

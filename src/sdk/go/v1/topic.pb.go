@@ -230,7 +230,10 @@ func (x *CreateTopicRequest) GetValidateOnly() bool {
 type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new topic.
-	Topic         *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Topic *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The offset of the first record in each partition. It is above 0 if a group has read a deleted
+	// topic of this name, because its members may still have the offsets of that topic.
+	FirstOffset   uint64 `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -270,6 +273,13 @@ func (x *CreateTopicResponse) GetTopic() *Topic {
 		return x.Topic
 	}
 	return nil
+}
+
+func (x *CreateTopicResponse) GetFirstOffset() uint64 {
+	if x != nil {
+		return x.FirstOffset
+	}
+	return 0
 }
 
 // A topic.
@@ -1830,9 +1840,10 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"_\n" +
 	"\x13CreateTopicResponse\x12%\n" +
-	"\x05topic\x18\x01 \x01(\v2\x0f.quipu.v1.TopicR\x05topic\"\xe4\x01\n" +
+	"\x05topic\x18\x01 \x01(\v2\x0f.quipu.v1.TopicR\x05topic\x12!\n" +
+	"\ffirst_offset\x18\x02 \x01(\x04R\vfirstOffset\"\xe4\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x123\n" +

@@ -23,8 +23,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// What to do with bindings, alternate exchanges and dead-letter routes that would keep delivering
-// records to or from a user after the required permission is revoked.
+// What to do with bindings, alternate exchanges, dead-letter routes and SQS redrive policies that
+// would keep delivering records to or from a user after the required permission is revoked.
 type RouteAction int32
 
 const (

@@ -160,7 +160,7 @@ class QuarantinedLog(_message.Message):
     def __init__(self, name: _Optional[str] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., missing_records: _Optional[_Union[_record_pb2.OffsetRange, _Mapping]] = ...) -> None: ...
 
 class DescribeNodeResponse(_message.Message):
-    __slots__ = ("node_id", "version", "clock_ms", "disk_free_bytes", "disk_free_limit_bytes", "disk_failed", "replica_count", "replicas_blocked_by_disk_space", "corrupt_logs", "open_files", "open_files_max", "memory_maps", "memory_maps_max", "stopped_replicas", "quarantined_logs", "silent_nodes", "disk_hanging", "refused_calls", "tls_error", "certificate_expires_ms", "uncompacted_partitions", "task_failures", "replica_limit", "revocation_list_expires_ms", "full_users", "certificate_is_for_other_host", "duplicate_nodes")
+    __slots__ = ("node_id", "version", "clock_ms", "disk_free_bytes", "disk_free_limit_bytes", "disk_failed", "replica_count", "replicas_blocked_by_disk_space", "corrupt_logs", "open_files", "open_files_max", "memory_maps", "memory_maps_max", "stopped_replicas", "quarantined_logs", "silent_nodes", "disk_hanging", "refused_calls", "tls_error", "certificate_expires_ms", "uncompacted_partitions", "task_failures", "replica_limit", "revocation_list_expires_ms", "full_users", "certificate_is_for_other_host", "duplicate_nodes", "crash_recovered_ms")
     class SilentNodesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class DescribeNodeResponse(_message.Message):
     FULL_USERS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_IS_FOR_OTHER_HOST_FIELD_NUMBER: _ClassVar[int]
     DUPLICATE_NODES_FIELD_NUMBER: _ClassVar[int]
+    CRASH_RECOVERED_MS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     version: str
     clock_ms: int
@@ -229,7 +230,8 @@ class DescribeNodeResponse(_message.Message):
     full_users: _containers.RepeatedScalarFieldContainer[str]
     certificate_is_for_other_host: bool
     duplicate_nodes: _containers.ScalarMap[int, str]
-    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_free_limit_bytes: _Optional[int] = ..., disk_failed: _Optional[bool] = ..., replica_count: _Optional[int] = ..., replicas_blocked_by_disk_space: _Optional[int] = ..., corrupt_logs: _Optional[int] = ..., open_files: _Optional[int] = ..., open_files_max: _Optional[int] = ..., memory_maps: _Optional[int] = ..., memory_maps_max: _Optional[int] = ..., stopped_replicas: _Optional[_Iterable[_Union[StoppedReplica, _Mapping]]] = ..., quarantined_logs: _Optional[_Iterable[_Union[QuarantinedLog, _Mapping]]] = ..., silent_nodes: _Optional[_Mapping[int, Silence]] = ..., disk_hanging: _Optional[bool] = ..., refused_calls: _Optional[_Iterable[_Union[RefusedCall, _Mapping]]] = ..., tls_error: _Optional[str] = ..., certificate_expires_ms: _Optional[int] = ..., uncompacted_partitions: _Optional[_Iterable[_Union[UncompactedPartition, _Mapping]]] = ..., task_failures: _Optional[_Iterable[_Union[TaskFailure, _Mapping]]] = ..., replica_limit: _Optional[str] = ..., revocation_list_expires_ms: _Optional[int] = ..., full_users: _Optional[_Iterable[str]] = ..., certificate_is_for_other_host: _Optional[bool] = ..., duplicate_nodes: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    crash_recovered_ms: int
+    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_free_limit_bytes: _Optional[int] = ..., disk_failed: _Optional[bool] = ..., replica_count: _Optional[int] = ..., replicas_blocked_by_disk_space: _Optional[int] = ..., corrupt_logs: _Optional[int] = ..., open_files: _Optional[int] = ..., open_files_max: _Optional[int] = ..., memory_maps: _Optional[int] = ..., memory_maps_max: _Optional[int] = ..., stopped_replicas: _Optional[_Iterable[_Union[StoppedReplica, _Mapping]]] = ..., quarantined_logs: _Optional[_Iterable[_Union[QuarantinedLog, _Mapping]]] = ..., silent_nodes: _Optional[_Mapping[int, Silence]] = ..., disk_hanging: _Optional[bool] = ..., refused_calls: _Optional[_Iterable[_Union[RefusedCall, _Mapping]]] = ..., tls_error: _Optional[str] = ..., certificate_expires_ms: _Optional[int] = ..., uncompacted_partitions: _Optional[_Iterable[_Union[UncompactedPartition, _Mapping]]] = ..., task_failures: _Optional[_Iterable[_Union[TaskFailure, _Mapping]]] = ..., replica_limit: _Optional[str] = ..., revocation_list_expires_ms: _Optional[int] = ..., full_users: _Optional[_Iterable[str]] = ..., certificate_is_for_other_host: _Optional[bool] = ..., duplicate_nodes: _Optional[_Mapping[int, str]] = ..., crash_recovered_ms: _Optional[int] = ...) -> None: ...
 
 class TaskFailure(_message.Message):
     __slots__ = ("task", "subject", "error", "effect", "duration_ms")

@@ -222,7 +222,7 @@ class CreateGroupResponse(_message.Message):
     def __init__(self, group: _Optional[_Union[Group, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
-    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "declaration", "own_topics")
+    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "declaration", "own_topics", "processing_timeout_ms")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +244,7 @@ class Group(_message.Message):
     DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
     DECLARATION_FIELD_NUMBER: _ClassVar[int]
     OWN_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    PROCESSING_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     mode: GroupMode
@@ -265,7 +266,8 @@ class Group(_message.Message):
     dead_letter_route: DeadLetterRoute
     declaration: Declaration
     own_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ..., own_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    processing_timeout_ms: int
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., declaration: _Optional[_Union[Declaration, _Mapping]] = ..., own_topics: _Optional[_Iterable[str]] = ..., processing_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "rack", "node_id", "partition_count", "address", "lag", "stalled_since_ms")
@@ -358,7 +360,7 @@ class ListGroupsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupSummary, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AlterGroupRequest(_message.Message):
-    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route")
+    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "webhook", "returned_first", "max_length", "dead_letter_route", "processing_timeout_ms")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +370,7 @@ class AlterGroupRequest(_message.Message):
     RETURNED_FIRST_FIELD_NUMBER: _ClassVar[int]
     MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_ROUTE_FIELD_NUMBER: _ClassVar[int]
+    PROCESSING_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     group: str
     max_attempts: int
     paused: bool
@@ -377,7 +380,8 @@ class AlterGroupRequest(_message.Message):
     returned_first: bool
     max_length: MaxLength
     dead_letter_route: DeadLetterRoute
-    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ...) -> None: ...
+    processing_timeout_ms: int
+    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ..., returned_first: _Optional[bool] = ..., max_length: _Optional[_Union[MaxLength, _Mapping]] = ..., dead_letter_route: _Optional[_Union[DeadLetterRoute, _Mapping]] = ..., processing_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class AlterGroupResponse(_message.Message):
     __slots__ = ("group",)

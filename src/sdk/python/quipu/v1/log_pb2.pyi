@@ -553,7 +553,7 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., spec: _Optional[_Union[OffsetSpec, _Mapping]] = ...) -> None: ...
 
 class PartitionOffset(_message.Message):
-    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end", "skips", "tombstones_deleted_before", "event_time_lead_ms")
+    __slots__ = ("partition", "offset", "log_start_offset", "high_watermark", "leader_epoch", "acknowledged_end", "skips", "tombstones_deleted_before", "event_time_lead_ms", "local_start_offset")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -563,6 +563,7 @@ class PartitionOffset(_message.Message):
     SKIPS_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONES_DELETED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     EVENT_TIME_LEAD_MS_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     partition: int
     offset: int
     log_start_offset: int
@@ -572,7 +573,8 @@ class PartitionOffset(_message.Message):
     skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
     tombstones_deleted_before: int
     event_time_lead_ms: int
-    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., tombstones_deleted_before: _Optional[int] = ..., event_time_lead_ms: _Optional[int] = ...) -> None: ...
+    local_start_offset: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., tombstones_deleted_before: _Optional[int] = ..., event_time_lead_ms: _Optional[int] = ..., local_start_offset: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("topic_id", "offsets")

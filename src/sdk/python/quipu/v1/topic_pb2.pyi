@@ -55,10 +55,12 @@ class CreateTopicRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., partition_count: _Optional[int] = ..., replication_factor: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class CreateTopicResponse(_message.Message):
-    __slots__ = ("topic",)
+    __slots__ = ("topic", "first_offset")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
     topic: Topic
-    def __init__(self, topic: _Optional[_Union[Topic, _Mapping]] = ...) -> None: ...
+    first_offset: int
+    def __init__(self, topic: _Optional[_Union[Topic, _Mapping]] = ..., first_offset: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
     __slots__ = ("name", "id", "config", "partitions", "link")
