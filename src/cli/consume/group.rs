@@ -355,8 +355,7 @@ impl Reader<'_> {
         }
         let committed = self.commit().await;
         if self.commit_interval.is_some() && self.unconfirmed > 0 {
-            let records = self.unconfirmed;
-            tell(format!("not committed: the last {records} records may not have been read"));
+            tell("the last records may not have arrived, so the group stays at its last commit");
         }
         committed
     }
