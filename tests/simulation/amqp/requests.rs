@@ -149,6 +149,8 @@ async fn a_delay_that_is_no_number_is_refused() {
 async fn the_count_of_a_deletion_includes_delayed_messages() {
     let (_cluster, mut client) = start(1, Table::default()).await;
     publish_delayed(&mut client, JOBS, 60_000.0).await;
+    // The message counts as waiting until the queue has read its delay.
+    assert!(client.get(JOBS).await.unwrap().is_none());
     let deleted = client.call(QueueDelete { queue: JOBS.into(), ..Default::default() }).await;
     assert_eq!(deleted, Ok(QueueDeleteOk { messages: 1 }.into()));
 }
