@@ -56,8 +56,6 @@ pub(crate) struct Routed<'a> {
     pub queues: Vec<&'a Arc<Group>>,
     /// The queues in which the header [`DELAY`] has its effect.
     pub delayed: BTreeSet<Id>,
-    /// True if there is such a queue.
-    pub is_delayed: bool,
 }
 
 /// Fails unless a client may publish to the exchange with this name in the cluster.
@@ -94,7 +92,6 @@ pub(crate) fn route<'a>(
         routed.queues.push(queue);
         if is_delayed {
             routed.delayed.insert(queue.id);
-            routed.is_delayed = true;
         }
     }
     routed
@@ -242,7 +239,8 @@ fn copies_of(
     let routed = route(state, &address, &header);
     // DURABILITY: a standby routes nothing, and an unroutable record is no error.
     context.check_primary(state)?;
-    let delay_ms = header(DELAY).filter(|_| routed.is_delayed).map(|delay| delay.parse::<u64>());
+    let delay_ms =
+        header(DELAY).filter(|_| !routed.delayed.is_empty()).map(|delay| delay.parse::<u64>());
     let delay_ms =
         delay_ms.transpose().map_err(|_| Error::field(DELAY, "a number of milliseconds"))?;
     let value = Some(exchange.to_owned().into());

@@ -169,6 +169,21 @@ async fn the_readers_of_a_topic_do_not_see_bcc_keys() {
 }
 
 #[apply(simulated)]
+async fn the_readers_of_a_dead_letter_do_not_see_bcc_keys() {
+    let (cluster, mut client) =
+        start(1, Table::default().with("x-dead-letter-exchange", "amq.fanout")).await;
+    client.declare(durable("parked", Table::default())).await.unwrap();
+    client.call(quipu_testing::amqp::bind("amq.fanout", "", "parked")).await.unwrap();
+    let properties = with_header("BCC", vec![Value::from("secret")]);
+    client.send(&message("", JOBS, properties, "job")).await.unwrap();
+    assert_eq!(client.confirm().await, Ok(Confirm::Stored));
+    let held = client.get(JOBS).await.unwrap().unwrap();
+    client.reject(&held, false).await.unwrap();
+    let record = queues::next(&cluster.client(), "parked").await.record.unwrap();
+    assert!(record.headers.iter().all(|header| header.name != "amqp:bcc"), "{record:?}");
+}
+
+#[apply(simulated)]
 async fn only_its_owner_reads_or_empties_an_exclusive_queue() {
     let cluster = Cluster::start(3).await;
     let grpc = cluster.client();

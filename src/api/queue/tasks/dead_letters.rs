@@ -141,7 +141,7 @@ impl DeadLetterRouter {
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
             let reason = reason_of(queue, &letter);
             let passed = passed_queues(&record, &partition.topic, &queue.name, reason);
-            let (record, targets) = match copies_of(state, queue, to, &letter, &passed, record) {
+            let targets = match copies_of(state, queue, to, &letter, &passed, record) {
                 Ok(copies) => copies,
                 Err(error) => {
                     // The other letters must be finished, or each attempt would copy them again.
@@ -154,15 +154,14 @@ impl DeadLetterRouter {
                 finished.push(letter);
                 continue;
             }
-            if targets.iter().any(|target| skipped.contains(target)) {
+            if targets.iter().any(|(target, _)| skipped.contains(target)) {
                 // Only this node would know of the other copies, so a new leader would repeat them.
                 continue;
             }
             let mut copies = Vec::new();
-            for target in targets {
+            for (target, mut copy) in targets {
                 if !self.stored.contains(&(id_of(&letter), target)) {
                     let topic = state.topic(target.topic).expect("the target is in this state");
-                    let mut copy = record.clone();
                     copy.headers.extend(passed_header(&topic.name, &passed));
                     copies.push((target, self.publisher.send(context, copy, &[target], None)));
                 }
@@ -215,7 +214,7 @@ fn id_of(letter: &OpenRecord) -> LetterId {
     (letter.offset, letter.failed_ms)
 }
 
-/// Routes a dead letter. Returns the record to store, and its partitions. A letter without any is
+/// Routes a dead letter. Returns its partitions, each with its copy. A letter without any is
 /// dropped: it would circle forever, or its queue has chosen that.
 ///
 /// # Errors
@@ -227,7 +226,7 @@ fn copies_of(
     letter: &OpenRecord,
     passed: &[String],
     original: LogRecord,
-) -> Result<(LogRecord, Vec<Target>), Error> {
+) -> Result<Vec<(Target, LogRecord)>, Error> {
     let mut message = Message::of(original.clone(), name_of(queue));
     // `basic.publish` never stores this header, but a client of another protocol can forge it. Its
     // keys would lead to queues for which no permission was checked.
@@ -255,7 +254,6 @@ fn copies_of(
     let header = |name: &str| message.header(name).map(comparable);
     let routed = route(state, &address, &header);
 
-    let delay_ms = if routed.is_delayed { message.delay_ms() } else { 0 };
     // A queue can read the topic of a destination, for example through a pattern. It then drops the
     // copies of its own dead letters, and each further copy would cause another one.
     let is_repeated = passed.iter().skip(1).any(|earlier| *earlier == queue.name);
@@ -270,7 +268,16 @@ fn copies_of(
     for next in reachable {
         if !is_repeated && !passed.contains(&next.name) {
             let priority = message.properties.priority.unwrap_or(0);
-            targets.push(target(state, next, stored_key, priority)?);
+            let mut own_headers = Vec::new();
+            // Other protocols can read this header, so only a queue whose route needs it has it.
+            let route = next.settings().dead_letter_route.as_ref();
+            if route.is_some_and(|route| route.routing_key.is_none()) {
+                own_headers.extend(bcc.clone().map(bcc_header));
+            }
+            if routed.delayed.contains(&next.id) && message.delay_ms() > 0 {
+                own_headers.push(delivery_time(message.delay_ms()));
+            }
+            targets.push((target(state, next, stored_key, priority)?, own_headers));
         }
     }
     // A message cannot express all records of other clients, such as those with a binary key.
@@ -279,12 +286,14 @@ fn copies_of(
     let mut headers = omitted_headers(&original);
     headers.extend(record.headers);
     headers.extend(signature_of(&original));
-    headers.extend(bcc.map(bcc_header));
-    if delay_ms > 0 {
-        headers.push(delivery_time(delay_ms));
-    }
     let key = if to.routing_key.is_some() { record.key } else { original.key };
-    Ok((LogRecord { key, headers, ..original }, targets))
+    let shared = LogRecord { key, headers, ..original };
+    let copies = targets.into_iter().map(|(target, own_headers)| {
+        let mut copy = shared.clone();
+        copy.headers.extend(own_headers);
+        (target, copy)
+    });
+    Ok(copies.collect())
 }
 
 /// Returns false if the routing key of a message has led out of the virtual host of a route, for
