@@ -27,9 +27,13 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 57] = [
+const ZERO_WHEN_HEALTHY: [&str; 60] = [
     "quipu_task_failures",
     "quipu_amqp_processing_timeouts",
+    // `tests/simulation/queues/removal.rs` checks the metrics of jobs that nobody finishes.
+    "quipu_queue_overdue_partitions",
+    "quipu_queue_purged_records",
+    "quipu_queue_discarded_records",
     // `tests/simulation/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",
     "quipu_bucket_errors",

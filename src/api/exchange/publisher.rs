@@ -201,8 +201,8 @@ impl FromIterator<Self> for Storing {
 impl Copy {
     /// Returns true if the client may have sent the record to another node.
     ///
-    /// DURABILITY: the sequence numbers of a lane do not cover that retry, so this copy would follow
-    /// the client's newer records.
+    /// DURABILITY: the sequence numbers of a lane do not cover that retry, so this copy would
+    /// follow the client's newer records.
     fn may_be_abandoned(&self, abandoned_before: Option<Instant>) -> bool {
         self.awaited_since.zip(abandoned_before).is_some_and(|(since, end)| since < end)
     }

@@ -256,7 +256,8 @@ fn route_of(given: Option<api::DeadLetterRoute>) -> Result<Option<DeadLetterRout
 fn check_route(state: &State, route: Option<&DeadLetterRoute>) -> Result<(), Error> {
     match route.and_then(|route| dead_end_of(state, route)) {
         Some(reason) => Err(Error::Precondition(format!(
-            "the queue could not publish its dead letters, because {reason}; see `quipu exchange --help`"
+            "the queue could not publish its dead letters, because {reason}; see `quipu exchange \
+             --help`"
         ))),
         None => Ok(()),
     }

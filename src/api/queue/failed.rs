@@ -2,6 +2,7 @@
 //! or drops them.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -414,13 +415,23 @@ pub async fn drop(
     request: api::DropRecordsRequest,
     call: RequestContext,
 ) -> Result<api::DropRecordsResponse, Error> {
+    drop_counted(context, request, &context.counters().queue_purged, call).await
+}
+
+/// Like [`drop()`], and adds the dropped records to `counter`.
+pub(super) async fn drop_counted(
+    context: &Context,
+    request: api::DropRecordsRequest,
+    counter: &AtomicU64,
+    call: RequestContext,
+) -> Result<api::DropRecordsResponse, Error> {
     let selection = Selection::new(context, request.filter).await?;
     let finish = Settlement::FINISH;
     let changed =
         selection.settle(context, request.max_records, finish, request.validate_only, call);
     let Changed { records, last_failed_ms, .. } = changed.await?;
     if !request.validate_only {
-        crate::counters::add(&context.counters().queue_purged, records);
+        crate::counters::add(counter, records);
     }
     Ok(api::DropRecordsResponse { records, last_failed_ms })
 }

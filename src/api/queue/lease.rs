@@ -288,8 +288,9 @@ impl Lease {
         found.await
     }
 
-    /// Returns the verdict of a record that is malformed, has expired or has to wait: for its delivery time, or
-    /// for an earlier record of its key in another partition. `None` if the record is due.
+    /// Returns the verdict of a record that is malformed, has expired or has to wait: for its
+    /// delivery time, or for an earlier record of its key in another partition. `None` if the
+    /// record is due.
     fn withhold(
         &self,
         delivery: &api::Delivery,

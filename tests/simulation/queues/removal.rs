@@ -71,7 +71,10 @@ async fn an_age_limit_waits_for_a_queue_but_not_for_a_group() {
     sleep(Duration::from_secs(120)).await;
     assert_eq!(log_start().await, 1);
     wait_for_finding(&client, "past the age limit").await;
-    cluster.node(leader(&client, TOPIC, 0).await).kill();
+    let node = cluster.node(leader(&client, TOPIC, 0).await);
+    let overdue = format!("quipu_queue_overdue_partitions{{group=\"{QUEUE}\"}}");
+    assert_eq!(node.metric(&overdue).await, Some(1.0));
+    node.kill();
     sleep(Duration::from_secs(120)).await;
     assert_eq!(work(&client, QUEUE).await, [1]);
     wait_for("the deletion", async || log_start().await == 2).await;
@@ -163,4 +166,25 @@ async fn a_dead_letter_stays_until_its_route_leads_to_a_queue() {
     wait_for_finding(&client, "its route leads to no queue").await;
     bind("mails").await;
     assert_eq!(value(&next(&client, "parked").await), "letter");
+}
+
+#[apply(simulated)]
+async fn jobs_that_clients_give_up_are_counted() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let mut amqp = crate::amqp::connect(&cluster, 1).await;
+    amqp.declare(quipu_testing::amqp::durable(QUEUE, Default::default())).await.unwrap();
+    for job in ["rejected", "dropped", "purged", "purged"] {
+        store(&client, QUEUE, job, None).await;
+    }
+    let rejected = amqp.get(QUEUE).await.unwrap().unwrap();
+    amqp.reject(&rejected, false).await.unwrap();
+    quipu_testing::queues::reject_one(&client).await;
+    let drop = api::DropRecordsRequest { filter: of_queue(QUEUE), ..Default::default() };
+    client.call(drop).await.unwrap();
+    let target = Some(OffsetSpec::Latest.into());
+    let purge = api::ResetOffsetsRequest { group: QUEUE.to_owned(), target, ..Default::default() };
+    client.call(purge).await.unwrap();
+    assert_eq!(cluster.nodes[0].metric("quipu_queue_discarded_records_total").await, Some(1.0));
+    assert_eq!(cluster.nodes[0].metric("quipu_queue_purged_records_total").await, Some(3.0));
 }

@@ -15,7 +15,7 @@ use crate::progress::partitions::GroupPartition;
 use crate::queue::receive::served_partitions;
 use crate::queue::{failed, sqs};
 use crate::tasks::{Failures, Task};
-use crate::{Context, Error, Freshness, clock, counters};
+use crate::{Context, Error, Freshness, clock};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -87,7 +87,6 @@ async fn drop_expired(
     };
     let request = api::DropRecordsRequest { filter: Some(filter), ..Default::default() };
     let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
-    let dropped = failed::drop(context, request, call).await?;
-    counters::add(&context.counters().queue_expired, dropped.records);
+    failed::drop_counted(context, request, &context.counters().queue_expired, call).await?;
     Ok(())
 }

@@ -165,6 +165,8 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::json;
 
+    use quipu_protocol::filter::Match;
+
     use super::*;
 
     #[test]
@@ -201,9 +203,8 @@ mod tests {
             (r#"{"order": [{"exists": true}]}"#, r#"{"order": 0}"#, true),
         ] {
             let filter: Filter = translate(policy, true).unwrap().parse().unwrap();
-            let found = filter.matches_parts(None, Some(body.as_bytes()), std::iter::empty())
-                == quipu_protocol::filter::Match::Yes;
-            assert_eq!(found, is_selected, "{policy} with {body}");
+            let found = filter.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+            assert_eq!(found == Match::Yes, is_selected, "{policy} with {body}");
         }
     }
 
@@ -260,8 +261,8 @@ mod tests {
             ] {
                 let filter = translate(&json!({&name: [rule]}).to_string(), true).unwrap();
                 let parsed: Filter = filter.parse().unwrap();
-                let found = parsed.matches_parts(None, Some(body.as_bytes()), std::iter::empty()) == quipu_protocol::filter::Match::Yes;
-                prop_assert_eq!(found, is_selected, "{} with {}", filter, body);
+                let found = parsed.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+                prop_assert_eq!(found == Match::Yes, is_selected, "{} with {}", filter, body);
             }
         }
     }
