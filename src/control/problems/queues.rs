@@ -69,7 +69,7 @@ pub(super) fn of_overdue(queue: &str, partitions: u64) -> Option<Finding> {
     );
     let remedy = format!(
         "run its workers, or give up the records with `quipu queue purge {queue}` and `quipu queue \
-         drop {queue}`; `quipu queue alter {queue} --ttl` sets a limit for the future"
+         drop {queue}`; `quipu queue alter {queue} --ttl 7d` sets a limit"
     );
     Some(Finding::problem(&format!("group {queue}"), what, remedy))
 }
