@@ -102,9 +102,14 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
             Condition::IsJson { field, is_object } => {
                 let is_wanted = |value: Value<'_>| matches!(value, Value::Object) == *is_object;
                 let found = match (field, self.value) {
-                    // This test asks whether the value is JSON, so it has an answer for any value.
+                    // This test lets a filter skip other formats, but not a damaged object.
                     (Field::Value(None), Some(text)) => {
-                        Ok(self.in_json(text, None, &is_wanted).unwrap_or(None))
+                        match self.in_json(text, None, &is_wanted) {
+                            Err(NotJson) if !json::begins_object(split_schema_id(text).1) => {
+                                Ok(None)
+                            }
+                            found => found,
+                        }
                     }
                     _ => self.any(field, &is_wanted),
                 };

@@ -105,25 +105,29 @@ fn a_value_that_is_not_json_is_unreadable_unless_other_tests_decide() {
             ("value.a = 1 OR region = 'eu'", Match::Yes),
             ("value.a = 1 AND region = 'us'", Match::No),
             ("value.a = 1 AND color = 'red'", Match::No),
-            ("value IS JSON OBJECT AND value.a = 1", Match::No),
         ] {
             assert_eq!(evaluate(filter, value), expected, "{filter}");
         }
     }
     assert!(matches("value.a IS NULL", ""));
+    let guarded = "value IS JSON OBJECT AND value.a = 1";
+    assert_eq!(evaluate(guarded, "\u{6}cup"), Match::No);
+    assert_eq!(evaluate(guarded, r#"{"a": 1"#), Match::Unreadable);
 }
 
 #[test]
-fn json_of_dotnet_and_python_is_readable() {
+fn json_of_dotnet_javascript_and_python_is_readable() {
     for value in [
         "\u{feff}{\"total\": 500}",
         r#"{"discount": NaN, "limits": [-Infinity], "total": 500}"#,
         r#"{"total": Infinity}"#,
+        r#"{"cut": "\ud83d", "total": 500}"#,
         r#"{"total": 18446744073709551615000}"#,
     ] {
         assert_eq!(evaluate("value.total >= 100", value), Match::Yes, "{value}");
     }
     assert_eq!(evaluate("value.total >= 100", r#"{"total": NaN}"#), Match::No);
+    assert!(matches(r#"value.name = '"NaN'"#, r#"{"name": "\"NaN", "total": NaN}"#));
 }
 
 #[test]
