@@ -11,15 +11,13 @@ mod conditional;
 mod lines;
 mod sender;
 
-use quipu_client::{Acks, Client, ProducerConfig};
-use quipu_engine::cluster::command::{CLEANUP_POLICY, keeps_all};
+use quipu_client::{Acks, ProducerConfig};
 use quipu_protocol::batch::Codec;
-use quipu_protocol::types::Unit;
 
 pub(super) use self::lines::Lines;
 pub(super) use self::sender::{LineFormat, Placement, Sender, Sent};
 use super::connection::{self, with_topic_hint};
-use super::output::{Format, Output, bytes, count, duration};
+use super::output::{Format, Output, bytes, count};
 use super::topic::parse_pair;
 use super::{ExitStatus, completions, progress};
 
@@ -168,37 +166,12 @@ pub(super) fn run(
             return conditional::send(&client, append, lines, format, &headers).await;
         }
         let producer = with_topic_hint(&client, &args.topic, client.producer(config)).await?;
-        if let Some(delay) = args.delay {
-            warn_of_retention(&client, &args.topic, delay).await?;
-        }
         let progress = progress::records(None);
         let sender = Sender::new(producer, format, placement, headers, progress);
         sender.with_details(args.delay, args.ttl).run(lines).await
     })?;
     print_summary(&Summary::of(&args.topic, sent, started.elapsed()), output)?;
     Ok(ExitStatus::Good)
-}
-
-/// Prints a warning if the records will be deleted before a queue can deliver them.
-async fn warn_of_retention(client: &Client, name: &str, delay: Duration) -> anyhow::Result<()> {
-    let config = client.describe_topic(name).await?.config;
-    let value = |key: &str| config.get(key).map_or("", String::as_str);
-    let is_by_time = value("retention") == "time" && !keeps_all(config.get(CLEANUP_POLICY));
-    if !is_by_time {
-        // The time limit of such a topic deletes no record that a queue has yet to deliver.
-        return Ok(());
-    }
-    let limit_ms = Unit::Milliseconds.parse(value("retention.ms"));
-    if let Some(limit_ms) = limit_ms.filter(|limit_ms| delay.as_millis() >= (*limit_ms).into()) {
-        let limit = duration(limit_ms);
-        let delay = humantime::format_duration(delay);
-        eprintln!(
-            "warning: no queue will deliver these records: their delay is {delay}, and retention \
-             deletes the records of {name} after {limit}; `quipu topic alter {name} --config \
-             retention=consumed` keeps them"
-        );
-    }
-    Ok(())
 }
 
 #[derive(Serialize)]

@@ -162,7 +162,11 @@ impl<'a> Sender<'a> {
             .iter()
             .chain(&expires_at)
             .map(|(name, value)| (*name, Some(value.as_bytes())));
-        let common = self.headers.iter().copied().chain(times);
+        // A queue reads the first of several such headers, so the options replace the others.
+        let is_kept = |(name, _): &(&str, Option<&[u8]>)| {
+            deliver_at.iter().chain(&expires_at).all(|(replacing, _)| replacing != name)
+        };
+        let common = self.headers.iter().copied().filter(is_kept).chain(times);
         let delivery = match self.format {
             LineFormat::Text { key_separator } => {
                 let (key, value) = split(&lines.line, key_separator)?;
@@ -175,7 +179,7 @@ impl<'a> Sender<'a> {
                 let line = InputLine::parse(&lines.line)?;
                 let own =
                     line.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
-                let headers: Vec<_> = own.chain(common).collect();
+                let headers: Vec<_> = own.filter(is_kept).chain(common).collect();
                 let record = Record {
                     key: line.key.as_deref(),
                     value: line.value.as_deref(),

@@ -39,7 +39,8 @@ pub(super) struct QueueSettings {
     /// route, and a queue that was declared with AMQP then discards rejected messages
     #[arg(long, value_name = "EXCHANGE", add = completions::exchanges())]
     dead_letter_exchange: Option<String>,
-    /// Routing key for --dead-letter-exchange [default: the key of each record]
+    /// Routing key for --dead-letter-exchange [default: the key of each record, or else the name
+    /// of the queue]
     #[arg(long, value_name = "KEY", requires = "dead_letter_exchange")]
     dead_letter_key: Option<String>,
     /// Send each record to this webhook; '' removes the webhook

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quipu::amqp::codec::Table;
-use quipu::client::{Client, NewTopic};
+use quipu::client::Client;
 use quipu::proto::v1::{
     AckRequest, FailedRecordFilter, GroupMode, ListFailedRecordsRequest, NackRequest,
 };
@@ -238,21 +238,16 @@ async fn dead_letters_are_delivered_again_or_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_warns_of_records_that_expire_before_their_delivery() {
+async fn a_delay_replaces_the_one_that_a_record_has() {
     let (nodes, client) = start(1, 1).await;
-    let kept = NewTopic::new("kept").config("retention", "consumed").config("retention.ms", "1h");
-    client.create_topic(kept).await.unwrap();
-    client.create_topic(NewTopic::new("short").config("retention.ms", "1h")).await.unwrap();
-    for (topic, delay, is_warned) in
-        [("short", "1h", true), ("short", "59m", false), ("kept", "24h", false)]
-    {
-        let mut produce = command(program());
-        produce.args(["produce", topic, "--delay", delay, "--server", &nodes.servers()[0]]);
-        let produced = produce.stdin(Stdio::null()).output().unwrap();
-        let text = String::from_utf8(produced.stderr).unwrap();
-        assert!(produced.status.success(), "{text}");
-        assert_eq!(text.contains("retention deletes the records of short after 1h"), is_warned);
-    }
+    let mut produce = command(program());
+    produce.args(["produce", quipu_testing::queues::TOPIC, "--server", &nodes.servers()[0]]);
+    produce.args(["--header", "deliver-at-ms=0", "--delay", "1s"]);
+    let mut child = produce.stdin(Stdio::piped()).spawn().unwrap();
+    std::io::Write::write_all(&mut child.stdin.take().unwrap(), b"job\n").unwrap();
+    assert!(child.wait().unwrap().success());
+    let headers = receive(&client, 1, 60_000).await.remove(0).record.unwrap().headers;
+    assert!(headers.len() == 1 && headers[0].value() != b"0", "{headers:?}");
 }
 
 /// Starts nodes with a topic and its queue.
