@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
-use quipu_api::exchange::message::{BCC, CC, DELIVERY_TIME, Message, bcc_header};
+use quipu_api::exchange::message::{BCC, CC, DELIVERY_TIME, Message, bcc_header, comparable};
 use quipu_api::exchange::publish::{Address, delivery_time};
 use quipu_api::exchange::publisher::Storing;
 use quipu_api::gate::{Destinations, WriteTurn};
@@ -19,7 +19,7 @@ use quipu_api::peer::Backoff;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::command::Exchange;
 use quipu_protocol::proto::v1::{Header, LogRecord};
-use quipu_protocol::types::{EXPIRES_AT, now_ms};
+use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, now_ms};
 use tokio::time::Instant;
 
 use super::arguments::TTL_MS_MAX;
@@ -56,6 +56,8 @@ pub(super) struct Timed {
     /// The earliest time of delivery, in milliseconds since 1970.
     not_before_ms: Option<i64>,
     ttl_ms: Option<u64>,
+    /// See [`own_times`].
+    own_times: Vec<Header>,
 }
 
 /// The messages of a channel that are not stored yet.
@@ -104,6 +106,7 @@ pub(super) async fn route(
     }
     let delay_ms = message.delay_ms();
     let not_before_ms = message.header(DELIVERY_TIME).and_then(Value::as_integer);
+    let own_times = own_times(&message);
     let signature = sign(client, &message);
     let mut record = message.into_record();
     record.headers.extend(signature);
@@ -115,7 +118,8 @@ pub(super) async fn route(
         }
         bytes += to.bytes_of(&record);
         let delay_ms = if to.is_delayed { delay_ms } else { 0 };
-        copies.push((Timed { record, delay_ms, not_before_ms, ttl_ms }, to));
+        let own_times = own_times.clone();
+        copies.push((Timed { record, delay_ms, not_before_ms, ttl_ms, own_times }, to));
     }
     Ok(Routed::Copies(copies, caller.wait_to_write(bytes, Duration::MAX).await?))
 }
@@ -123,7 +127,7 @@ pub(super) async fn route(
 impl Timed {
     /// Returns the record to store now, with the headers for its times.
     pub(super) fn start(self) -> LogRecord {
-        let Self { mut record, mut delay_ms, not_before_ms, ttl_ms } = self;
+        let Self { mut record, mut delay_ms, not_before_ms, ttl_ms, own_times } = self;
         if let Some(at_ms) = not_before_ms {
             delay_ms = delay_ms.max(at_ms.saturating_sub(now_ms()).try_into().unwrap_or(0));
         }
@@ -135,8 +139,21 @@ impl Timed {
             let value = Some(at_ms.to_string().into());
             record.headers.push(Header { name: EXPIRES_AT.to_owned(), value });
         }
+        record.headers.extend(own_times);
         record
     }
+}
+
+/// Returns Quipu's own headers for a delay and an expiry, which a publisher of any protocol can set.
+/// The queue reads them, unless AMQP's ways set the same time.
+fn own_times(message: &Message) -> Vec<Header> {
+    let header = |name: &str| {
+        let value = message.header(name)?;
+        let text = value.as_fraction().map_or_else(|| comparable(value), |ms| ms.to_string());
+        let text = value.as_integer().map_or(text, |ms| ms.to_string());
+        Some(Header { name: name.to_owned(), value: Some(text.into()) })
+    };
+    [DELIVER_AT, EXPIRES_AT].into_iter().filter_map(header).collect()
 }
 
 /// Returns the message of a publish, if its properties are valid.

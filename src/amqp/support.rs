@@ -7,6 +7,7 @@
 //! The arguments of a binding need no list: they are the headers to match, whatever their names.
 
 use quipu_api::exchange::message::{DELIVERY_TIME, Message};
+use quipu_protocol::types::TIME_MS_MIN;
 
 use super::arguments::invalid;
 use super::client::Client;
@@ -106,9 +107,11 @@ pub(super) fn check_delay(
     message: &Message,
     is_delayed: bool,
 ) -> Result<(), Exception> {
+    let is_time =
+        |time: &Value| time.as_integer().is_some_and(|ms| !(1..TIME_MS_MIN).contains(&ms));
     let text = if is_delayed && message.requested_delay_ms().is_none() {
         "x-delay must be a number of milliseconds"
-    } else if message.header(DELIVERY_TIME).is_some_and(|time| time.as_integer().is_none()) {
+    } else if message.header(DELIVERY_TIME).is_some_and(|time| !is_time(time)) {
         "x-opt-delivery-time must be an integer, in milliseconds since 1970"
     } else {
         return Ok(());

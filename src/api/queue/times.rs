@@ -1,13 +1,11 @@
 //! The headers with which a producer delays a record, or lets it expire.
 
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
+use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, TIME_MS_MIN, now_ms};
 
 /// Error of a dead letter whose header has no usable time.
 pub(super) const MALFORMED: &str =
     "the header deliver-at-ms or expires-at-ms is not a Unix time in milliseconds";
-/// Smaller numbers would be times before 1973, so they are seconds or durations.
-const TIME_MS_MIN: i64 = 100_000_000_000;
 
 /// The times in the headers of a record, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

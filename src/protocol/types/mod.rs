@@ -42,6 +42,9 @@ pub const DELIVER_AT: &str = "deliver-at-ms";
 /// Header with the time from which on a queue drops a record instead of delivering it, in the
 /// format of [`DELIVER_AT`].
 pub const EXPIRES_AT: &str = "expires-at-ms";
+/// The lowest number that a header can mean as a time in milliseconds. Smaller ones would be before
+/// 1973, so they are seconds or durations.
+pub const TIME_MS_MIN: i64 = 100_000_000_000;
 
 /// Returns a time in milliseconds since 1970, or 0 for an earlier time.
 pub fn unix_ms(time: SystemTime) -> i64 {

@@ -146,6 +146,19 @@ async fn a_delay_that_is_no_number_is_refused() {
 }
 
 #[apply(simulated)]
+async fn the_header_that_delays_records_delays_messages_too() {
+    let (_cluster, mut client) = start(1, Table::default()).await;
+    let at_ms = quipu::types::now_ms() + 60_000;
+    for value in [Value::from(at_ms), Value::from(&*at_ms.to_string())] {
+        client.send(&message("", JOBS, with_header("deliver-at-ms", value), "late")).await.unwrap();
+        assert_eq!(client.confirm().await, Ok(Confirm::Stored));
+    }
+    assert_eq!(client.drain(JOBS).await.unwrap(), [""; 0]);
+    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
+    assert_eq!(client.drain(JOBS).await.unwrap(), ["late", "late"]);
+}
+
+#[apply(simulated)]
 async fn the_count_of_a_deletion_includes_delayed_messages() {
     let (_cluster, mut client) = start(1, Table::default()).await;
     publish_delayed(&mut client, JOBS, 60_000.0).await;
