@@ -92,6 +92,7 @@ impl RecordSettings {
 fn type_of(name: &str) -> i8 {
     match (name, name.rsplit('.').next().unwrap_or_default()) {
         ("cleanup.policy", _) => LIST,
+        _ if name.ends_with(".throttled.replicas") => LIST,
         _ if name.starts_with(SQS_PREFIX) || name.starts_with(SNS_PREFIX) => STRING,
         (
             "max.message.bytes"

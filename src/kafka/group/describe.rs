@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quipu_api::Error;
 use quipu_api::gate::{Gate, to};
+use quipu_api::peer::RequestContext;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{Assignment, Group, Member, Mode};
 use quipu_protocol::proto::access::Permission;
@@ -365,7 +366,11 @@ pub(crate) async fn delete(client: Client, request: DeleteGroupsRequest) -> Dele
         }
         let delete =
             DeleteGroupRequest { group: group_id.clone(), force: false, ..Default::default() };
-        let deleted = client.caller.call(delete, call(TIMEOUT_MS)).await;
+        // The deletion of a queue asks the leaders of its partitions for unfinished records.
+        let deleted = client
+            .caller
+            .call(delete, RequestContext { may_forward: true, ..call(TIMEOUT_MS) })
+            .await;
         let error_code = match deleted {
             Ok(_) => NONE,
             Err(error) => error::code(gate, &error),

@@ -260,3 +260,16 @@ async fn no_other_protocol_takes_the_messages_of_an_exclusive_queue() {
 
     assert_eq!(owner.drain(QUEUE).await.unwrap(), ["reply"]);
 }
+
+#[apply(simulated)]
+async fn every_node_refuses_to_delete_a_queue_with_jobs() {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    grpc.create_group(quipu_testing::queues::with_own_topic(QUEUE)).await.unwrap();
+    send_one(&grpc, QUEUE, "key", "job", Duration::ZERO).await;
+    sleep(Duration::from_secs(2)).await;
+    for address in cluster.addresses() {
+        let mut client = Client::connect(address).await.unwrap();
+        assert_eq!(delete_group(&mut client).await, NON_EMPTY_GROUP);
+    }
+}
