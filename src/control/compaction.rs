@@ -445,8 +445,8 @@ async fn mirrored_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     links.map(|found| found.offset).min().unwrap_or(u64::MAX)
 }
 
-/// Returns the lowest offset that a consumer group has committed in a partition, with the name of
-/// the group.
+/// Returns the lowest offset at which a consumer group continues in a partition, with the name of
+/// the group. A group of Kafka clients counts only after a commit, because many never commit.
 ///
 /// DURABILITY: the group may have stored a key, and would keep it forever without its tombstone. No
 /// protocol can tell a member of that, so the tombstone stays. A standby keeps it for the groups of
@@ -458,13 +458,20 @@ async fn slowest_group<'a>(
 ) -> Result<Option<(u64, &'a str)>, partition::RequestError> {
     let mut positions = handle.group_positions().await?;
     positions.extend(handle.origin_group_positions().await?);
-    let committed = positions.into_iter().filter_map(|position| {
-        let group = state.defined_groups().get(position.group)?;
-        let offset = position.offset.filter(|offset| *offset > 0)?;
+    let committed: HashMap<_, _> =
+        positions.iter().filter_map(|position| Some((position.group, position.offset?))).collect();
+    let partition = topic_of(handle.log()).map_or(0, |(_, partition)| partition);
+    let needed = state.defined_groups().iter().filter_map(|group| {
+        let offset = committed.get(&group.id).copied();
         let is_ordered = matches!(group.mode(), Mode::Ordered | Mode::Classic);
-        (is_ordered && reads(group, topic)).then_some((offset, group.name.as_str()))
+        if !is_ordered || !reads(group, topic) || (offset.is_none() && group.start.offset.is_none())
+        {
+            return None;
+        }
+        let offset = group.first_needed((topic.id, &topic.name), partition, offset)?;
+        Some((offset, group.name.as_str()))
     });
-    Ok(committed.min())
+    Ok(needed.min())
 }
 
 /// Returns the length of the compacted records, and of the later ones.

@@ -356,8 +356,10 @@ async fn a_tombstone_stays_until_each_group_has_read_it() {
         let mut replay = client.replay(ConsumerConfig::new(TOPIC, OffsetSpec::Offset(26)));
         matches!(replay.next().await.unwrap(), Some(Event::Record(it)) if it.value.is_none())
     };
-    commit(26).await;
     delete_last_key(&client).await;
+    assert!(has_tombstone().await, "the group has yet to commit");
+    commit(26).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(has_tombstone().await);
     let found = client.call(FindProblemsRequest::default()).await.unwrap();
     assert!(format!("{found:?}").contains("until group cache has read them"), "{found:?}");
