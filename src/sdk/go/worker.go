@@ -33,7 +33,8 @@ type WorkerConfig struct {
 	// Concurrency is the number of concurrent jobs, at most 1,000. 0 means 1.
 	Concurrency int
 	// Lease is the time after which the jobs of a crashed worker are redelivered. The worker
-	// extends the lease while the handler runs. 0 means 30 seconds.
+	// extends the lease while the handler runs. 0 means 30 seconds, or ProcessingTimeout if that is
+	// shorter.
 	Lease time.Duration
 	// ProcessingTimeout is the time that a handler may take, or Lease if that is longer. The worker
 	// then cancels the handler's context with [ErrProcessingTimeout], and gives the job back as a
@@ -87,8 +88,8 @@ func (c *Client) Work(
 	ctx context.Context, config WorkerConfig, handler func(context.Context, *Job) error,
 ) error {
 	config.Concurrency = cmp.Or(config.Concurrency, 1)
-	config.Lease = cmp.Or(config.Lease, 30*time.Second)
 	config.ProcessingTimeout = cmp.Or(config.ProcessingTimeout, 30*time.Minute)
+	config.Lease = cmp.Or(config.Lease, max(time.Second, min(30*time.Second, config.ProcessingTimeout)))
 	if config.Concurrency < 0 || config.Concurrency > 1000 {
 		return newError(ErrInvalidArgument, "Concurrency must be 0 to 1000, not %d", config.Concurrency)
 	}

@@ -411,7 +411,7 @@ class Client:
         handler: Callable[[Job], object],
         *,
         concurrency: int = 1,
-        lease: float = 30,
+        lease: float | None = None,
         processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
         """Calls a function for each job of a queue, until Ctrl-C, `stop` or `close`.
@@ -425,7 +425,8 @@ class Client:
             handler: The function. It runs in other threads.
             concurrency: The number of concurrent jobs, at most 1,000.
             lease: Seconds until the jobs of a crashed worker are redelivered. The worker extends
-                the lease while the handler runs.
+                the lease while the handler runs. The default is 30, or `processing_timeout` if that
+                is shorter.
             processing_timeout: Time limit in seconds for one call of the handler, or None for no
                 limit. A longer `lease` takes precedence. After the limit, the job is redelivered as
                 a failure, `job.is_lost` becomes True, and the result of the handler has no effect.

@@ -42,18 +42,25 @@ class WorkerOptions:
 
     queue: str
     concurrency: int
-    lease: float
+    asked_lease: float | None
     processing_timeout: float | None
     cancel: Callable[[Job], None] = lambda _: None
 
     def __post_init__(self) -> None:
         if not 1 <= self.concurrency <= _CONCURRENCY_MAX:
             raise InvalidArgumentError(f"concurrency must be 1 to 1000, not {self.concurrency}")
-        if not 1 <= self.lease <= 12 * 3600:
-            raise InvalidArgumentError(f"lease must be 1 to 43200 seconds, not {self.lease}")
         if self.processing_timeout is not None and not self.processing_timeout >= 1:
             expected = "processing_timeout must be 1 second or above, or None for no limit"
             raise InvalidArgumentError(f"{expected}, not {self.processing_timeout}")
+        if not 1 <= self.lease <= 12 * 3600:
+            raise InvalidArgumentError(f"lease must be 1 to 43200 seconds, not {self.lease}")
+
+    @property
+    def lease(self) -> float:
+        """The seconds of a lease. Only one that was asked for can outlast the timeout."""
+        if self.asked_lease is not None:
+            return self.asked_lease
+        return min(_DEFAULT_LEASE_MS / 1000, self.processing_timeout or math.inf)
 
     @property
     def limit(self) -> float:

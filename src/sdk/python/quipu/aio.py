@@ -309,7 +309,7 @@ class Client:
         handler: Callable[[Job], Awaitable[object]],
         *,
         concurrency: int = 1,
-        lease: float = 30,
+        lease: float | None = None,
         processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
         """Awaits a handler for each job of a queue: see `quipu.Client.work`.

@@ -969,6 +969,7 @@ class WorkerTest(ClusterTest):
         self.assertEqual(minutes, [30, 120])
         limits = [WorkerOptions("jobs", 1, 60, timeout).limit for timeout in (5, 90, None)]
         self.assertEqual(limits, [60, 90, math.inf])
+        self.assertEqual(WorkerOptions("jobs", 1, None, 5).limit, 5)
 
     def test_a_worker_leases_no_job_that_it_cannot_start(self) -> None:
         def handle(_: quipu.Job) -> None:
