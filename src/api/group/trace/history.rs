@@ -5,7 +5,7 @@
 
 use prost::Message;
 use quipu_engine::partition::{
-    Command, OffsetCommit, Return, SettleRecords, Settlement, Upcoming, command_in,
+    Command, NOT_JSON, OffsetCommit, Return, SettleRecords, Settlement, Upcoming, command_in,
 };
 use quipu_engine::storage::{self, Access, EntryHeader, Kind, LogReader};
 use quipu_protocol::proto::v1::{TraceEvent, TraceKind};
@@ -184,6 +184,10 @@ fn of_upcoming(group: Id, upcoming: &Upcoming, offset: u64) -> Option<(Id, Trace
     if upcoming.records.iter().any(|record| record.offset == offset) {
         // The queue has taken the record, so a later command settles it.
         return None;
+    }
+    if upcoming.unreadable.contains(&offset) {
+        let (group, event) = event(group, TraceKind::Rejected);
+        return Some((group, TraceEvent { error: NOT_JSON.to_owned(), ..event }));
     }
     let kind = if upcoming.expired.contains(&offset) {
         TraceKind::Expired
